@@ -20,6 +20,7 @@ from shoal.training.lm.generation_settings import GENERATION_CONFIG
 from shoal.training.lm.model import LanguageModel
 from shoal.training.lm.tokenizer import Tokenizer, load_tokenizer
 from shoal.training.lora import require_base
+from shoal.training.models.config import LOCAL
 from shoal.training.models.flat_model import shared_tensors
 from shoal.training.models.weights_file import load_weights
 from shoal.training.settings import WorkloadSettings
@@ -66,11 +67,25 @@ def open_checkpoint(
     return workload, module.eval()
 
 
+def served_configuration(directory: Path) -> Mapping[str, Any]:
+    """Return a checkpoint's configuration, with the task that fits a program's model.
+
+    Raises UserError if the checkpoint is not a whole model.
+    """
+    config = read_configuration(directory)
+    if local := config.get(LOCAL):
+        raise UserError(
+            f"{directory} lacks the tensors that stay at each member ({local!s:.200}), so it cannot "
+            "be served; save the whole model in your program"
+        )
+    return with_known_loss(config)
+
+
 def open_model(
     directory: Path, base: Path | None = None, *, compact: bool = False
 ) -> tuple[LanguageModel, Tokenizer]:
     """Open a language model like `open_checkpoint`; raises UserError for any other model."""
-    config = with_known_loss(read_configuration(directory))
+    config = served_configuration(directory)
     if (described := describe(config)).unit != "tokens":
         task = f'the task "{described.task:.60}"' if described.task else "a user program"
         serve = "use `shoal serve`, or " * described.predicts

@@ -9,14 +9,16 @@ from typing import Any
 import structlog
 import torch
 
+from shoal.node.common.errors import UserError
 from shoal.node.common.threads import OneThread
 from shoal.node.verify.verify import Proof
 from shoal.serving.answers import Origin
 from shoal.serving.checkpoint_watcher import Watcher
-from shoal.serving.open_model import open_checkpoint
+from shoal.serving.open_model import open_checkpoint, served_configuration
 from shoal.serving.predictions import Predictor, make_app
 from shoal.serving.serve import OWN_HOSTS, answer, bind, newer_ones, stop_on_signals, url_of
 from shoal.training.device import device_for_generation
+from shoal.training.lm.tokenizer_files import has_tokenizer
 from shoal.training.tasks.registry import task_of
 
 log = structlog.get_logger()
@@ -26,8 +28,16 @@ def open_predictor(
     base: Path | None, device: torch.device, proofs: Sequence[Proof], origin: Origin
 ) -> Predictor:
     """Open a checkpoint; raises as `open_checkpoint`."""
-    workload, module = open_checkpoint(proofs[-1].directory, base)
-    task = task_of(workload.settings.model, proofs[-1].directory)
+    directory = proofs[-1].directory
+    config = served_configuration(directory)
+    # Without its files, Transformers would make up a tokenizer that knows no words.
+    if not has_tokenizer(directory) and not any(directory.glob("*processor_config.json")):
+        raise UserError(
+            f"{directory} has no tokenizer or processor, so it cannot be served; create a mesh "
+            "from it with shoal.create_mesh(DIR, CHECKPOINT, processor=tokenizer)"
+        )
+    _, module = open_checkpoint(directory, base, config)
+    task = task_of(config, directory)
     module.to(device_for_generation(module, device))
     # Load the processor now, since its files may be deleted before the first request.
     _ = task.processor

@@ -163,7 +163,14 @@ def for_new_mesh(request: "ModelRequest") -> tuple[type["Workload"], "ModelReque
     """Choose the workload for a request, and fill in the task if it has been detected."""
     from shoal.training.tasks.detection import detect_task, require_unlabelled
 
-    task = request.task
+    task, config = request.task, request.config or {}
+    described = describe(config)
+    is_foreign = described.needs_program or described.runs_user_code
+    if request.base is not None and is_foreign and "model_type" not in config:
+        raise TrainingError(
+            f"{request.base} is a checkpoint of a user's own model, which Shoal cannot build; pass "
+            "it to shoal.create_mesh in Python"
+        )
     if task is None and request.base is not None and request.config is not None:
         task = detect_task(
             request.config, request.locate(request.whole_source or request.sources[0])
@@ -176,7 +183,7 @@ def for_new_mesh(request: "ModelRequest") -> tuple[type["Workload"], "ModelReque
             f"pass a pretrained --model and choose a --task: {', '.join(TASKS)}"
         )
     for source in dict.fromkeys(request.sources) if task is None else ():
-        require_unlabelled(request.config or {}, request.locate(source))
+        require_unlabelled(config, request.locate(source))
     name = _LANGUAGE_MODEL if task is None else _BUILTIN_TASK if task in TASKS else _CUSTOM_TASK
     return resolve_name(name), replace(request, task=task)
 

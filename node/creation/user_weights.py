@@ -4,34 +4,36 @@ import json
 import tempfile
 from collections.abc import Collection, Mapping
 from pathlib import Path
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Protocol
 
-import numpy as np
 import torch
 from safetensors import SafetensorError
 from safetensors.torch import load_file
 
-from shoal.node.common.errors import UserError
+from shoal.node.common.errors import PeerError, UserError
 from shoal.node.creation.model_source import read_model_config
 from shoal.node.creation.user_adapters import UserAdapters, embeddings_of, user_adapters
+from shoal.node.creation.user_tensors import UserWeights as UserWeights
+from shoal.node.creation.user_tensors import of_arrays, of_tensors, without_local
 from shoal.node.settings.hub import local_model
-from shoal.node.storage.checkpoints import ADAPTER_CONFIG
+from shoal.node.storage.base_model import no_checkpoint, own_base
+from shoal.node.storage.checkpoints import ADAPTER_CONFIG, ADAPTER_WEIGHTS
+from shoal.node.storage.genesis import Genesis, parse_document
 from shoal.training.client.compatibility import describe
-from shoal.training.client.local import Local, is_local, patterns_of, require_matches
+from shoal.training.client.local import Local, patterns_of, require_matches
 from shoal.training.client.plain_names import plain_name
 from shoal.training.client.tensor_names import named_tensors, saved_name, unwrapped
 from shoal.training.lm.generation_settings import GENERATION_CONFIG
 from shoal.training.lm.plan import with_tokenizer
 from shoal.training.lm.tokenizer_files import has_tokenizer, model_files
-from shoal.training.lora import Lora
+from shoal.training.lora import require_base
 from shoal.training.models.build import QUANTIZATION
-from shoal.training.models.config import BY_PROGRAMS, LOCAL, as_trained
+from shoal.training.models.config import BY_PROGRAMS, LOCAL, as_trained, name_in_files
 from shoal.training.user.program_workload import class_of
 
 Model = torch.nn.Module | Mapping[str, Any] | str | Path
 # Files that `pipeline` needs for images, audio and text generation.
 PROCESSOR_FILES = ("*processor_config.json", "normalizer.json", GENERATION_CONFIG)
-_INTEGERS = (torch.bool, torch.uint8, torch.int8, torch.int16, torch.int32, torch.int64)
 
 
 class Saves(Protocol):
@@ -41,36 +43,20 @@ class Saves(Protocol):
         """Write its files."""
 
 
-class UserWeights(NamedTuple):
-    """Tensors by name and the other files of a checkpoint. `base` is the adapters' base model.
-
-    `constants` are never trained, and float32 weights cannot hold them. `untrained` names those of
-    `tensors` that are buffers or frozen parameters.
-    """
-
-    tensors: dict[str, torch.Tensor]
-    constants: dict[str, torch.Tensor]
-    untrained: frozenset[str]
-    config: Mapping[str, Any]
-    files: Mapping[str, bytes]
-    lora: Lora | None = None
-    base: Path | None = None
-
-
 def user_weights(model: Model, processor: Saves | None, local: Local | None = ()) -> UserWeights:
     """Read a model, without the tensors that match `local`; raises UserError or TrainingError."""
+    if isinstance(model, torch.nn.Module):
+        weights = _of_module(unwrapped(model))
+    elif isinstance(model, Mapping):
+        weights = of_arrays(model)
+    else:
+        weights = _of_path(local_model(Path(model)) or Path(model))
     try:
         patterns = patterns_of(local)
+        require_matches(patterns, weights.tensors | weights.constants)
     except ValueError as error:
         raise UserError(str(error)) from None
-    if isinstance(model, torch.nn.Module):
-        weights = _of_module(unwrapped(model), has_local=bool(patterns))
-    elif isinstance(model, Mapping):
-        weights = _of_arrays(model)
-    else:
-        weights = _of_path(local_model(Path(model)) or Path(model), has_local=bool(patterns))
-    if patterns:
-        weights = _without_local(weights, patterns)
+    weights = without_local(weights, patterns)
     if processor is None:
         return weights
     with tempfile.TemporaryDirectory() as directory:
@@ -78,70 +64,11 @@ def user_weights(model: Model, processor: Saves | None, local: Local | None = ()
         return weights._replace(files={**weights.files, **_files(Path(directory))})
 
 
-def _without_local(weights: UserWeights, patterns: list[str]) -> UserWeights:
-    named = weights.tensors | weights.constants
-    try:
-        require_matches(patterns, named)
-    except ValueError as error:
-        raise UserError(str(error)) from None
-    # A tied tensor is local under all of its names.
-    local = {id(each) for name, each in named.items() if is_local(name, patterns)}
-    tensors = {name: each for name, each in weights.tensors.items() if id(each) not in local}
-    if weights.tensors and not tensors:
-        raise UserError("`local` matches every weight of the model, so there is nothing to share")
-    return weights._replace(
-        tensors=tensors,
-        constants={name: each for name, each in weights.constants.items() if id(each) not in local},
-        untrained=weights.untrained.intersection(tensors),
-        config={**weights.config, LOCAL: patterns},
-    )
-
-
-def _of_arrays(arrays: Mapping[str, Any], untrained: Collection[str] = ()) -> UserWeights:
-    """Sort arrays into weights and constants. Arrays do not tell whether they are trained."""
-    tensors, constants = {}, {}
-    for name, each in arrays.items():
-        try:
-            tensor = each if isinstance(each, torch.Tensor) else torch.from_numpy(np.array(each))
-        except (TypeError, ValueError):
-            raise UserError(
-                f"the value of {name} is not a numeric array; pass a dictionary that maps each "
-                "name to one array"
-            ) from None
-        if not tensor.numel():
-            continue
-        if tensor.dtype in _INTEGERS or _is_float_constant(tensor, name in untrained):
-            constants[name] = tensor
-        elif tensor.dtype in (torch.uint16, torch.uint32):
-            # The schema has no such types.
-            constants[name] = tensor.long()
-        elif tensor.is_floating_point():
-            tensors[name] = tensor
-    frozen = frozenset(untrained).intersection(tensors)
-    return UserWeights(tensors, constants, frozen, {BY_PROGRAMS: True}, {})
-
-
-def _is_float_constant(tensor: torch.Tensor, is_untrained: bool) -> bool:
-    if not tensor.is_floating_point():
-        return False
-    single = tensor.detach().float()
-    if not is_untrained:
-        # Nothing trains a mask with minus infinity, whereas other such values mean divergence.
-        return not tensor.requires_grad and bool(single.isneginf().any())
-    is_rounded = tensor.dtype == torch.float64 and not torch.equal(single.double(), tensor)
-    return is_rounded or not single.isfinite().all()
-
-
-def _of_tensors(tensors: Mapping[str, torch.Tensor]) -> UserWeights:
-    """Like `_of_arrays`, for a module's own parameters and buffers."""
-    return _of_arrays(tensors, {name for name, each in tensors.items() if not each.requires_grad})
-
-
-def _of_module(module: Any, *, has_local: bool = False) -> UserWeights:
+def _of_module(module: Any) -> UserWeights:
     if any(hasattr(each, "device_mesh") for each in module.parameters()):
         raise UserError("the model is sharded; create the mesh before calling fully_shard")
     if (adapters := user_adapters(module)) is not None:
-        return _of_adapters(adapters, has_local)
+        return _of_adapters(adapters)
     # Transformers restores the ties that a model declares. A checkpoint needs a copy for any other.
     declared = getattr(module, "all_tied_weights_keys", None)
     buffers = {id(each) for each in module.state_dict(keep_vars=True).values()}
@@ -154,14 +81,14 @@ def _of_module(module: Any, *, has_local: bool = False) -> UserWeights:
             tensors[name] = each
         seen.add(id(each))
     config = _config(module) | describe(module)
-    return _of_tensors(tensors)._replace(config=config, files=_generation_file(module))
+    return of_tensors(tensors)._replace(config=config, files=_generation_file(module))
 
 
-def _of_adapters(adapters: UserAdapters, has_local: bool) -> UserWeights:
+def _of_adapters(adapters: UserAdapters) -> UserWeights:
     model, lora, base, tensors = adapters
-    weights = _of_tensors(tensors)._replace(lora=lora, base=base)
+    weights = of_tensors(tensors)._replace(lora=lora, base=base)
     is_language_model = type(model).__name__.endswith(("LM", "LMHeadModel"))
-    if is_language_model and not has_local and all(".lora_" in name for name in tensors):
+    if is_language_model and all(".lora_" in name for name in tensors):
         # Members may also train these adapters with Shoal's own loop.
         config, _, files = with_tokenizer(read_model_config(base / "config.json"), base)
         return weights._replace(config=config, files=files)
@@ -188,7 +115,34 @@ def _generation_file(module: Any) -> dict[str, bytes]:
     return {} if generation is None else {GENERATION_CONFIG: generation.to_json_string().encode()}
 
 
-def _of_path(path: Path, *, has_local: bool) -> UserWeights:
+def _of_path(path: Path) -> UserWeights:
+    if not (path / "genesis.json").is_file():
+        return _of_files(path)
+    try:
+        genesis = parse_document((path / "genesis.json").read_bytes())
+        weights = _of_checkpoint(path, genesis)
+    except (OSError, PeerError, SafetensorError, KeyError) as error:
+        raise no_checkpoint(path, error) from None
+    # The checkpoint lacks its mesh's local tensors, so they are local in the new mesh too.
+    return without_local(weights, genesis.model_config.get(LOCAL, []))
+
+
+def _of_checkpoint(path: Path, genesis: Genesis) -> UserWeights:
+    lora, schema = genesis.lora, genesis.schema
+    constants = {tensor.name for tensor, _ in schema.constant_places()}
+    if lora is None:
+        return _of_files(path, constants)
+    # PEFT knows neither the class of the model nor where this machine has its base.
+    hint = "as train.base in the node.toml of the node that has the checkpoint"
+    base = require_base(lora, own_base(path, None), named=hint)
+    stored = load_file(path / ADAPTER_WEIGHTS)
+    tensors = {name_in_files(each.name): stored[each.name] for each in schema.saved.tensors}
+    files = {name: (path / name).read_bytes() for name in genesis.tokenizer_hashes}
+    config = as_trained(genesis.model_config)
+    return of_arrays(tensors, constants)._replace(config=config, files=files, lora=lora, base=base)
+
+
+def _of_files(path: Path, untrained: Collection[str] = ()) -> UserWeights:
     if (path / ADAPTER_CONFIG).is_file():
         from peft import AutoPeftModel, AutoPeftModelForCausalLM, PeftConfig
 
@@ -199,7 +153,7 @@ def _of_path(path: Path, *, has_local: bool) -> UserWeights:
                 "PeftModel.from_pretrained(model, PATH, is_trainable=True) and pass the result"
             )
         opener: Any = AutoPeftModelForCausalLM if task else AutoPeftModel
-        return _of_module(opener.from_pretrained(str(path), is_trainable=True), has_local=has_local)
+        return _of_module(opener.from_pretrained(str(path), is_trainable=True))
     parts = sorted(path.glob("*.safetensors")) if path.is_dir() else [path]
     if not parts:
         raise UserError(f"{path} has no .safetensors file, the only format that Shoal reads")
@@ -209,7 +163,8 @@ def _of_path(path: Path, *, has_local: bool) -> UserWeights:
             # Tensor names in the files may differ from those in the module that programs train.
             weights = _of_module(_load(model_class, path, parts))
         else:
-            weights = _of_arrays({n: each for part in parts for n, each in load_file(part).items()})
+            tensors = {n: each for part in parts for n, each in load_file(part).items()}
+            weights = of_arrays(tensors, untrained)
             weights = weights._replace(config={**as_trained(config), **weights.config})
     except (OSError, SafetensorError) as error:
         raise UserError(f"{path} cannot be read as safetensors: {error}") from None

@@ -18,7 +18,7 @@ from shoal.training.lm.tokenizer import (
 )
 from shoal.training.lm.tokenizer_files import model_files
 from shoal.training.lora import USUAL_ADAPTERS, Lora, last_layers
-from shoal.training.models.config import as_trained, default_config, is_masked_lm
+from shoal.training.models.config import BY_PROGRAMS, as_trained, default_config, is_masked_lm
 from shoal.training.models.inspection import bypassed_layers, layers_of, output_layer
 from shoal.training.privacy.plan import ADAPTERS, LAST_SHARE
 from shoal.training.workload import ModelRequest
@@ -32,6 +32,8 @@ def with_tokenizer(
     None selects the default model, or one token per byte. Raises TrainingError.
     """
     model = as_trained(config if config is not None else default_config())
+    # The model may be a checkpoint of a mesh that programs trained.
+    model.pop(BY_PROGRAMS, None)
     tokenizer: Tokenizer = ByteTokenizer()
     if directory is None:
         files = ByteTokenizer().files()
@@ -68,6 +70,11 @@ def plan_adapters(request: ModelRequest, module: torch.nn.Module, *, masked: boo
             "directory or hub:NAME as --model"
         )
     if "modules_to_save" in (request.lora or {}):
+        if request.adapters is not None:
+            raise TrainingError(
+                f"{request.adapters.parent} has whole layers besides its adapters, which only a "
+                "program can train; pass it to shoal.create_mesh in Python"
+            )
         raise TrainingError("[lora] modules_to_save applies only to built-in tasks; remove it")
     excluded = {output_layer(module), *bypassed_layers(module, "dt_proj", "out_proj")}
     targets = {

@@ -7,6 +7,7 @@ from typing import Any, NoReturn
 
 import torch
 
+from shoal.training.client.genesis_files import schema_of
 from shoal.training.errors import TrainingError
 from shoal.training.lora import Lora
 from shoal.training.models.adapters import add_adapters
@@ -65,7 +66,7 @@ class ProgramWorkload(Workload):
         )
         add_adapters(module, lora)
         genesis = json.loads((directory / "genesis.json").read_bytes())
-        shared = {each["name"] for each in genesis["schema"]}
+        shared = {each.name for each in schema_of(genesis).saved.tensors}
         tensors = {
             ADAPTER_PREFIX + name_in_files(name).removeprefix(ADAPTER_PREFIX): each
             for name, each in module.named_parameters(remove_duplicate=False)
