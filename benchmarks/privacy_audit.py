@@ -69,7 +69,7 @@ def sent_by_each(nodes: Iterable[Path], schema: ModelSchema) -> dict[bytes, torc
     for log in logs.values():
         for blob in read_list(log, BLOB_OVERHEAD_BYTES + frame_max):
             delta = Delta.from_bytes(blob, frame_bytes_max=frame_max)
-            values = decode(delta.frame, schema.layout)
+            values = decode(delta.frame[:], schema.layout)
             sums[delta.header.sender][values.indices] += torch.from_numpy(values.values())
     return sums
 

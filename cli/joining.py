@@ -21,6 +21,7 @@ from shoal.cli.options import (
     Overrides,
     PresetFile,
     ProxyUrl,
+    StrategyClass,
     TrustId,
     UntilDone,
     parse_overrides,
@@ -136,6 +137,7 @@ def join(
             help="The task class to import, if the mesh trains a custom task.",
         ),
     ] = None,
+    strategy: StrategyClass = None,
     listen: Annotated[
         str | None,
         typer.Option(
@@ -172,7 +174,7 @@ def join(
     from shoal.node.settings.presets import load_preset, planned_settings
 
     chosen = {"train.device": device, "train.base": base_setting(base), "train.task": task}
-    flags = {**chosen, "node.proxy": proxy, **parse_overrides(settings)}
+    flags = {**chosen, "train.strategy": strategy, "node.proxy": proxy, **parse_overrides(settings)}
     train = planned_settings(preset, with_minimum(load_preset(preset), flags)).train
     # The training process must be forked before gRPC is used. It sleeps until the genesis shows
     # whether Shoal trains a model here.

@@ -32,6 +32,7 @@ from shoal.cli import (
     runs,
     serve,
     simulate,
+    strategies,
 )
 from shoal.cli.demo import command as demo
 from shoal.cli.doctor import command as doctor
@@ -167,6 +168,18 @@ def init(
             "prints each choice, and --set overrides it.",
         ),
     ] = None,
+    strategy: Annotated[
+        str | None,
+        typer.Option(
+            metavar="NAME",
+            help="How updates are combined: delta-log (the default), or exact rounds with fedavg, "
+            "fedprox, fedadam, diloco, trimmed-mean, median or your own module:Class. Set its "
+            "options with --set strategy.NAME=VALUE.",
+        ),
+    ] = None,
+    rounds: Annotated[
+        int | None, typer.Option(min=1, help="End the run after this many rounds.")
+    ] = None,
     seed: Annotated[
         int,
         typer.Option(
@@ -198,6 +211,8 @@ def init(
     if epochs is not None:
         flags |= {"mesh.ends": epochs > 0, "mesh.epochs": epochs}
     flags |= {} if recipe is None else {"recipe.name": recipe}
+    flags |= {} if strategy is None else {"recipe.strategy": strategy}
+    flags |= {} if rounds is None else {"mesh.rounds": rounds}
     avoid_spinning()
     with progress_bar("loading"), ExitStack() as undo_on_error:
         from shoal.node.creation.create import create_mesh
@@ -415,6 +430,7 @@ peers.register(app)
 dashboard.register(app)
 doctor.register(app)
 simulate.register(app)
+strategies.register(app)
 chat.register(app)
 serve.register(app)
 runs.register(app)

@@ -16,6 +16,14 @@ from shoal.node.common.proxy import without_passwords
 Target = Annotated[
     str, typer.Argument(help="A node directory, or the host:port of a node's inspection port.")
 ]
+StrategyClass = Annotated[
+    str | None,
+    typer.Option(
+        "--strategy",
+        metavar="MODULE:CLASS",
+        help="The strategy class to import, if the mesh has a strategy of its own.",
+    ),
+]
 AsJson = Annotated[bool, typer.Option("--json", help="Print JSON.")]
 Overrides = Annotated[
     list[str],

@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from shoal.cli.options import AsJson, answer
+from shoal.cli.options import AsJson, StrategyClass, answer
 from shoal.node.common.errors import DamagedError, UserError
 from shoal.node.common.progress import progress_bar, report_progress
 
@@ -133,6 +133,7 @@ def audit(
     previous: Annotated[
         Path | None, typer.Option(help="The previous checkpoint, if it is in another directory.")
     ] = None,
+    strategy: StrategyClass = None,
     as_json: AsJson = False,
 ) -> None:
     """Reproduce checkpoints by replaying their signed deltas.
@@ -150,7 +151,11 @@ def audit(
     with progress_bar("loading"):
         from shoal.node.storage.audit import audit_all
 
-        audits, skipped = audit_all(directory, previous)
+        if strategy is None and (directory / "identity.key").is_file():
+            from shoal.node.settings.node_settings import load_settings
+
+            strategy = load_settings(directory).train.strategy
+        audits, skipped = audit_all(directory, previous, strategy or "")
     if as_json:
         facts = {"audits": [each.to_json() for each in audits], "skipped": skipped}
         print(json.dumps(facts, indent=2))

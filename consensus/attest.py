@@ -161,9 +161,9 @@ class Attestor:
             case TimerFired(name):
                 if self._outbox.expired(name, self._now_ms):
                     self._on_timer(name)
-            case CutDue(height):
-                if self._me >= 0 and height == self._height + 1 and self._attempt is None:
-                    self._begin(0)
+            case CutDue(height, away):
+                if self._me >= 0 and height == self._height + 1:
+                    self._on_due(away - {self.config.me})
             case CandidateReady(record):
                 self._on_candidate_ready(record)
             case Checked(digest, ok):
@@ -174,6 +174,13 @@ class Attestor:
                 self._on_epoch(validators)
             case Started():
                 pass
+
+    def _on_due(self, away: frozenset[bytes]) -> None:
+        validators, attempt = self._validators, self._attempt or 0
+        while validators.keys[validators.proposer(self._height + 1, attempt)] in away:
+            attempt += 1
+        if attempt != self._attempt:
+            self._begin(attempt)
 
     def _begin(self, attempt: int) -> None:
         """Start this attempt's deadline, and propose if it is our turn."""

@@ -17,6 +17,7 @@ from functools import cached_property
 from struct import Struct
 from typing import NamedTuple, TypeAlias
 
+from shoal.compression.blob import Blob, sha256_of, tail
 from shoal.gossip.errors import DeltaError
 
 SIGNING_DOMAIN = b"SHOAL-DELTA\x01"
@@ -134,16 +135,16 @@ class Delta:
 
     header: DeltaHeader
     signature: bytes
-    frame: bytes
+    frame: Blob
 
     def to_bytes(self) -> bytes:
         """One blob, as stored and as sent: header, signature, frame."""
         assert len(self.signature) == SIGNATURE_BYTES, "an Ed25519 signature has 64 bytes"
         assert len(self.frame) == self.header.frame_bytes, "the header belongs to another frame"
-        return b"".join((self.header.to_bytes(), self.signature, self.frame))
+        return b"".join((self.header.to_bytes(), self.signature, self.frame[:]))
 
     @classmethod
-    def from_bytes(cls, data: bytes, *, frame_bytes_max: int) -> "Delta":
+    def from_bytes(cls, data: Blob, *, frame_bytes_max: int) -> "Delta":
         """Split a blob and check the frame against its header, but not the signature.
 
         Raises DeltaError("truncated", "bad-header", "too-large", "wrong-size" or
@@ -164,8 +165,8 @@ class Delta:
                 f"a delta of {len(data)} bytes does not match its declared payload size of "
                 f"{header.frame_bytes}",
             )
-        frame = data[BLOB_OVERHEAD_BYTES:]
-        if hashlib.sha256(frame).digest() != header.frame_sha256:
+        frame = tail(data, BLOB_OVERHEAD_BYTES)
+        if sha256_of(frame) != header.frame_sha256:
             raise DeltaError("bad-frame-hash", "the delta's content does not match its signed hash")
         return cls(header, data[HEADER_BYTES:BLOB_OVERHEAD_BYTES], frame)
 

@@ -662,6 +662,9 @@ class MeshParameters(_message.Message):
     MIN_MEMBERS_FIELD_NUMBER: _builtins.int
     SHORT_RATE_SHARE_FIELD_NUMBER: _builtins.int
     WARMUP_LOCAL_STEPS_FIELD_NUMBER: _builtins.int
+    ROUNDS_FIELD_NUMBER: _builtins.int
+    MIN_UPDATES_FIELD_NUMBER: _builtins.int
+    ROUND_DEADLINE_S_FIELD_NUMBER: _builtins.int
     local_steps: _builtins.int
     """0: derived from the budget"""
     rounds_per_checkpoint: _builtins.int
@@ -701,6 +704,12 @@ class MeshParameters(_message.Message):
     """to what multiple the learning rate is raised in short rounds"""
     warmup_local_steps: _builtins.int
     """steps per round until the first checkpoint; 0: local_steps"""
+    rounds: _builtins.int
+    """the run ends after this many rounds; 0: no limit"""
+    min_updates: _builtins.int
+    """updates that an exact round needs; 0: those of most members"""
+    round_deadline_s: _builtins.float
+    """wait for further updates; 0: automatic"""
     def __init__(
         self,
         *,
@@ -729,10 +738,13 @@ class MeshParameters(_message.Message):
         min_members: _builtins.int = ...,
         short_rate_share: _builtins.float = ...,
         warmup_local_steps: _builtins.int = ...,
+        rounds: _builtins.int = ...,
+        min_updates: _builtins.int = ...,
+        round_deadline_s: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["alpha", b"alpha", "beta", b"beta", "budget", b"budget", "clip_factor", b"clip_factor", "ends", b"ends", "epochs", b"epochs", "evict_harmful", b"evict_harmful", "learning_rate", b"learning_rate", "local_steps", b"local_steps", "min_members", b"min_members", "min_rate_share", b"min_rate_share", "muon_scale", b"muon_scale", "normalise_steps", b"normalise_steps", "proportional_batches", b"proportional_batches", "round_wait_s", b"round_wait_s", "rounds_per_checkpoint", b"rounds_per_checkpoint", "schedule_tokens", b"schedule_tokens", "short_rate_share", b"short_rate_share", "short_rounds", b"short_rounds", "stage_shrink", b"stage_shrink", "staleness", b"staleness", "start_share", b"start_share", "trust", b"trust", "warmup_local_steps", b"warmup_local_steps", "warmup_tokens", b"warmup_tokens"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["alpha", b"alpha", "beta", b"beta", "budget", b"budget", "clip_factor", b"clip_factor", "ends", b"ends", "epochs", b"epochs", "evict_harmful", b"evict_harmful", "learning_rate", b"learning_rate", "local_steps", b"local_steps", "min_members", b"min_members", "min_rate_share", b"min_rate_share", "min_updates", b"min_updates", "muon_scale", b"muon_scale", "normalise_steps", b"normalise_steps", "proportional_batches", b"proportional_batches", "round_deadline_s", b"round_deadline_s", "round_wait_s", b"round_wait_s", "rounds", b"rounds", "rounds_per_checkpoint", b"rounds_per_checkpoint", "schedule_tokens", b"schedule_tokens", "short_rate_share", b"short_rate_share", "short_rounds", b"short_rounds", "stage_shrink", b"stage_shrink", "staleness", b"staleness", "start_share", b"start_share", "trust", b"trust", "warmup_local_steps", b"warmup_local_steps", "warmup_tokens", b"warmup_tokens"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -806,6 +818,8 @@ class Training(_message.Message):
     METRICS_HEIGHT_FIELD_NUMBER: _builtins.int
     WAITING_FOR_FIELD_NUMBER: _builtins.int
     CONTINUED_WITHOUT_FIELD_NUMBER: _builtins.int
+    STRATEGY_FIELD_NUMBER: _builtins.int
+    MESH_ROUNDS_FIELD_NUMBER: _builtins.int
     state: _builtins.str
     """starting, training, finished, disabled, failed: MESSAGE; other"""
     device: _builtins.str
@@ -844,6 +858,10 @@ class Training(_message.Message):
     """the slower or offline members that this node is waiting for"""
     continued_without: _builtins.str
     """the members that it has given up waiting for at some time"""
+    strategy: _builtins.str
+    """how updates are combined, such as fedavg or delta-log"""
+    mesh_rounds: _builtins.int
+    """the exact rounds that the mesh has completed"""
     @_builtins.property
     def metrics(self) -> _containers.RepeatedCompositeFieldContainer[Global___Metric]:
         """this node's newest metrics other than the loss; at most 16"""
@@ -883,10 +901,12 @@ class Training(_message.Message):
         metrics_height: _builtins.int | None = ...,
         waiting_for: _builtins.str = ...,
         continued_without: _builtins.str = ...,
+        strategy: _builtins.str = ...,
+        mesh_rounds: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_metrics_height", b"_metrics_height", "metrics_height", b"metrics_height", "trend", b"trend"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_metrics_height", b"_metrics_height", "by_program", b"by_program", "computing_share", b"computing_share", "continued_without", b"continued_without", "device", b"device", "dominant_label", b"dominant_label", "fallbacks", b"fallbacks", "local_steps", b"local_steps", "loss", b"loss", "max_rounds", b"max_rounds", "metrics", b"metrics", "metrics_height", b"metrics_height", "parameters", b"parameters", "residual_norm", b"residual_norm", "round", b"round", "round_steps", b"round_steps", "rounds_per_checkpoint", b"rounds_per_checkpoint", "shard_tokens", b"shard_tokens", "state", b"state", "steps", b"steps", "tokens", b"tokens", "tokens_per_second", b"tokens_per_second", "trend", b"trend", "unit", b"unit", "waiting_for", b"waiting_for"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_metrics_height", b"_metrics_height", "by_program", b"by_program", "computing_share", b"computing_share", "continued_without", b"continued_without", "device", b"device", "dominant_label", b"dominant_label", "fallbacks", b"fallbacks", "local_steps", b"local_steps", "loss", b"loss", "max_rounds", b"max_rounds", "mesh_rounds", b"mesh_rounds", "metrics", b"metrics", "metrics_height", b"metrics_height", "parameters", b"parameters", "residual_norm", b"residual_norm", "round", b"round", "round_steps", b"round_steps", "rounds_per_checkpoint", b"rounds_per_checkpoint", "shard_tokens", b"shard_tokens", "state", b"state", "steps", b"steps", "strategy", b"strategy", "tokens", b"tokens", "tokens_per_second", b"tokens_per_second", "trend", b"trend", "unit", b"unit", "waiting_for", b"waiting_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__metrics_height: _TypeAlias = _typing.Literal["metrics_height"]  # noqa: Y015
     _WhichOneofArgType__metrics_height: _TypeAlias = _typing.Literal["_metrics_height", b"_metrics_height"]  # noqa: Y015

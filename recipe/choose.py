@@ -59,7 +59,7 @@ SHORT_ROUNDS = (
     *("local_steps", "rounds_per_checkpoint", "round_wait_s"),
     *("short_rounds", "short_rate_share"),
 )
-BY_USER = "set by you"
+BY_USER, USUAL_MOMENTUM = "set by you", "the usual first beta of AdamW"
 
 
 class Choices(NamedTuple):
@@ -285,7 +285,7 @@ def _momentum(fields: _Fields, is_low: bool) -> None:
     if is_low:
         fields.choose("momentum", 0.5, "low, because late deltas already act as momentum")
     else:
-        fields.choose("momentum", 0.9, "the usual first beta of AdamW")
+        fields.choose("momentum", 0.9, USUAL_MOMENTUM)
 
 
 def _shrinking(choices: Choices) -> Choices:

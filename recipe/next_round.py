@@ -55,8 +55,8 @@ class Wait(Flag):
     DELTAS = auto()
     # Before a round, for slower members, which would otherwise miss the run (weighting/lead.py).
     SLOWER = auto()
-    # For the secure sum of the previous round. Otherwise the number of steps in an update, and with
-    # it the final accuracy, would depend on how long checkpoints take.
+    # For the result of the previous exact round or secure sum. Otherwise the number of steps in an
+    # update, and with it the final accuracy, would depend on how long checkpoints take.
     SUM = auto()
     # For every member that has spent less of its privacy budget (node/daemon/lockstep.py).
     BEHIND = auto()
@@ -80,6 +80,8 @@ class MeshView:
     in_flight: int = 0
     outer_rate: float = 1.0
     is_secure: bool = False
+    # The exact rounds that the mesh has completed.
+    rounds: int = 0
     # Whether members spend their privacy budgets in lockstep (`privacy.full_batch`).
     is_full_batch: bool = False
     # A classifier's number of labels, and the members' dominant ones; None if they are private.
@@ -126,10 +128,13 @@ def next_round(recipe: Recipe, view: MeshView) -> RoundOrder:
         factors = batch_factors(view.shards) if mesh.proportional_batches else {}
         batch = max(round(step * factors.get(view.me, 1)), min(step, least // 2))
 
-    waits, per_step = _waits(view, mesh), step * members
+    waits, per_step = Wait.SUM if recipe.is_exact else _waits(view, mesh), step * members
     done = view.tokens + view.in_flight * mesh.local_steps * per_step
     done = view.committed_tokens if Wait.SUM in waits else done
-    steps = mesh.local_steps if view.is_full_batch else view.paced(mesh.local_steps)
+    is_fixed = view.is_full_batch or recipe.is_exact
+    steps = mesh.local_steps if is_fixed else view.paced(mesh.local_steps)
+    if recipe.is_exact and mesh.rounds:
+        span, done = Span(0, mesh.rounds * steps * per_step), view.rounds * steps * per_step
     if span.end and not (Wait.SUM in waits or view.is_program):
         # Steps after the end of the run would have a learning rate of 0.
         steps = min(steps, max(1, math.ceil((span.end - done) / per_step)))

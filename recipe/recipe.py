@@ -4,9 +4,12 @@ choose.py writes the recipe of a new mesh, and older_formats.py derives that of 
 next_round.py turns it into the order for each round.
 """
 
+import re
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, fields
 from typing import Any, Self
+
+from shoal.gossip.strategies.built_in import BUILT_IN, DELTA_LOG
 
 DEFAULT, PLAIN = "default", "plain"
 NAMES = (DEFAULT, PLAIN)
@@ -21,6 +24,8 @@ RANGES = {
     "replay": (0.0, 0.9),
     "outer_rate": (0.0, 4.0),
 }
+UPDATE_BITS = (32, 16, 8)
+CLASS_NAME = re.compile(r"[A-Za-z0-9_.]{1,100}:[A-Za-z0-9_.]{1,100}")
 REASONS_MAX, REASON_CHARACTERS_MAX = 64, 300
 
 
@@ -38,6 +43,16 @@ class Recipe:
     fine_tunes: bool = False
     # AdamW's first beta.
     momentum: float = 0.9
+
+    # How updates are combined: the name of a built-in strategy, or module:Class. The fingerprint
+    # of a user's class shows whether a member has installed the same one.
+    strategy: str = DELTA_LOG
+    strategy_options: Mapping[str, Any] = field(default_factory=dict)
+    strategy_fingerprint: str = ""
+    # In exact rounds: the bits of each value of an update, and whether the running statistics of
+    # BatchNorm layers are combined like weights.
+    update_bits: int = 32
+    averages_statistics: bool = False
 
     # Built-in tasks. The batch size is that of the initial members; 0 leaves it to each node.
     batch: int = 0
@@ -90,10 +105,31 @@ class Recipe:
         for name, words in (("name", NAMES), ("head", HEADS)):
             if getattr(recipe, name) not in words:
                 raise RecipeError(f"recipe.{name} must be one of {', '.join(words)}")
+        recipe._check_strategy()
         texts = [*recipe.reasons, *recipe.reasons.values()]
         if len(recipe.reasons) > REASONS_MAX or not all(map(_is_line, texts)):
             raise RecipeError("the recipe's reasons are too long, or are not printable")
         return recipe
+
+    def _check_strategy(self) -> None:
+        if self.strategy not in (DELTA_LOG, *BUILT_IN) and not CLASS_NAME.fullmatch(self.strategy):
+            raise RecipeError(
+                f"there is no strategy {self.strategy!r:.60}; choose one of "
+                f"{', '.join([*BUILT_IN, DELTA_LOG])}, or name your own as module:Class"
+            )
+        if self.update_bits not in UPDATE_BITS:
+            raise RecipeError("recipe.update_bits must be 32, 16 or 8")
+        for name, value in self.strategy_options.items():
+            is_plain = isinstance(value, int | float) or _is_line(value)
+            if not (str(name).isidentifier() and is_plain):
+                raise RecipeError(
+                    f"the strategy's option {name!r:.60} must be a number, a boolean or a string"
+                )
+
+    @property
+    def is_exact(self) -> bool:
+        """Whether the mesh has exact rounds."""
+        return self.strategy != DELTA_LOG
 
     def to_json(self) -> dict[str, Any]:
         """Return the JSON that `from_json` reads."""

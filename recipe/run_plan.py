@@ -73,6 +73,10 @@ class RunPlan(NamedTuple):
         self, mesh: MeshParameters, shards: Sequence[int], terms: DeltaTerms | None = None
     ) -> Span:
         """Return the span after the checkpoint with these terms, or else at the genesis."""
+        if mesh.rounds and terms and terms.rounds is not None:
+            # The remaining rounds are expected to be as large as those so far.
+            usual = terms.tokens // terms.rounds if terms.rounds else max(1, sum(shards))
+            return Span(0, terms.tokens + max(0, mesh.rounds - terms.rounds) * usual)
         if not mesh.ends:
             return Span()
         stage = (terms and self.stage_after(mesh, shards, terms)) or Stage()

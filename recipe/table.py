@@ -21,6 +21,7 @@ def rows_of(
 ) -> list[Row]:
     """Return the choices, given the mesh's first and current parameters and a node's [train]."""
     tables = {"recipe": asdict(recipe), "mesh": asdict(now), "train": train}
+    tables["strategy"] = recipe.strategy_options
     values = {f"{table}.{key}": n for table, each in tables.items() for key, n in each.items()}
     reasons = dict(recipe.reasons) or {
         f"recipe.{each.name}": "chosen by an earlier version of Shoal"

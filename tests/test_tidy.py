@@ -52,7 +52,7 @@ CORE_FLOORS = {
         {"schema", "delta"},
         {"chunks"},
         {"anchor"},
-        {"manifest", "weighting"},
+        {"manifest", "weighting", "strategies"},
         {"masking", "relay"},
         {"rule"},
         {"liveness"},

@@ -102,10 +102,12 @@ class TrainingSession:
         options: dict[str, Any] = config.model_dump(include={"weight_decay", "muon_scale"})
         if config.privacy is not None:
             self.trainer = self._private_trainer(config.privacy, schedule, options)
+            self.trainer.proximal_mu = config.proximal_mu
             return
         if config.processes == 1 and model.device.type == "cpu":
             model.add_gradients_in_place()
         self.trainer = LocalTrainer(model, sampler, schedule, seed=config.seed, **options)
+        self.trainer.proximal_mu = config.proximal_mu
         self.trainer.optimiser.set_momentum(config.recipe.momentum)
         self.workload.adjust_optimiser(model, self.trainer.optimiser)
 

@@ -148,6 +148,8 @@ class SessionConfig(WorkloadSettings):
     weight_decay: Annotated[float, Field(ge=0, le=10)] = 0.1
     # Muon's learning rate as a multiple of AdamW's; with 0, AdamW trains everything.
     muon_scale: Annotated[float, Field(ge=0, le=100)] = 0.0
+    # The factor of FedProx's proximal term.
+    proximal_mu: Annotated[float, Field(ge=0)] = 0.0
     # The process that keeps the residual. "auto" is the trainer if its GPU has enough memory.
     residual: Literal["node", "trainer", "auto"] = "node"
     # The DP-SGD steps that this node has already taken (privacy/budget.py).

@@ -140,9 +140,13 @@ class Evidence:
 
 @dataclass(frozen=True, slots=True)
 class CutDue:
-    """The node has enough deltas for a checkpoint at this height, which is the next one."""
+    """The node has enough deltas for a checkpoint at this height, which is the next one.
+
+    away: the validators that seem to be offline, whose turn to propose is skipped.
+    """
 
     height: int
+    away: frozenset[bytes] = frozenset()
 
 
 @dataclass(frozen=True, slots=True)

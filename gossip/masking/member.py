@@ -18,7 +18,7 @@ from shoal.gossip.masking.ciphers import (
 )
 from shoal.gossip.masking.groups import group_of, needed
 from shoal.gossip.masking.messages import Dealt, Keys, RoundIntent, Update
-from shoal.gossip.masking.ring import QuantizedUpdate, width_for
+from shoal.gossip.masking.ring import WIDE, QuantizedUpdate, width_for
 from shoal.gossip.masking.round import (
     Round,
     mask_for,
@@ -115,7 +115,7 @@ class Masker:
             if other != place:
                 key = pair_key(secrets.mask_key, begun.keys_at(other).mask_key, begun.label)
                 masked = masked.plus(mask_for(key, quantized), sign=sign_of(place, other))
-        width = width_for(len(begun.group))
+        width = WIDE if masked.is_wide else width_for(len(begun.group))
         return Update(width, masked.reduced(width))
 
     def _revealed_shares(self, opened: Round) -> dict[int, bytes]:

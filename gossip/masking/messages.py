@@ -5,6 +5,7 @@
             | m u8 | m * (place u8 | share[33])
     update  "U" | width u8 | T * magnitude u32le | dataset size u32le, only in a weighted mesh
             | P values of `width` bits
+    update  "U" | 64 | (P + 1) * u64le, in exact rounds (wide.py)
 
 A member sends its keys right after each checkpoint, and its update once it has trained. The
 unencrypted shares unmask the sum of the previous round.
@@ -17,9 +18,10 @@ from typing import NamedTuple, TypeAlias
 
 import numpy as np
 
+from shoal.compression.blob import Blob
 from shoal.gossip.errors import DeltaError
 from shoal.gossip.masking.ciphers import KEY_BYTES, TAG_BYTES, is_sound
-from shoal.gossip.masking.ring import QuantizedUpdate, pack, packed_bytes, unpack, width_for
+from shoal.gossip.masking.ring import WIDE, QuantizedUpdate, pack, packed_bytes, unpack, width_for
 from shoal.gossip.masking.shares import SHARE_BYTES
 from shoal.gossip.schema import ModelSchema
 
@@ -89,11 +91,41 @@ class Update:
 
     def to_bytes(self) -> bytes:
         """Encode the update as a frame."""
+        if self.width == WIDE:
+            words = self.quantized.levels.astype("<u8", copy=False)
+            return b"".join((_UPDATE, bytes([WIDE]), words.data))
         magnitudes = self.quantized.magnitudes.astype("<u4").tobytes()
         return _UPDATE + bytes([self.width]) + magnitudes + pack(self.quantized.levels, self.width)
 
 
-Message: TypeAlias = Keys | Update
+@dataclass(frozen=True, slots=True, eq=False)
+class WideUpdate:
+    """A masked update of an exact round, which is read from its frame only when it is needed."""
+
+    frame: Blob
+    width = WIDE
+
+    @property
+    def quantized(self) -> QuantizedUpdate:
+        """Its words."""
+        return QuantizedUpdate(np.frombuffer(self.frame[2:], "<u8"), np.empty(0, np.uint32))
+
+
+Message: TypeAlias = Keys | Update | WideUpdate
+
+
+def wide_bytes(schema: ModelSchema) -> int:
+    """The size of a WideUpdate's frame."""
+    return 2 + WIDE // 8 * (schema.layout.total + 1)
+
+
+def parse_wide_message(frame: Blob, schema: ModelSchema) -> Message:
+    """Like `parse_message`, in exact rounds."""
+    if frame[:2] == _UPDATE + bytes([WIDE]) and len(frame) == wide_bytes(schema):
+        return WideUpdate(frame)
+    if frame[:1] == _KEYS and len(frame) <= KEYS_BYTES_MAX:
+        return _parse_keys(frame[:])
+    raise DeltaError("bad-frame", "the message is neither a key exchange nor this model's update")
 
 
 def frame_bytes_max(schema: ModelSchema, *, is_weighted: bool = False) -> int:
@@ -102,7 +134,7 @@ def frame_bytes_max(schema: ModelSchema, *, is_weighted: bool = False) -> int:
     return max(KEYS_BYTES_MAX, _levels_offset(schema, is_weighted) + values)
 
 
-def is_update(frame: bytes) -> bool:
+def is_update(frame: Blob) -> bool:
     """Whether a frame is tagged as an update."""
     return frame[:1] == _UPDATE
 

@@ -2,17 +2,18 @@
 
 Each member of a group of n sends one of four levels per parameter, 0 to 3. Their sum is at most 3
 n, so it takes ceil(log2(3 n + 1)) bits on the wire. Magnitudes, one per tensor, are added modulo
-2^32.
+2^32. In exact rounds, the levels are words of WIDE bits instead (wide.py).
 """
 
 from collections.abc import Iterable
-from typing import NamedTuple
+from functools import reduce
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
-LEVEL_MAX = 3
-Levels = NDArray[np.uint8]
+LEVEL_MAX, WIDE = 3, 64
+Levels = NDArray[np.unsignedinteger[Any]]
 Magnitudes = NDArray[np.uint32]
 
 
@@ -32,8 +33,15 @@ class QuantizedUpdate(NamedTuple):
             return QuantizedUpdate(self.levels + mask.levels, self.magnitudes + mask.magnitudes)
         return QuantizedUpdate(self.levels - mask.levels, self.magnitudes - mask.magnitudes)
 
+    @property
+    def is_wide(self) -> bool:
+        """Whether it belongs to an exact round."""
+        return 8 * self.levels.itemsize == WIDE
+
     def reduced(self, width: int) -> "QuantizedUpdate":
         """Reduce modulo 2^width. Bytes wrap at 2^8, which every smaller power of two divides."""
+        if self.is_wide:
+            return self
         return QuantizedUpdate(self.levels & np.uint8((1 << width) - 1), self.magnitudes)
 
 
@@ -51,10 +59,7 @@ def mask_of(stream: Levels, tensors: int) -> QuantizedUpdate:
 
 def total(parts: Iterable[QuantizedUpdate]) -> QuantizedUpdate:
     """The sum of at least one part."""
-    first, *rest = parts
-    for part in rest:
-        first = first.plus(part, sign=1)
-    return first
+    return reduce(lambda so_far, part: so_far.plus(part, sign=1), parts)
 
 
 def pack(levels: Levels, width: int) -> bytes:

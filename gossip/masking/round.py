@@ -31,8 +31,8 @@ from shoal.gossip.masking.ciphers import (
     shared_key,
 )
 from shoal.gossip.masking.groups import Group, groups_of, needed, summands_min
-from shoal.gossip.masking.messages import PRINT_BYTES, Keys, Message, Update
-from shoal.gossip.masking.ring import LEVEL_MAX, QuantizedUpdate, mask_of, total, width_for
+from shoal.gossip.masking.messages import PRINT_BYTES, Keys, Message, Update, WideUpdate
+from shoal.gossip.masking.ring import LEVEL_MAX, WIDE, QuantizedUpdate, mask_of, total, width_for
 from shoal.gossip.masking.shares import combine
 
 
@@ -45,7 +45,7 @@ class RoundMessages:
     """The keys and masked updates in a checkpoint's deltas, by member."""
 
     keys: Mapping[bytes, Keys]
-    updates: Mapping[bytes, Update]
+    updates: Mapping[bytes, Update | WideUpdate]
 
     @classmethod
     def of(cls, height: int, messages: Iterable[tuple[DeltaHeader, Message]]) -> "RoundMessages":
@@ -54,7 +54,7 @@ class RoundMessages:
         Only messages made under the previous height count, and only a member's first of each type.
         """
         keys: dict[bytes, Keys] = {}
-        updates: dict[bytes, Update] = {}
+        updates: dict[bytes, Update | WideUpdate] = {}
         for header, message in sorted(messages, key=lambda each: each[0].key):
             if header.height != height - 1:
                 continue
@@ -84,7 +84,7 @@ class Round:
     height: int
     group: Group
     keys: Mapping[bytes, Keys]
-    updates: Mapping[bytes, Update]
+    updates: Mapping[bytes, Update | WideUpdate]
 
     @cached_property
     def label(self) -> bytes:
@@ -108,7 +108,7 @@ class Round:
         """Positions of the members whose updates are in the sum."""
         width = width_for(len(self.group))
         found = ((place, self.updates.get(self.group[place])) for place in self.able)
-        return tuple(place for place, update in found if update and update.width == width)
+        return tuple(place for place, update in found if update and update.width in (width, WIDE))
 
     @property
     def counts(self) -> bool:
@@ -140,9 +140,11 @@ class Round:
                 key = pair_key(secrets[other], self.keys_at(place).mask_key, self.label)
                 masked = masked.plus(mask_for(key, masked), sign=-sign_of(place, other))
         quantized = masked.reduced(width_for(len(self.group)))
+        members = tuple(self.group[place] for place in self.senders)
+        if quantized.is_wide:
+            return Sum(members, quantized)
         # Honest levels add up to no more than this.
         most = LEVEL_MAX * len(self.senders)
-        members = tuple(self.group[place] for place in self.senders)
         return Sum(
             members,
             QuantizedUpdate(np.minimum(quantized.levels, np.uint8(most)), quantized.magnitudes),
@@ -181,7 +183,7 @@ def rounds_of(
     height: int,
     members: Iterable[bytes],
     keys: Mapping[bytes, Keys],
-    updates: Mapping[bytes, Update],
+    updates: Mapping[bytes, Update | WideUpdate],
 ) -> list[Round]:
     """The groups of a round. members: as of the previous checkpoint, when keys were shared."""
     return [
@@ -235,4 +237,5 @@ def own_mask(seed: bytes, label: bytes, like: QuantizedUpdate) -> QuantizedUpdat
 def mask_for(key: bytes, like: QuantizedUpdate) -> QuantizedUpdate:
     """A mask with the same shape as `like`."""
     tensors = len(like.magnitudes)
-    return mask_of(key_stream(key, 4 * tensors + len(like.levels)), tensors)
+    mask = mask_of(key_stream(key, 4 * tensors + like.levels.nbytes), tensors)
+    return mask._replace(levels=mask.levels.view(like.levels.dtype.newbyteorder("<")))

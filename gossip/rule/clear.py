@@ -68,7 +68,7 @@ def weigh(
     """Compute a delta's increments without checking its signature. sparse: its decoded frame."""
     header, terms = delta.header, base.terms(delta.header.height)
     if sparse is None:
-        sparse = decode(delta.frame, schema.layout, kept_per_chunk=terms.kept_per_chunk)
+        sparse = decode(delta.frame[:], schema.layout, kept_per_chunk=terms.kept_per_chunk)
     increments = terms.increments(sparse, sender=header.sender, steps=header.steps, schema=schema)
     return Opened(header, sparse, increments)
 
@@ -88,7 +88,7 @@ class ClearRule:
     read_initial: ReadInitial = no_initial_weights
     ignores_speed: bool = False
     sample_rounds: bool = False
-    is_sparse = True
+    is_sparse, is_exact = True, False
 
     def first_terms(self, roster: Roster) -> DeltaTerms:
         mesh = roster.mesh.worked_out(len(roster.members))
@@ -118,7 +118,7 @@ class ClearRule:
     def check(self, delta: Delta, base: DeltaIndex) -> Callable[[], Opened]:
         header, schema, terms = delta.header, self.schema, base.examine(delta.header)
         delta.require_signature(self.verify)
-        frame = parse_frame(delta.frame, schema.layout, kept_per_chunk=terms.kept_per_chunk)
+        frame = parse_frame(delta.frame[:], schema.layout, kept_per_chunk=terms.kept_per_chunk)
         added = terms.increments(frame, sender=header.sender, steps=header.steps, schema=schema)
         return lambda: Opened(header, expand(frame, schema.layout), added)
 
@@ -129,7 +129,7 @@ class ClearRule:
         held, parts = _Held(sample), []
         for delta in cut:
             terms = base.terms(delta.header.height)
-            frame = parse_frame(delta.frame, schema.layout, kept_per_chunk=terms.kept_per_chunk)
+            frame = parse_frame(delta.frame[:], schema.layout, kept_per_chunk=terms.kept_per_chunk)
             load = partial(held.load, delta, schema)
             parts.append(
                 contribution_of(delta.header, frame, terms=terms, schema=schema, load=load)
@@ -217,9 +217,13 @@ class ClearTally:
                 own.append(Expired(header, sparse, scales))
         return own
 
-    def begin(self, committed: Anchor, pending: Deltas, earlier: Earlier | None) -> None:
+    def begin(self, committed: Anchor, pending: Deltas, earlier: Earlier | None) -> list[Change]:
         self.live = committed
         self.rule.add(self.live, pending, self.index)
+        return []
+
+    def roll_call(self, mesh: MeshParameters) -> None:
+        return None
 
     def deltas_per_cut(self, mesh: MeshParameters) -> int:
         return mesh.rounds_per_checkpoint
@@ -281,7 +285,7 @@ class _Held:
         known = self._deltas.get(delta.header.id)
         if known is not None:
             return known
-        sparse = decode(delta.frame, schema.layout)
+        sparse = decode(delta.frame[:], schema.layout)
         if self._sample is not None:
             sparse = self._sample.of(sparse)
         size = sparse.indices.nbytes + sparse.codes.nbytes

@@ -49,10 +49,44 @@ from shoal.gossip.weighting.delta_terms import DeltaTerms
 Opened = tuple[DeltaHeader, Message]
 
 
-class MaskedRule:
+def cuts_before(height: int) -> range:
+    """The heights whose cuts are needed to compute the one after this height."""
+    return range(max(1, height - 1), height + 1)
+
+
+class MaskedRounds:
     """Caches the messages of recent cuts, because each is needed for two more heights."""
 
-    is_sparse = False
+    def __init__(self, parse: Callable[[Delta], Message]) -> None:
+        self._parse = parse
+        self._read: dict[bytes, Message] = {}
+
+    def __call__(self, base: DeltaIndex, earlier: Earlier) -> tuple[list[Round], list[Round]]:
+        """The groups of the round that the next cut unmasks, and of the round that has begun."""
+        known = self._read
+        self._read = read = {
+            delta.header.id: known.get(delta.header.id) or self._parse(delta)
+            for cut in earlier.values()
+            for delta in cut
+        }
+
+        def messages_at(height: int) -> RoundMessages:
+            headers = (delta.header for delta in earlier.get(height, ()))
+            return RoundMessages.of(height, ((header, read[header.id]) for header in headers))
+
+        def groups(height: int) -> list[Round]:
+            if height < 1:
+                return []
+            keys, updates = messages_at(height).keys, messages_at(height + 1).updates
+            return rounds_of(base.mesh_id, height, base.terms(height - 1).members, keys, updates)
+
+        return groups(base.height - 1), groups(base.height)
+
+
+class MaskedRule:
+    """Adds the sum of each round's two-bit updates to the anchor."""
+
+    is_sparse = is_exact = False
 
     def __init__(
         self,
@@ -65,7 +99,7 @@ class MaskedRule:
         """is_weighted: whether members count by dataset size (masking/weighting.py)."""
         self.schema, self._verify, self.is_weighted = schema, verify, is_weighted
         self._read_initial = read_initial
-        self._read: dict[bytes, Message] = {}
+        self.rounds = MaskedRounds(lambda delta: self.parse(delta.frame[:]))
 
     def first_terms(self, roster: Roster) -> DeltaTerms:
         limit = roster.mesh.worked_out(len(roster.members)).largest_first_value
@@ -80,7 +114,7 @@ class MaskedRule:
         return count // 2 * packed_bytes(self.schema.layout.total, width)
 
     def looks_back_to(self, height: int) -> range:
-        return range(max(1, height - 1), height + 1)
+        return cuts_before(height)
 
     def open(self, delta: Delta, base: DeltaIndex, sparse: SparseDelta | None = None) -> Opened:
         return self.check(delta, base)()
@@ -88,7 +122,7 @@ class MaskedRule:
     def check(self, delta: Delta, base: DeltaIndex) -> Callable[[], Opened]:
         base.examine(delta.header)
         delta.require_signature(self._verify)
-        return lambda: (delta.header, self.parse(delta.frame))
+        return lambda: (delta.header, self.parse(delta.frame[:]))
 
     def parse(self, frame: bytes) -> Message:
         """Decode an untrusted frame of this mesh; raises DeltaError."""
@@ -112,27 +146,6 @@ class MaskedRule:
             apply(anchor, step)
         outcome = Outcome.of(base, anchor, cut, terms, self._read_initial)
         return replace(outcome, step=step, problems=tuple(map(str, problems)))
-
-    def rounds(self, base: DeltaIndex, earlier: Earlier) -> tuple[list[Round], list[Round]]:
-        """The groups of the round that the next cut unmasks, and of the round that has begun."""
-        known = self._read
-        self._read = read = {
-            delta.header.id: known.get(delta.header.id) or self.parse(delta.frame)
-            for cut in earlier.values()
-            for delta in cut
-        }
-
-        def messages_at(height: int) -> RoundMessages:
-            headers = (delta.header for delta in earlier.get(height, ()))
-            return RoundMessages.of(height, ((header, read[header.id]) for header in headers))
-
-        def groups(height: int) -> list[Round]:
-            if height < 1:
-                return []
-            keys, updates = messages_at(height).keys, messages_at(height + 1).updates
-            return rounds_of(base.mesh_id, height, base.terms(height - 1).members, keys, updates)
-
-        return groups(base.height - 1), groups(base.height)
 
     def step(
         self, opening: Iterable[Round], opened_deltas: Iterable[Opened], terms: DeltaTerms
@@ -166,7 +179,7 @@ class MaskedTally:
         self.rule, self.index = rule, index
         self.begin(committed, (), None)
 
-    def begin(self, committed: Anchor, pending: Deltas, earlier: Earlier | None) -> None:
+    def begin(self, committed: Anchor, pending: Deltas, earlier: Earlier | None) -> list[Change]:
         self._messages = {each.header.id: self.rule.open(each, self.index) for each in pending}
         rounds = ([], []) if earlier is None else self.rule.rounds(self.index, earlier)
         self.opening, self.begun = rounds
@@ -175,6 +188,10 @@ class MaskedTally:
         self._step: Step | None = None
         # The terms of this tally's height, which lags behind the index while a cut is committed.
         self.terms = self.index.terms(self.index.height)
+        return []
+
+    def roll_call(self, mesh: MeshParameters) -> None:
+        return None
 
     def updates(self) -> Sequence[DeltaHeader]:
         # A copy, since another thread may add to them.

@@ -16,8 +16,8 @@ USUAL_STEPS = 5
 # With a small budget more stays in the residual, so members start from more of it: SHARE_STEP more
 # per doubling of the round, up to SHARE_MAX (docs/adr/0030).
 SHARE_STEP, SHARE_MAX = 0.1, 0.5
-# The versions of the oldest encoding, and of those that added stages and `min_members`.
-FIRST_VERSION, STAGES_VERSION, MEMBERS_VERSION = 3, 5, 6
+# The versions of the oldest encoding, and of those that added stages, `min_members` and rounds.
+FIRST_VERSION, STAGES_VERSION, MEMBERS_VERSION, ROUNDS_VERSION = 3, 5, 6, 7
 
 
 class Declared(NamedTuple):
@@ -150,6 +150,12 @@ class MeshParameters:
         Declared(0, 1000, since=STAGES_VERSION, fixed="it applies only until the first checkpoint"),
     )
     """steps of synchronous rounds before the first checkpoint; 0: disabled"""
+    rounds: int = _declare(0, Declared(0, 10**9, "I", since=ROUNDS_VERSION))
+    """end the run after this many rounds; 0: no limit"""
+    min_updates: int = _declare(0, Declared(0, 1024, "H", since=ROUNDS_VERSION))
+    """updates that an exact round needs; 0: those of most members"""
+    round_deadline_s: float = _declare(0.0, Declared(0.0, 1e6, "d", since=ROUNDS_VERSION))
+    """wait for further updates once an exact round has `min_updates`; 0: automatic"""
 
     def worked_out(self, members: int) -> "MeshParameters":
         """Return a copy with the values that follow from the budget and the number of members.
@@ -214,6 +220,13 @@ DECLARED: dict[str, Declared] = {f.name: f.metadata[Declared] for f in fields(Me
 RANGES = {name: (each.low, each.high) for name, each in DECLARED.items()}
 CHANGEABLE = tuple(name for name, each in DECLARED.items() if each.code)
 FIXED = {name: each.fixed for name, each in DECLARED.items() if each.fixed}
+# The parameters that have an effect only with the strategy delta-log, and only with the others.
+OF_DELTA_LOG = (
+    *("rounds_per_checkpoint", "budget", "beta", "start_share", "alpha", "clip_factor"),
+    *("staleness", "normalise_steps", "trust", "evict_harmful", "short_rounds", "round_wait_s"),
+    *("stage_shrink", "proportional_batches", "short_rate_share", "warmup_local_steps"),
+)
+OF_EXACT_ROUNDS = ("min_updates", "round_deadline_s")
 
 
 @cache

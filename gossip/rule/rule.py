@@ -1,7 +1,8 @@
 """The interface of an aggregation rule, which turns a set of deltas into a model.
 
-A mesh keeps one rule from its genesis on: clear.py, where each delta is applied individually, or
-masked.py (secure aggregation), where only sums are. A rule has three parts:
+A mesh keeps one rule from its genesis on. With the strategy delta-log, that is clear.py, where each
+delta is applied individually, or masked.py (secure aggregation), where only sums are. With any
+other strategy, it is exact.py or exact_masked.py. A rule has three parts:
 
     Rule      computes the result of a cut, identically for members, followers and audits.
     Tally     tracks a member's pending deltas and decides when they are enough for a cut.
@@ -11,7 +12,7 @@ Invalid input raises GossipError or FrameError.
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple, Protocol
 
 import numpy as np
@@ -33,6 +34,22 @@ Cut = Sequence[DeltaReference]
 Deltas = Sequence[Delta]
 # The deltas of the cuts that `Rule.looks_back_to` names, by height.
 Earlier = Mapping[int, Deltas]
+# A delta header needs at least one token. Key messages represent none and are never counted.
+KEYS_TOKENS = 1
+
+
+class Draft(NamedTuple):
+    """A delta without its number and signature.
+
+    sparse: its frame before it was encoded; kept: the share of its norm that clipping leaves.
+    """
+
+    frame: bytes
+    height: int
+    steps: int
+    tokens: int
+    sparse: SparseDelta | None = None
+    kept: float = 1.0
 
 
 class Roster(NamedTuple):
@@ -52,7 +69,8 @@ class Outcome:
     """The state at the next height.
 
     step: the sum that the cut unmasked; problems: why other sums could not be unmasked;
-    shrunk: what a new stage subtracted from the trainable values (shrinkage.py).
+    shrunk: what a new stage subtracted from the trainable values (shrinkage.py);
+    shares: the members' weights, if it ends an exact round.
     """
 
     anchor: Anchor
@@ -64,6 +82,7 @@ class Outcome:
     step: Step | None = None
     problems: tuple[str, ...] = ()
     shrunk: NDArray[np.int32] | None = None
+    shares: Mapping[bytes, float] = field(default_factory=dict)
 
     @classmethod
     def of(
@@ -107,8 +126,28 @@ class Summed(NamedTuple):
     sign: int
 
 
+class Closed(NamedTuple):
+    """In exact rounds, a checkpoint has applied these members' updates; None after a download."""
+
+    members: frozenset[bytes] | None
+
+
 # A change to the live anchor. A header means that its delta was added.
-Change = DeltaHeader | Expired | Summed
+Change = DeltaHeader | Expired | Summed | Closed
+
+
+class RollCall(NamedTuple):
+    """Who has sent what the checkpoint after `height` needs, in exact rounds.
+
+    missed: the members that were expected for the last such checkpoint, but are not in it.
+    """
+
+    height: int
+    sent: frozenset[bytes]
+    expected: frozenset[bytes]
+    missed: frozenset[bytes]
+    minimum: int
+    is_enough: bool
 
 
 class Rule(Protocol):
@@ -119,6 +158,8 @@ class Rule(Protocol):
 
     # Whether deltas are top-k selections, which the training process can compute on a GPU.
     is_sparse: bool
+    # Whether the model changes only in checkpoints, each of which closes a round.
+    is_exact: bool
 
     def first_terms(self, roster: Roster) -> DeltaTerms:
         """The terms until the first checkpoint."""
@@ -199,9 +240,12 @@ class Tally(Protocol):
         unknown: its deltas that were never pending here; expired: pending deltas that have expired.
         """
 
-    def begin(self, committed: Anchor, pending: Deltas, earlier: Earlier | None) -> None:
+    def begin(self, committed: Anchor, pending: Deltas, earlier: Earlier | None) -> list[Change]:
         """Restart from the committed anchor at the index's height, which becomes the live
         anchor."""
+
+    def roll_call(self, mesh: MeshParameters) -> RollCall | None:
+        """The state of an exact round, which takes the place of `why_due`; otherwise None."""
 
     def deltas_per_cut(self, mesh: MeshParameters) -> int:
         """How many deltas each member makes between two checkpoints."""

@@ -3,14 +3,16 @@
 Each round's update is added to the residual. Without secure aggregation, the largest values are
 sent at once and return to the residual if no cut includes them. With secure aggregation, the whole
 residual is quantized and sent after the first round that follows a checkpoint, and is subtracted
-once the sum that contains it is known.
+once the sum that contains it is known. exact_senders.py has the senders for exact rounds.
 """
 
+import math
 from collections.abc import Callable
 from dataclasses import replace
-from typing import NamedTuple, Protocol
+from typing import Protocol
 
 import numpy as np
+from numpy.typing import NDArray
 
 from shoal.compression.codec import SparseDelta, encode
 from shoal.compression.layout import Layout
@@ -24,24 +26,15 @@ from shoal.gossip.masking.messages import Keys, RoundIntent
 from shoal.gossip.masking.ring import Levels
 from shoal.gossip.masking.round import Round
 from shoal.gossip.masking.weighting import Weighting
+from shoal.gossip.rule.exact import ExactTally
+from shoal.gossip.rule.exact_masked import ExactMaskedTally
+from shoal.gossip.rule.exact_senders import ExactMaskedSender, ExactSender
 from shoal.gossip.rule.masked import MaskedTally
-from shoal.gossip.rule.rule import Change, Expired, Summed, Tally
-from shoal.gossip.weighting.delta_terms import DeltaTerms, clip_scales
+from shoal.gossip.rule.rule import KEYS_TOKENS, Change, Draft, Expired, Summed, Tally
+from shoal.gossip.weighting.delta_terms import DeltaTerms, clip_scales, message_norms
 
-# A delta header needs at least one token. Key messages represent none and are never counted.
-KEYS_TOKENS = 1
 # Rounds for which a member keeps the levels it sent, until it knows which of them are in a sum.
 SENT_LEVELS_KEPT = 3
-
-
-class Draft(NamedTuple):
-    """A delta without its number and signature. sparse: its frame before it was encoded."""
-
-    frame: bytes
-    height: int
-    steps: int
-    tokens: int
-    sparse: SparseDelta | None = None
 
 
 def sparsify(residual: Residual, terms: DeltaTerms, layout: Layout, steps: int) -> SparseDelta:
@@ -53,6 +46,17 @@ def sparsify(residual: Residual, terms: DeltaTerms, layout: Layout, steps: int) 
     kept = select(residual.error, layout, terms.kept_per_chunk)
     residual.subtract(kept, clip_scales(terms, kept, steps))
     return kept
+
+
+def sparse_draft(sparse: SparseDelta, terms: DeltaTerms, steps: int, tokens: int) -> Draft:
+    """Encode the values that `sparsify` has selected."""
+    kept = _kept_share(message_norms(sparse), clip_scales(terms, sparse, steps))
+    return Draft(encode(sparse), terms.height, steps, tokens, sparse, kept)
+
+
+def _kept_share(norms: NDArray[np.float64], scales: NDArray[np.float64]) -> float:
+    """The share of an update's norm that is left if its tensors are scaled by these factors."""
+    return math.hypot(*(norms * scales)) / math.hypot(*norms) if norms.any() else 1.0
 
 
 class Sender(Protocol):
@@ -95,6 +99,10 @@ def sender_of(
 
     made: the number of this member's deltas so far; size: returns its dataset size, once it trains.
     """
+    if isinstance(tally, ExactMaskedTally):
+        return ExactMaskedSender(tally, member, made, size)
+    if isinstance(tally, ExactTally):
+        return ExactSender(tally, member.me, size)
     if isinstance(tally, MaskedTally):
         return MaskedSender(tally, member, made, size)
     return ClearSender(tally, member.me)
@@ -120,7 +128,7 @@ class ClearSender:
 
     def next_delta(self, terms: DeltaTerms) -> Draft:
         kept = sparsify(self.residual, terms, self._tally.live.schema.trainable.layout, self._steps)
-        return Draft(encode(kept), terms.height, self._steps, self._tokens, kept)
+        return sparse_draft(kept, terms, self._steps, self._tokens)
 
     def can_send(self, terms: DeltaTerms) -> bool:
         return True
@@ -189,7 +197,11 @@ class MaskedSender:
         for old in sorted(self._sent_levels)[:-SENT_LEVELS_KEPT]:
             del self._sent_levels[old]
         frame = self.member.update(begun, quantized).to_bytes()
-        draft = Draft(frame, terms.height, self._steps, self._tokens)
+        schema = self._tally.live.schema.trainable
+        means = np.array([*map(sums.mean_magnitude, sums.by_tensor(self.residual.error, schema))])
+        scales = np.array(terms.clip) / np.maximum(means, terms.clip)
+        kept = _kept_share(means * np.sqrt(schema.layout.sizes), scales)
+        draft = Draft(frame, terms.height, self._steps, self._tokens, kept=kept)
         self._steps = self._tokens = 0
         return draft
 

@@ -60,8 +60,11 @@ MEMBERS_MAX = 1024
 FIXED = Struct(">QQdHHHI")
 MEMBER = Struct(">32sdH")
 STAGE = Struct(">QQQQH")
-# 59,460 bytes, below the limit of 64 KiB in a checkpoint record.
-TERMS_BYTES_MAX = FIXED.size + MEMBERS_MAX * MEMBER.size + TENSORS_MAX * 8 + STAGE.size
+ROUNDS = Struct(">Q")
+# 59,468 bytes, below the limit of 64 KiB in a checkpoint record.
+TERMS_BYTES_MAX = (
+    FIXED.size + MEMBERS_MAX * MEMBER.size + TENSORS_MAX * 8 + STAGE.size + ROUNDS.size
+)
 # Above 1 because runs were measured to learn faster if the sum of deltas is made longer than kappa
 # alone makes it (docs/adr/0025).
 GAIN = 1.6
@@ -92,7 +95,7 @@ class DeltaTerms:
     already included in its weight; clip: the largest norm of each tensor of a message, infinity if
     there is no limit yet; tokens: the total committed so far; steps: the usual number of steps of
     a delta, 0 if deltas are not normalised by their steps; stage: None until the size of the
-    members' data changes.
+    members' data changes; rounds: the number of exact rounds so far, None with delta-log.
     """
 
     height: int
@@ -104,6 +107,7 @@ class DeltaTerms:
     trust: tuple[int, ...]
     steps: int = 0
     stage: Stage | None = None
+    rounds: int | None = None
 
     def __post_init__(self) -> None:
         ids = [member for member, _ in self.weights]
@@ -132,7 +136,7 @@ class DeltaTerms:
                 "the outer learning rate or the top-k density in the aggregation parameters is "
                 "out of range",
             )
-        counters = (self.height, self.tokens, *(self.stage or ()))
+        counters = (self.height, self.tokens, self.rounds or 0, *(self.stage or ()))
         if not all(0 <= each <= COUNTER_MAX for each in counters):
             raise GossipError(
                 "bad-parameters",
@@ -202,6 +206,7 @@ class DeltaTerms:
                 ),
                 pack(f">{len(self.clip)}d", *self.clip),
                 STAGE.pack(*self.stage) if self.stage else b"",
+                b"" if self.rounds is None else ROUNDS.pack(self.rounds),
             )
         )
 
@@ -218,12 +223,14 @@ class DeltaTerms:
             listed = list(MEMBER.iter_unpack(data[FIXED.size : clip_start]))
             clip = unpack_from(f">{tensors}d", data, clip_start)
             rest = data[clip_start + 8 * tensors :]
-            stage = Stage(*STAGE.unpack(rest)) if rest else None
+            stage = Stage(*STAGE.unpack_from(rest)) if len(rest) >= STAGE.size else None
+            rest = rest[STAGE.size :] if stage else rest
+            rounds = ROUNDS.unpack(rest)[0] if rest else None
         except error as problem:
             raise GossipError("bad-parameters", str(problem)) from None
         weights = tuple((member, weight) for member, weight, _ in listed)
         trust = tuple(each for _, _, each in listed)
-        terms = cls(height, alpha, weights, clip, kept, tokens, trust, steps, stage)
+        terms = cls(height, alpha, weights, clip, kept, tokens, trust, steps, stage, rounds)
         # Catches trailing bytes, a short member list, and -0.0 instead of 0.0.
         if terms.to_bytes() != data:
             raise GossipError(

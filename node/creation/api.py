@@ -1,31 +1,50 @@
 """Create a mesh for a model that its members train with their own training loops."""
 
+import logging
+import math
+from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Literal
 
 import torch
+from safetensors import deserialize
+from safetensors.torch import save
 
 from shoal.gossip.anchor import Anchor
-from shoal.gossip.rule.mesh_parameters import USUAL_STEPS, MeshParameters
+from shoal.gossip.errors import GossipError
+from shoal.gossip.rule.mesh_parameters import OF_DELTA_LOG, USUAL_STEPS, MeshParameters
+from shoal.gossip.schema import FRACTION_BITS_BELOW, TensorSchema
+from shoal.gossip.strategies.built_in import DELTA_LOG, FEDAVG
 from shoal.node.common.errors import UserError
 from shoal.node.common.own_address import own_address
-from shoal.node.creation.create import require_new, write_mesh
+from shoal.node.creation.create import require_new, with_strategy_class, write_mesh
 from shoal.node.creation.measure import anchor_of, own_keys
 from shoal.node.creation.plan import Measurements, plan_mesh
 from shoal.node.creation.request import PORT, MeshRequest
 from shoal.node.creation.user_weights import Model, Saves, UserWeights, user_weights
 from shoal.node.settings.presets import Preset
+from shoal.recipe.choose import Choices
+from shoal.recipe.recipe import Recipe
+from shoal.training.client.local import Local
 from shoal.training.errors import TrainingError
 from shoal.training.models.config import is_statistic
 from shoal.training.privacy.settings import SHARD_TOKENS
 from shoal.training.settings import Defaults
 
-# A model with up to SMALL parameters is sent in full (about a megabyte), so that nothing is held
-# back in residuals.
+# With delta-log, a model with up to SMALL parameters is sent in full (about a megabyte), so that
+# nothing is held back in residuals.
 SMALL, WHOLE = 4_000_000, 8.0
 # Longer rounds send more, up to this multiple of the default, because what is left in a residual
 # when a program exits reaches no checkpoint.
 LONGEST = 4
+# An exact round has the usual steps for each SMALL parameters, which bounds the traffic per step.
+STEPS_MAX = 100
+# The largest model whose dense update fits into a delta.
+EXACT_PARAMETERS_MAX = 500_000_000
+# Fixed-point numbers would keep fewer than four digits of a smaller tensor.
+FIXED_POINT_MIN = 1e-3
+STATISTICS = ("averaged", "frozen", "local")
 
 
 def create_mesh(
@@ -37,7 +56,11 @@ def create_mesh(
     host: str | None = None,
     port: int = PORT,
     examples: int | None = None,
-    statistics: Literal["frozen", "local"] | None = None,
+    strategy: str | None = None,
+    strategy_options: Mapping[str, Any] | None = None,
+    update_bits: int | None = None,
+    local: Local | None = None,
+    statistics: Literal["averaged", "frozen", "local"] | None = None,
     secure_aggregation: bool = False,
     masked_sums: bool = False,
     public_model: bool = False,
@@ -58,13 +81,19 @@ def create_mesh(
     - `nodes`, `host`, `port`: as in `shoal init`.
     - `examples`: the total number of examples that the initial members train on before the run
       ends. Each member that joins later extends the run by its share.
-    - `statistics`: how to treat BatchNorm running statistics. "frozen" keeps their current values,
-      and "local" gives each member its own.
+    - `strategy`: how updates are combined, as in `shoal init --strategy`. The default is "fedavg"
+      with `min_updates=1`, or "delta-log" if one of that strategy's parameters is given.
+      `strategy_options` has the strategy's own options, and `update_bits` is 32, 16 or 8.
+    - `local`: patterns for the names of tensors that stay at each site, such as `["*.bn*"]`.
+    - `statistics`: how to treat BatchNorm running statistics. "averaged", the default in exact
+      rounds, combines them like weights. "frozen" keeps their current values, and "local" gives
+      each member its own.
     - `secure_aggregation`: if true, members see only sums of each other's updates. `masked_sums` is
       an alias.
     - `public_model`, `require_approval`: as in the `[access]` table of a preset. By default, only
       members and holders of an invitation can download the model.
-    - `parameters`: mesh parameters, as in the `[mesh]` table of a preset.
+    - `parameters`: mesh parameters, as in the `[mesh]` table of a preset. For example, `rounds=N`
+      ends the run after N rounds.
     """
     secure_aggregation = secure_aggregation or masked_sums
     if examples is not None:
@@ -76,14 +105,19 @@ def create_mesh(
         parameters |= {"ends": True, "epochs": examples / (nodes * SHARD_TOKENS)}
     privacy = {"mode": "none", "aggregation": "masked"} if secure_aggregation else {}
     access = {"public_model": public_model, "require_approval": require_approval}
-    preset = Preset(mesh=parameters, privacy=privacy, access=access)
+    given = {"strategy": strategy, "strategy_options": strategy_options, "update_bits": update_bits}
+    recipe = {name: value for name, value in given.items() if value is not None}
+    preset = Preset(mesh=parameters, recipe=recipe, privacy=privacy, access=access)
     request = MeshRequest(Path(directory), nodes, host, port, preset=preset, origin="create_mesh")
     try:
         require_new(request)
-        measured, anchor = _measure(user_weights(model, processor), statistics, request)
-        write_mesh(plan_mesh(request, measured), anchor)
+        measured, anchor = _measure(user_weights(model, processor, local), statistics, request)
+        plan, anchor = with_strategy_class(plan_mesh(request, measured), anchor)
+        write_mesh(plan, anchor)
     except (UserError, TrainingError) as error:
         raise ValueError(str(error)) from None
+    if plan.warning:
+        logging.getLogger("shoal").warning(plan.warning)
     return request.directories
 
 
@@ -94,20 +128,43 @@ found_mesh = create_mesh
 def _measure(
     weights: UserWeights, statistics: str | None, request: MeshRequest
 ) -> tuple[Measurements, Anchor]:
-    tensors = _shared(weights.tensors, statistics)
+    choices = _choices(sum(each.numel() for each in weights.tensors.values()), request)
+    is_exact = choices.recipe.is_exact
+    statistics = statistics or ("averaged" if is_exact else None)
+    tensors, constants = _shared(weights, statistics, is_exact=is_exact)
     flat = torch.cat([each.detach().float().cpu().flatten() for each in tensors.values()])
-    anchor = anchor_of([(name, tuple(each.shape)) for name, each in tensors.items()], flat)
+    shapes = [(name, tuple(each.shape)) for name, each in tensors.items()]
+    anchor = anchor_of(shapes, flat, is_exact=is_exact).with_constants(_encoded(constants))
     measured = Measurements(
         config=weights.config,
         schema=anchor.schema,
         files=weights.files,
         lora=weights.lora,
-        mesh={"budget": _budget(len(flat), request.mesh.get("local_steps"))},
+        mesh=choices.mesh,
+        recipe=replace(choices.recipe, averages_statistics=statistics == "averaged"),
         train=Defaults({"program": True, **({"base": str(weights.base)} if weights.base else {})}),
         own_address=own_address(),
         own_keys=own_keys(weights.config, {}),
     )
     return measured, anchor
+
+
+def _choices(size: int, request: MeshRequest) -> Choices:
+    """Choose the strategy and the size of the rounds for a model with this many parameters."""
+    named, why = request.strategy.get("strategy"), "exact rounds, which suit any program"
+    strategy = FEDAVG if named is None else named
+    if named is None and size > EXACT_PARAMETERS_MAX:
+        strategy, why = DELTA_LOG, "the model is too large for dense updates"
+    elif named is None and (own := sorted(request.mesh.keys() & {*OF_DELTA_LOG})):
+        strategy, why = DELTA_LOG, f"mesh.{own[0]} belongs to this strategy"
+    choices = Choices(Recipe(strategy=strategy)).with_reasons({"recipe.strategy": why})
+    if strategy == DELTA_LOG:
+        return choices.with_mesh("", budget=_budget(size, request.mesh.get("local_steps")))
+    steps = min(STEPS_MAX, USUAL_STEPS * math.ceil(max(1, size) / SMALL))
+    choices = choices.with_mesh("more for a larger model, to limit the traffic", local_steps=steps)
+    if named is None and not request.mesh.get("rounds"):
+        return choices.with_mesh("a program may train while others are offline", min_updates=1)
+    return choices
 
 
 def _budget(size: int, local_steps: object) -> float:
@@ -118,17 +175,48 @@ def _budget(size: int, local_steps: object) -> float:
     return MeshParameters().budget * min(max(longer, 1), LONGEST)
 
 
-def _shared(tensors: dict[str, torch.Tensor], statistics: str | None) -> dict[str, torch.Tensor]:
-    """Return the tensors that members share; raises UserError."""
-    running = [name for name in tensors if is_statistic(name)]
-    if running and statistics not in ("frozen", "local"):
+def _shared(
+    weights: UserWeights, statistics: str | None, *, is_exact: bool
+) -> tuple[dict[str, torch.Tensor], dict[str, torch.Tensor]]:
+    """Return the weights and the constants that members share; raises UserError."""
+    running = [name for name in weights.tensors if is_statistic(name)]
+    if statistics not in (None, *STATISTICS):
+        raise UserError(f"statistics must be one of {', '.join(STATISTICS)}")
+    if running and statistics not in STATISTICS[not is_exact :]:
         raise UserError(
-            f"running statistics such as {running[0]} cannot be aggregated. Pass "
-            'statistics="frozen" to keep those of a pretrained model, or statistics="local" to '
-            'give each member its own; with "local", recompute them with '
+            f"running statistics such as {running[0]} cannot be aggregated with the strategy "
+            f'{DELTA_LOG}. Pass statistics="frozen" to keep those of a pretrained model, or '
+            'statistics="local" to give each member its own; with "local", recompute them with '
             "torch.optim.swa_utils.update_bn after loading a checkpoint"
         )
-    shared = {n: each for n, each in tensors.items() if statistics != "local" or n not in running}
+    shared, constants = {}, dict(weights.constants)
+    for name, each in weights.tensors.items():
+        if statistics == "local" and name in running:
+            continue
+        if not is_exact and name in weights.untrained and not _fits_fixed_point(each):
+            constants[name] = each
+        else:
+            shared[name] = each
     if not shared:
         raise UserError("the model has no weights")
-    return shared
+    return shared, constants
+
+
+def _fits_fixed_point(tensor: torch.Tensor) -> bool:
+    largest = float(tensor.detach().abs().max())
+    return not largest or FIXED_POINT_MIN <= largest < max(FRACTION_BITS_BELOW)
+
+
+def _encoded(constants: Mapping[str, torch.Tensor]) -> dict[TensorSchema, bytes]:
+    """Return each constant's type and bytes, as safetensors stores them; raises UserError."""
+    copies = {name: each.detach().cpu().contiguous().clone() for name, each in constants.items()}
+    found = dict(deserialize(save(copies)))  # type: ignore[no-untyped-call]
+    try:
+        return {
+            TensorSchema(name, tuple(found[name]["shape"]), dtype=found[name]["dtype"]): bytes(
+                found[name]["data"]
+            )
+            for name in copies
+        }
+    except GossipError as error:
+        raise UserError(f"{error}; pass its name in local=[...]") from None

@@ -1,15 +1,19 @@
 """Create a mesh: measure, plan, and write a directory for each initial member."""
 
 import json
+from dataclasses import replace
 from typing import NamedTuple
 
 from shoal.gossip.anchor import Anchor
+from shoal.gossip.strategies.built_in import BUILT_IN
+from shoal.gossip.strategies.strategy import needs_only_sum
 from shoal.node.common.errors import PeerError, UserError
 from shoal.node.creation.data_budget import require_disjoint, with_earlier_spending
 from shoal.node.creation.measure import measure
 from shoal.node.creation.plan import MeshPlan, plan_mesh
 from shoal.node.creation.request import MeshRequest
 from shoal.node.identity.identity import Identity
+from shoal.node.settings import strategies
 from shoal.node.settings.node_settings import write_settings
 from shoal.node.storage.genesis import (
     Genesis,
@@ -36,9 +40,25 @@ def create_mesh(request: MeshRequest, *, dry_run: bool = False) -> CreatedMesh:
         measured, anchor = measure(request)
         require_disjoint(measured)
         plan = with_earlier_spending(plan_mesh(request, measured), request.settings.policy)
+        plan, anchor = with_strategy_class(plan, anchor)
     except (TrainingError, RecipeError) as error:
         raise UserError(str(error)) from None
     return CreatedMesh(plan, None if dry_run else write_mesh(plan, anchor))
+
+
+def with_strategy_class(plan: MeshPlan, anchor: Anchor) -> tuple[MeshPlan, Anchor]:
+    """Check the class of an exact strategy, and add its state to the anchor; raises UserError."""
+    recipe, name = plan.recipe, plan.recipe.strategy
+    if not recipe.is_exact:
+        return plan, anchor
+    strategy = strategies.build_strategy(name, recipe.strategy_options)
+    if plan.privacy and plan.privacy.masked_sums and not needs_only_sum(strategy):
+        raise UserError(strategies.NEEDS_UPDATES.format(name))
+    if name not in BUILT_IN:
+        recipe = replace(recipe, strategy_fingerprint=strategies.fingerprint(name, strategy))
+        if strategies.depends_on_cpu(name, recipe.strategy_options):
+            plan = plan._replace(warning=f'the strategy "{name}": {strategies.DEPENDS_ON_CPU}')
+    return plan._replace(recipe=recipe), anchor.with_state(strategy.state)
 
 
 def require_new(request: MeshRequest) -> None:

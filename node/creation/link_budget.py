@@ -96,5 +96,13 @@ def describe_dense(mesh: MeshParameters, members: int, parameters: int) -> str:
     )
 
 
+def describe_exact(mesh: MeshParameters, members: int, parameters: int, *, bits: int) -> str:
+    """Describe what members send in exact rounds."""
+    return (
+        f"a dense update of {parameters * bits / 8e6:.2g} MB is sent every "
+        f"{_steps(mesh.worked_out(members))}, to each of the other members"
+    )
+
+
 def _steps(mesh: MeshParameters) -> str:
     return f"{mesh.local_steps} steps" if mesh.local_steps > 1 else "step"

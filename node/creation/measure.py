@@ -10,7 +10,7 @@ from typing import Any
 import torch
 
 from shoal.gossip.anchor import Anchor
-from shoal.gossip.schema import ModelSchema, TensorSchema, choose_fraction_bits
+from shoal.gossip.schema import FLOAT32, ModelSchema, TensorSchema, choose_fraction_bits
 from shoal.node.common.memory import require_memory
 from shoal.node.common.own_address import own_address
 from shoal.node.common.progress import report_progress
@@ -44,7 +44,7 @@ def measure(request: MeshRequest) -> tuple[Measurements, Anchor]:
     workload, files, mesh, size, layers = workload_class.plan(chosen)
     config, is_pretrained = workload.settings.model, chosen.base is not None
     choices = Choices(workload.settings.recipe, mesh)
-    _, parameters = with_request(request, choices, is_pretrained)
+    planned, parameters = with_request(request, choices, is_pretrained)
     require_memory(size)
     by_source = {source: read_source(workload, source) for source in dict.fromkeys(chosen.sources)}
     data = [by_source[source] for source in chosen.sources]
@@ -53,7 +53,7 @@ def measure(request: MeshRequest) -> tuple[Measurements, Anchor]:
     report_progress("creating the initial weights")
     model: Any = workload.build(request.seed)
     require_memory(model.size)
-    anchor = first_anchor(model)
+    anchor = first_anchor(model, is_exact=planned.recipe.is_exact)
     if request.dp is None:
         model.use_bfloat16_if_faster()
         seam.use_bfloat16_kernels(model)
@@ -155,13 +155,19 @@ def step_seconds(
     return seconds
 
 
-def first_anchor(model: FlatModel) -> Anchor:
+def first_anchor(model: FlatModel, *, is_exact: bool = False) -> Anchor:
     """Convert a model's weights to an anchor. Raises TrainingError if they are out of range."""
-    return anchor_of(model.names_and_shapes(), model.flat.detach(), model.frozen_tensors)
+    return anchor_of(
+        model.names_and_shapes(), model.flat.detach(), model.frozen_tensors, is_exact=is_exact
+    )
 
 
 def anchor_of(
-    named: Sequence[tuple[str, tuple[int, ...]]], flat: torch.Tensor, frozen: int = 0
+    named: Sequence[tuple[str, tuple[int, ...]]],
+    flat: torch.Tensor,
+    frozen: int = 0,
+    *,
+    is_exact: bool = False,
 ) -> Anchor:
     """Like `first_anchor`, for a flat vector of these tensors. `frozen` is as in ModelSchema."""
     if len(flat) > PARAMETERS_MAX:
@@ -172,6 +178,9 @@ def anchor_of(
     pieces = torch.split(flat, [math.prod(shape) for _, shape in named])
     tensors: list[TensorSchema] = []
     for (name, shape), piece in zip(named, pieces, strict=True):
+        if is_exact and piece.isfinite().all():
+            tensors.append(TensorSchema(name, tuple(shape), dtype=FLOAT32))
+            continue
         try:
             is_frozen = len(tensors) >= len(named) - frozen
             bits = choose_fraction_bits(float(piece.abs().max()), is_frozen=is_frozen)

@@ -5,7 +5,7 @@ from dataclasses import asdict, dataclass, field, fields, replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from shoal.gossip.rule.mesh_parameters import MeshParameters
+from shoal.gossip.rule.mesh_parameters import OF_DELTA_LOG, MeshParameters
 from shoal.gossip.schema import ModelSchema
 from shoal.node.common.addresses import bracketed, everywhere
 from shoal.node.common.errors import UserError
@@ -17,6 +17,7 @@ from shoal.node.settings.policy import require_policy
 from shoal.node.settings.presets import check_names, with_preset
 from shoal.recipe.choose import BY_USER, Choices, with_settings
 from shoal.recipe.recipe import Recipe, RecipeError
+from shoal.recipe.strategy import require_effect, with_strategy
 from shoal.training.lora import Lora
 from shoal.training.privacy.fingerprints import Fingerprint
 from shoal.training.privacy.plan import FULL_BATCH_MESH, plan_spending, with_full_batch
@@ -84,12 +85,14 @@ class MeshPlan(NamedTuple):
     access: Access
     disclosed: Disclosed
     recipe: Recipe
+    warning: str = ""
 
 
 def plan_mesh(request: MeshRequest, measured: Measurements) -> MeshPlan:
     """Decide the mesh parameters and each node's settings. May also raise TrainingError."""
     proposed = Choices(measured.recipe, measured.mesh)
     choices, parameters = with_request(request, proposed, measured.is_pretrained)
+    is_exact = choices.recipe.is_exact
     if request.budget is not None:
         values = measured.schema.trainable.layout.total
         parameters = with_budget(
@@ -99,10 +102,12 @@ def plan_mesh(request: MeshRequest, measured: Measurements) -> MeshPlan:
     if request.dp is not None:
         before = asdict(parameters)
         privacy, parameters, spending = _with_dp(request, request.dp, parameters, measured)
+        if is_exact:
+            parameters = replace(parameters, **{name: before[name] for name in OF_DELTA_LOG})
         planned = (name for name, each in asdict(parameters).items() if each != before[name])
         choices = choices.with_reasons({f"mesh.{name}": BY_PRIVACY_PLAN for name in planned})
     if privacy is not None:
-        if parameters.ends and "weighted" not in request.privacy_table:
+        if (parameters.ends or is_exact) and "weighted" not in request.privacy_table:
             privacy = replace(privacy, weighted=not privacy.has_budget)
         if parameters.ends and "sum_metrics" not in request.privacy_table:
             # The sample size says about as much about the members' sizes as their weights do.
@@ -117,6 +122,9 @@ def plan_mesh(request: MeshRequest, measured: Measurements) -> MeshPlan:
     disclosed.require("config", measured.own_keys)
     sizes = announced_sizes(measured.sizes or [SHARD_TOKENS] * request.nodes, disclosed, parameters)
     nodes = [_plan_node(request, measured, index, size) for index, size in enumerate(sizes)]
+    if ":" in choices.recipe.strategy:
+        consent = {"train.strategy": choices.recipe.strategy}
+        nodes = [each._replace(settings={**each.settings, **consent}) for each in nodes]
     return MeshPlan(
         request.directory,
         nodes,
@@ -151,18 +159,24 @@ def with_request(
     has_epochs = "epochs" in choices.mesh or values.get("epochs")
     may_end = privacy is None or (not privacy.has_budget and choices.recipe.fine_tunes)
     ends = values.get("ends", bool(has_epochs or (is_pretrained and not is_open_ended)) and may_end)
+    if values.get("rounds"):
+        if request.mesh.get("ends") or request.mesh.get("epochs"):
+            raise UserError(
+                "a run ends after its rounds or after its epochs; give only one of them"
+            )
+        ends = False
     if ends and not may_end:
         raise UserError(f"--epochs (mesh.ends) cannot be used {_why_no_epochs(request)}")
     if problems := MeshParameters(**values).problems():
         raise UserError(f"{request.origin}: [mesh] {problems[0]}")
+    has_link_budget, is_secure = request.budget is not None, bool(privacy and privacy.masked_sums)
+    mode = {"has_budget": request.dp is not None, "is_secure": is_secure}
     try:
+        choices = with_strategy(choices, request.strategy, **mode)
+        given = {**request.mesh, **({"budget": request.budget} if has_link_budget else {})}
+        require_effect(choices.recipe.strategy, given, is_secure=is_secure)
         choices = with_settings(
-            choices,
-            request.mesh,
-            ends=ends,
-            has_link_budget=request.budget is not None,
-            has_budget=request.dp is not None,
-            is_secure=privacy is not None and privacy.masked_sums,
+            choices, request.mesh, ends=ends, has_link_budget=has_link_budget, **mode
         )
     except RecipeError as error:
         raise UserError(f"{request.origin}: {error}") from None

@@ -12,6 +12,7 @@ from shoal.node.settings.node_settings import Settings, TrainSettings, load_sett
 from shoal.node.settings.policy import privacy_table
 from shoal.node.settings.presets import Preset, check_names, with_preset
 from shoal.recipe.recipe import Recipe
+from shoal.recipe.strategy import FIELDS as STRATEGY_FIELDS
 from shoal.training.errors import TrainingError
 from shoal.training.privacy.settings import Privacy
 
@@ -57,10 +58,22 @@ class MeshRequest:
         return {**self.preset.mesh, **self._flags_of("mesh")}
 
     @property
-    def recipe(self) -> dict[str, Any]:
-        """The fields of the recipe that the user set."""
+    def _recipe_table(self) -> dict[str, Any]:
         table = {**self.preset.recipe, **self._flags_of("recipe")}
         check_names(f"{self.origin}: [recipe] ", table, asdict(Recipe()))
+        return table
+
+    @property
+    def recipe(self) -> dict[str, Any]:
+        """The fields of the recipe that the user set, except those of `strategy`."""
+        return {name: it for name, it in self._recipe_table.items() if name not in STRATEGY_FIELDS}
+
+    @property
+    def strategy(self) -> dict[str, Any]:
+        """The fields of the recipe that the user set to choose a strategy (recipe/strategy.py)."""
+        table = {name: it for name, it in self._recipe_table.items() if name in STRATEGY_FIELDS}
+        if options := self._flags_of("strategy"):
+            table["strategy_options"] = {**table.get("strategy_options", {}), **options}
         return table
 
     @property
@@ -101,7 +114,7 @@ class MeshRequest:
     @cached_property
     def node_flags(self) -> dict[str, object]:
         """The flags that belong in node.toml."""
-        shared = ("mesh.", "privacy.", "access.", "recipe.")
+        shared = ("mesh.", "privacy.", "access.", "recipe.", "strategy.")
         flags = {name: value for name, value in self.flags.items() if not name.startswith(shared)}
         check_names("--set ", flags, setting_names())
         return flags

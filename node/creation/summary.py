@@ -1,13 +1,16 @@
 """What `shoal init` prints about a plan or a new mesh."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import asdict
+from functools import partial
 from typing import Any
 
+from shoal.gossip.masking.ring import WIDE
+from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.node.common.addresses import is_loopback
 from shoal.node.common.memory import gib, needed_bytes
 from shoal.node.creation.create import CreatedMesh
-from shoal.node.creation.link_budget import describe_dense, describe_sparse
+from shoal.node.creation.link_budget import describe_dense, describe_exact, describe_sparse
 from shoal.node.creation.plan import MeshPlan
 from shoal.node.settings.node_settings import TrainSettings
 from shoal.node.settings.policy import access_text
@@ -26,7 +29,11 @@ def summary_facts(created: CreatedMesh) -> dict[str, Any]:
         if genesis
         else [None] * len(plan.nodes)
     )
+    describe: Callable[[MeshParameters, int, int], str]
     describe = describe_dense if privacy and privacy.masked_sums else describe_sparse
+    if plan.recipe.is_exact:
+        bits = WIDE if privacy and privacy.masked_sums else plan.recipe.update_bits
+        describe = partial(describe_exact, bits=bits)
     return {
         "mesh_id": genesis and genesis.mesh_id.hex(),
         "nodes": [
@@ -66,6 +73,7 @@ def summary_lines(created: CreatedMesh) -> list[str]:
         ("access", facts["access"]),
         ("shares", f"{', '.join(facts['discloses'])} (see docs/privacy.md)"),
         ("wait", _wait(plan)),
+        ("note", plan.warning),
         *((name, facts[name]) for name in ("end", "layers")),
         ("memory", f"{memory}, with {savings} under [train]" if savings else memory),
         ("cores", threads if facts["threads"] > 1 else ""),
@@ -117,6 +125,8 @@ def _wait(plan: MeshPlan) -> str:
 
 
 def _end(plan: MeshPlan) -> str:
+    if rounds := plan.parameters.rounds:
+        return f"after {rounds} round{'s' * (rounds > 1)}; `shoal parameters` can change that"
     if not plan.parameters.ends:
         return ""
     sizes = [node.size for node in plan.nodes]

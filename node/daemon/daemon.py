@@ -28,6 +28,7 @@ from shoal.consensus.ledger.members import MemberRecord
 from shoal.gossip.anchor import Anchor
 from shoal.gossip.delta import COUNTER_MAX
 from shoal.gossip.relay.settled import SettledState
+from shoal.gossip.rule.exact import ExactRule
 from shoal.node.common.addresses import is_loopback
 from shoal.node.common.disk_fault import disk_fault
 from shoal.node.common.errors import NO_SPACE, OK, UserError
@@ -60,6 +61,7 @@ from shoal.node.settings.policy import require_policy
 from shoal.node.storage.certified_checkpoint import read_anchor
 from shoal.node.storage.checkpoints import CheckpointStore
 from shoal.node.storage.database import Database
+from shoal.node.storage.frame_files import FILE_BYTES_MIN, FrameFiles
 from shoal.node.storage.genesis import Genesis, load_genesis
 from shoal.node.telemetry.prometheus import MetricsServer, serve_metrics
 from shoal.node.telemetry.run_events import Tracker
@@ -79,7 +81,7 @@ BUDGET_IN_NODE = (
 ENDLESS = (
     "--until-done needs a run with an end, but this mesh trains until it is "
     "stopped. Start the node without it, or create a mesh with `shoal init "
-    "--epochs N`"
+    "--epochs N`, or with an exact strategy and --rounds N"
 )
 
 
@@ -133,16 +135,19 @@ async def open_node(settings: Settings) -> Opened:
     identity = Identity.load(directory / "identity.key")
     genesis, genesis_anchor, tokenizer = load_genesis(directory / "genesis")
     require_policy(settings.policy, genesis.privacy, genesis.access)
+    rule = genesis.rule_with_weights(directory / "genesis", settings.train.strategy)
     # Audits and followers need the newest checkpoint and those that it was computed from.
-    settings = _keeping_whole(settings, 1 + len(genesis.rule.looks_back_to(COUNTER_MAX)))
+    settings = _keeping_whole(settings, 1 + len(rule.looks_back_to(COUNTER_MAX)))
     database = Database(directory / "safety.db")
     try:
         rows = await database.load_rows()
         replica = restore_replica(settings, identity, _first_ledger(genesis), rows)
         mesh = ParametersInForce(genesis.parameters, replica)
         anchor, settled = newest_state(directory, genesis, genesis_anchor, tokenizer)
+        is_large = rule.is_exact and rule.frame_bytes_max() >= FILE_BYTES_MIN
         model = SharedModel(
-            rule=genesis.rule_with_weights(directory / "genesis"),
+            rule=rule,
+            files=FrameFiles(directory / "updates") if is_large else None,
             me=identity.node_id,
             mesh_id=genesis.mesh_id,
             mesh=mesh.now,
@@ -229,7 +234,9 @@ async def run_node(
         if child is not None:
             trainer = TrainerProcess(child, parameters)
             steps = opened.spent.get("steps", [])
-            prepare = partial(worker_configuration, settings, opened.genesis, steps)
+            rule = opened.model.rule
+            mu = rule.strategy.proximal_mu if isinstance(rule, ExactRule) else 0.0
+            prepare = partial(worker_configuration, settings, opened.genesis, steps, mu)
             configuration = await aside(prepare, None)
             if opened.genesis.budget is not None:
                 configuration = {**configuration, "account": _account(opened.node, trainer)}
@@ -267,7 +274,7 @@ def newest_state(
 
 
 def worker_configuration(
-    settings: Settings, genesis: Genesis, spent: Sequence[Any] = ()
+    settings: Settings, genesis: Genesis, spent: Sequence[Any] = (), proximal_mu: float = 0.0
 ) -> Mapping[str, Any]:
     """Return the configuration of the training process; raises UserError.
 
@@ -275,10 +282,11 @@ def worker_configuration(
 
     Args:
         spent: The steps that count against the privacy budget (training/privacy/budget.py).
+        proximal_mu: The strategy's factor of the proximal term.
     """
     train, mesh, chosen = settings.train, genesis.parameters, settings.train.model_fields_set
     if train.program:
-        return {"program": _program(settings, genesis)}
+        return {"program": {**_program(settings, genesis), "proximal_mu": proximal_mu}}
     sizes = [member.shard_tokens for member in genesis.initial_members]
     return {
         **train.model_dump(include=set(TrainingOptions.model_fields)),
@@ -291,6 +299,7 @@ def worker_configuration(
         "augment": train.augment if "augment" in chosen else genesis.recipe.augment,
         "learning_rate": mesh.learning_rate,
         "muon_scale": mesh.muon_scale,
+        "proximal_mu": proximal_mu,
         "warmup_tokens": mesh.warmup_tokens,
         "schedule_tokens": mesh.schedule_tokens,
         "residual": place_of_residual(train, genesis),
@@ -330,6 +339,7 @@ def _program(settings: Settings, genesis: Genesis) -> Mapping[str, Any]:
         ),
         "example_tokens": train.sequence if genesis.workload.unit == "tokens" else 1,
         "batch": defaults.get("batch", train.batch),
+        "averages_statistics": genesis.recipe.averages_statistics,
         "hides_size": genesis.privacy is not None,
     }
 

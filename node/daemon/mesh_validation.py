@@ -305,7 +305,7 @@ class MeshValidation:
         is_training = state.facts.state == "training" and not state.awaits_program
         # A node that is still reading its data may find more of it, which resumes the run.
         may_resume = state.facts.state == "starting" and state.announces_size
-        if not self._is_over() or is_training or may_resume or model.tally.updates():
+        if not self._is_over() or is_training or may_resume or model.has_updates:
             return 0
         return model.height if self._directory(model.height).is_dir() else 0
 

@@ -16,6 +16,7 @@ from typing import Any
 
 import structlog
 
+from shoal.compression.blob import Blob
 from shoal.consensus.ledger.epochs import join_links
 from shoal.consensus.replica import Replica
 from shoal.gossip.delta import DeltaReference
@@ -123,13 +124,7 @@ class Node:
         secrets = masking.Masker(
             identity.node_id, draw=os.urandom, shared_with=identity.shared_with
         )
-        sender = sender_of(
-            model.tally,
-            secrets,
-            stored.facts.sequence,
-            # Rounded, because two sums that differ by one member reveal its size.
-            lambda: coarse(self.state.shard_tokens),
-        )
+        sender = sender_of(model.tally, secrets, stored.facts.sequence, self._weight)
         self.publisher = Publisher(
             identity, model, sender, stored.facts, self._worker.certain, self.state.disclosed
         )
@@ -146,6 +141,19 @@ class Node:
         first = settings.node.directory / "genesis" / "anchor.bin"
         self.holdings = open_holdings(settings, anchor_bytes=size, meters=self.meters)
         self.genesis = ServedGenesis(genesis, stored.tokenizer, anchor=first, meters=self.meters)
+
+    def _weight(self) -> int:
+        """Return this node's number of examples, as far as the mesh may weight it by them."""
+        state, privacy = self.state, self._genesis.privacy
+        if not self._genesis.recipe.is_exact:
+            # Rounded, because two sums that differ by one member reveal its size.
+            return coarse(state.shard_tokens)
+        if privacy is not None and not privacy.weighted:
+            return 1
+        of_program = state.trainer.program_size if state.trainer else 0
+        if of_program and state.unit == "tokens":
+            return of_program * self._settings.train.sequence
+        return of_program or state.shard_tokens
 
     def _step(self, now: float, event: Event) -> list[Effect]:
         effects = self.member.step(now, event)
@@ -259,6 +267,18 @@ class Node:
         # delta of a slow model would follow a pause, and get a checkpoint of its own.
         so_far = asyncio.get_running_loop().time() - facts.began_at if self.is_busy else 0.0
         return facts.round_seconds or so_far
+
+    @property
+    def last_round_s(self) -> float:
+        return self.state.facts.round_seconds
+
+    @property
+    def stopped_members(self) -> frozenset[bytes]:
+        state = self.state
+        is_idle = state.has_stopped_training or state.awaits_program
+        return frozenset(filter(state.has_stopped.get, state.has_stopped)) | (
+            {state.node_id} if is_idle else frozenset()
+        )
 
     @property
     def slow_wait_s(self) -> float:
@@ -378,6 +398,7 @@ class Node:
             directory=self._settings.node.directory,
             tell=self.rows.tell,
             privacy=self._genesis.budget,
+            is_secure=self._genesis.is_secure,
             recipe=self._genesis.recipe,
             labels=len(self._genesis.workload.labels),
             remember=self._database.put_meta,
@@ -388,12 +409,14 @@ class Node:
             presence=self.state.presence,
             why_withheld=self.state.why_withheld,
         )
-        try:
-            await rounds.run()
-        except TrainingFailed as error:
-            # The node keeps relaying and voting; the mesh only loses its data.
-            self.state.facts.state = f"failed: {error}"
-            log.error("training.failed", why=str(error))
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self.publisher.send_unsent(rounds.may_send_unsent))
+            try:
+                await rounds.run()
+            except TrainingFailed as error:
+                # The node keeps relaying and voting; the mesh only loses its data.
+                self.state.facts.state = f"failed: {error}"
+                log.error("training.failed", why=str(error))
 
     async def _evaluate_initial_model(self, trainer: TrainerProcess) -> None:
         # Warm-up rounds give an early first checkpoint, which an evaluation would delay.
@@ -414,7 +437,7 @@ class Node:
 
     # --- what others ask for (server.Backend) -----------------------------------------------------
 
-    async def delta_blob(self, member: bytes, sequence: int, delta_id: bytes) -> bytes | None:
+    async def delta_blob(self, member: bytes, sequence: int, delta_id: bytes) -> Blob | None:
         """Return a stored delta, or None."""
         (blob,) = await self._model.deltas.blobs([DeltaReference(member, sequence, delta_id)])
         return blob

@@ -10,7 +10,9 @@ import structlog
 
 from shoal.gossip.delta import DeltaHeader, make_delta
 from shoal.gossip.errors import DeltaError
-from shoal.gossip.rule.senders import Draft, Sender
+from shoal.gossip.rule.exact_senders import ExactSender
+from shoal.gossip.rule.rule import Draft
+from shoal.gossip.rule.senders import Sender
 from shoal.node.daemon.round_facts import RoundFacts
 from shoal.node.daemon.shared_model import SharedModel
 from shoal.node.identity.identity import Identity
@@ -62,6 +64,25 @@ class Publisher:
         with suppress(TimeoutError):
             async with asyncio.timeout(min(limit_s, POLL_S)):
                 await self.model.wait_for_change()
+
+    async def send_unsent(self, may_send: Callable[[], bool]) -> None:
+        """In exact rounds, publish earlier training whenever `may_send`, until cancelled."""
+        if not isinstance(sender := self.sender, ExactSender):
+            return
+        await self.certain.wait()
+        while True:
+            terms = self.model.terms
+            if sender.has_unsent and sender.can_send(terms) and self._is_member and may_send():
+                try:
+                    if draft := await self.model.compute(partial(sender.next_delta, terms)):
+                        await self.publish(draft, Stages())
+                except DeltaError as error:
+                    log.warning("round.refused", round=self.facts.sequence, why=str(error))
+            await self.wait_for_change()
+
+    @property
+    def _is_member(self) -> bool:
+        return self.identity.node_id in self.model.terms.members
 
     async def send_keys(self, *, trains: bool, length: Callable[[], int]) -> None:
         """Publish secure-aggregation keys after each checkpoint, if required, until cancelled.

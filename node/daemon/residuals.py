@@ -1,9 +1,8 @@
 """Where the error-feedback residual is kept: in the node's memory or on the trainer's GPU."""
 
-from shoal.compression.codec import encode
 from shoal.compression.vectors import Array, norm
-from shoal.gossip.rule.rule import Change, Expired
-from shoal.gossip.rule.senders import Draft, Sender
+from shoal.gossip.rule.rule import Change, Draft, Expired
+from shoal.gossip.rule.senders import Sender, sparse_draft
 from shoal.gossip.weighting.delta_terms import DeltaTerms
 from shoal.node.daemon.shared_model import SharedModel
 from shoal.node.daemon.trainer import RoundResult, TrainerProcess
@@ -80,7 +79,7 @@ class InTrainer:
             with stages("compress"):
                 layout = self._model.schema.trainable.layout
                 kept = self._trainer.sparse_delta(layout, terms.kept_per_chunk)
-                return Draft(encode(kept), terms.height, result.steps, result.tokens, kept)
+                return sparse_draft(kept, terms, result.steps, result.tokens)
 
         return await self._model.compute(work)
 

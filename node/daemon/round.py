@@ -25,12 +25,13 @@ from shoal.compression.select import NonFiniteError
 from shoal.gossip.delta import DeltaHeader
 from shoal.gossip.errors import DeltaError
 from shoal.gossip.masking.groups import MEMBERS_MIN
-from shoal.gossip.rule.rule import Change, Expired, Summed
-from shoal.gossip.rule.senders import KEYS_TOKENS
+from shoal.gossip.rule.rule import KEYS_TOKENS, Change, Expired, Summed
 from shoal.gossip.weighting.barrier import Barrier
 from shoal.gossip.weighting.batch_sizes import applied_factors, batch_factors
 from shoal.gossip.weighting.pace import Pace
+from shoal.node.daemon.exact_rounds import ExactRounds
 from shoal.node.daemon.local_weights import LocalWeights
+from shoal.node.daemon.lost_updates import LostUpdates
 from shoal.node.daemon.privacy_spent import PrivacySpent
 from shoal.node.daemon.publisher import Publisher
 from shoal.node.daemon.residuals import InNode, InTrainer
@@ -79,6 +80,7 @@ class RoundLoop:
         span: Callable[[], Span],
         begun: Callable[[], Awaitable[None]],
         recipe: Recipe = Recipe(),  # noqa: B008 - it is immutable
+        is_secure: bool = False,
         labels: int = 0,
         shards: Callable[[], Mapping[bytes, int]] = dict,
         dominant_labels: Callable[[], Collection[str] | None] = tuple,
@@ -96,7 +98,10 @@ class RoundLoop:
         self._me = publisher.identity.node_id
         self._model = model = publisher.model
         self._trainer = trainer
-        self._train, self._max_rounds = train, train.max_rounds
+        self._train, self._is_secure, self._lost = train, is_secure, LostUpdates(trainer)
+        self._exact = (
+            ExactRounds(publisher, trainer, directory, presence) if recipe.is_exact else None
+        )
         self._local = LocalWeights(self._sender, model, trainer, train, directory)
         self._tell = tell
         self._privacy, self._is_full_batch = privacy, privacy is not None and privacy.full_batch
@@ -134,6 +139,8 @@ class RoundLoop:
         The loop idles while the run is at its end.
         """
         self.facts.state = "waiting for membership"
+        if self._exact:
+            await self._exact.resume()
         await self._model.wait_until_member(self._me)
         await self._wait_for_min_members()
         await self._wait_for_policy()
@@ -148,7 +155,7 @@ class RoundLoop:
         with suppress(TimeoutError):
             async with asyncio.timeout(CERTAIN_S):
                 await self._publisher.certain.wait()
-        while self._rounds_published < (self._max_rounds or math.inf):
+        while self._rounds_published < self._max_rounds:
             while not self._in_flight:
                 await self._wait_for_policy()
                 await (self._idle() if self._run_is_complete else self._wait_for_turn())
@@ -168,17 +175,37 @@ class RoundLoop:
             if frame_bytes:
                 await self._local.save(self.facts.sequence)
             self._accounted = result.round
-            await self._wait_for_deltas()
-            if self._sender.starts_each_round or self._peer_updates.is_set():
-                with stages("rebase"):
-                    await self._start_from_anchor(result.round)
-            self._order_rounds()
+            if not self._exact:
+                await self._continue_after(result, stages)
+            elif not frame_bytes:
+                await self._exact.store_unsent()
             self._record_round(result, frame_bytes, stages)
+        if self._exact and self._trainer.ready.get("is_program"):
+            # The program ends with the result of its last round.
+            await self._wait_for_turn()
         await self._finish()
+
+    async def _continue_after(self, result: RoundResult, stages: Stages) -> None:
+        await self._wait_for_deltas()
+        if self._sender.starts_each_round or self._peer_updates.is_set():
+            with stages("rebase"):
+                await self._start_from_anchor(result.round)
+        self._order_rounds()
+
+    @property
+    def _max_rounds(self) -> float:
+        """The limit of this node's own rounds. Exact rounds are counted by the mesh instead."""
+        limits = self._train.max_rounds, 0 if self._exact else self._model.mesh().rounds
+        return min(filter(None, limits), default=math.inf)
+
+    def may_send_unsent(self) -> bool:
+        """Whether earlier training may be sent now, since no round in progress would add to it."""
+        is_idle = not self._in_flight or self._trainer.awaits_program or self._trainer.has_failed
+        return is_idle and not self._is_held_back()
 
     @property
     def _min_members(self) -> int:
-        needs_sum = self._is_full_batch and not self._sender.starts_each_round
+        needs_sum = self._is_full_batch and self._is_secure
         return max(self._model.mesh_now.min_members, MEMBERS_MIN if needs_sum else 0)
 
     async def _wait_for_min_members(self) -> None:
@@ -211,12 +238,16 @@ class RoundLoop:
             await self._publisher.publish(draft, stages)
         except NonFiniteError:
             log.error("round.skipped", round=result.round, why="its delta is not finite")
+            self._lost.refused("its values are not finite")
         except DeltaError as error:
             # Peers would reject it too: a step is out of range, or the membership has ended.
             log.error("round.refused", round=facts.sequence, why=str(error))
-            if (what := f"an update was discarded: {error}") not in self._trainer.fallbacks:
-                self._trainer.fallbacks.append(what)
+            # An exact round's sender keeps the update, and sends it again.
+            if self._exact:
+                return 0
+            self._lost.refused(str(error))
         else:
+            self._lost.published(draft.kept)
             facts.frame_bytes += len(draft.frame)
             facts.values_kept += size if draft.sparse is None else len(draft.sparse.indices)
             facts.values_dense += size
@@ -269,6 +300,8 @@ class RoundLoop:
 
     async def _idle(self) -> None:
         """Idle until the run is extended, then resume from the mesh's current weights."""
+        if self._exact:
+            await self._start_from_anchor()
         await self._finish()
         while self._run_is_complete:
             await self._publisher.wait_for_change()
@@ -294,6 +327,8 @@ class RoundLoop:
             if not wait_s and self._may_train(order):
                 await self._start_from_anchor()
                 return self._send(self._next_order()) if is_lockstep else self._order_rounds()
+            if self._exact:
+                self._exact.note_awaited()
             await self._publisher.wait_for_change(
                 wait_s or self._wait_for_slower_s(order) or math.inf
             )
@@ -317,6 +352,8 @@ class RoundLoop:
     def _may_train(self, order: RoundOrder) -> bool:
         if self._why_withheld():
             return False
+        if self._exact:
+            return not (self._in_flight or order.is_over) and self._exact.may_train()
         if order.waits & (Wait.SUM | Wait.BEHIND):
             # A full-batch step is taken only if its delta can be sent at once.
             is_held = Wait.BEHIND in order.waits and self._is_held_back(is_quiet=True)
@@ -349,8 +386,11 @@ class RoundLoop:
     @property
     def _run_is_complete(self) -> bool:
         """Whether the run has reached its end, counting the rounds that are in progress."""
-        if self._privacy is None or not self._is_full_batch:
-            return self._next_order().is_over
+        is_over = self._next_order().is_over
+        if self._exact:
+            is_over = is_over and self._model.tally.is_applied()
+        if is_over or self._privacy is None or not self._is_full_batch:
+            return is_over
         model, steps = self._model, self._model.mesh_now.local_steps
         share = self._train.reserved_share if len(model.terms.members) == 1 else 0.0
         reserved = int(share * self._privacy.steps / steps) * steps
@@ -367,7 +407,10 @@ class RoundLoop:
                 await asyncio.wait((result,), timeout=PROGRAM_QUIET * min(self._round_seconds))
             while not result.done():
                 await asyncio.wait((result, updates), return_when=asyncio.FIRST_COMPLETED)
-                if self._trainer.in_last_step:
+                if self._exact and not self._trainer.ready.get("is_program"):
+                    # An exact round keeps its starting weights. A program may not have begun yet.
+                    await asyncio.wait((result,))
+                elif self._trainer.in_last_step:
                     # New starting weights would arrive too late for this round and would delay the
                     # next ones, which are more recent.
                     await asyncio.wait((result,))
@@ -389,6 +432,8 @@ class RoundLoop:
     def _is_held_back(self, *, is_quiet: bool = False) -> bool:
         if not self._publisher.certain.is_set() or self._why_withheld():
             return True
+        if self._exact and self._next_order().is_over:
+            return True
         if self._model.index.pending_of(self._me) < OWN_PENDING_MAX:
             return False
         if not is_quiet:
@@ -408,12 +453,15 @@ class RoundLoop:
         is_program = self._trainer.ready.get("is_program")
         with_frozen = self._is_first_start or self._local.needs_starts or is_program
         self._is_first_start = False
+        # The run's result, without any training that came too late for it.
+        is_final = self._exact and self._next_order().is_over
 
         def fill() -> float:
             began = time.perf_counter()
-            if with_frozen and self._model.schema.frozen:
+            if is_final or (with_frozen and self._model.schema.frozen):
                 self._model.live.write_weights(slot)
-            self._residual.write_start(slot)
+            if not is_final:
+                self._residual.write_start(slot)
             return time.perf_counter() - began
 
         took_s = await self._model.compute(fill)
@@ -433,7 +481,8 @@ class RoundLoop:
             tokens=model.tokens,
             in_flight=self._in_flight,
             outer_rate=model.terms.alpha,
-            is_secure=not self._sender.starts_each_round,
+            is_secure=self._is_secure,
+            rounds=model.terms.rounds or 0,
             is_full_batch=self._is_full_batch,
             labels=self._labels,
             dominant_labels=self._dominant_labels(),
@@ -446,7 +495,7 @@ class RoundLoop:
 
     def _order_rounds(self) -> None:
         """Keep the training process busy: one round runs while the next is queued."""
-        while self._rounds_published + self._in_flight < (self._max_rounds or math.inf):
+        while self._rounds_published + self._in_flight < self._max_rounds:
             order = self._next_order()
             # Only `_wait_for_turn` can tell whether a member is behind.
             if Wait.BEHIND in order.waits or order.is_over or not self._may_train(order):
@@ -463,6 +512,7 @@ class RoundLoop:
         model.short_steps, self._batch = order.short_steps, order.batch
         facts.step_tokens, facts.full_step_tokens = order.step_tokens, order.full_step_tokens
         facts.ordered_at = self._loop.time()
+        facts.awaited = () if self._exact else facts.awaited
         self._ordered += 1
         self._in_flight += 1
         if order.is_warmup:

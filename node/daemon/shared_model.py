@@ -14,6 +14,7 @@ from typing import Any, NamedTuple, TypeVar
 
 import structlog
 
+from shoal.compression.blob import Blob
 from shoal.compression.codec import SparseDelta
 from shoal.compression.frame import FrameError
 from shoal.consensus.ledger.records import Checkpoint, parse_operation
@@ -24,6 +25,7 @@ from shoal.gossip.relay.delta_index import DeltaIndex
 from shoal.gossip.relay.settled import SettledState
 from shoal.gossip.relay.topology import is_large
 from shoal.gossip.rule.mesh_parameters import MeshParameters, most_kept_per_chunk
+from shoal.gossip.rule.outer_step import STRATEGY_FAILED
 from shoal.gossip.rule.rule import Change, Cut, Earlier, Outcome, Roster, Rule
 from shoal.gossip.schema import ModelSchema
 from shoal.gossip.weighting.delta_terms import (
@@ -35,6 +37,7 @@ from shoal.node.member.jobs import MissingDeltas
 from shoal.node.storage.certified_checkpoint import cut_of
 from shoal.node.storage.database import Database
 from shoal.node.storage.delta_store import DeltaStore
+from shoal.node.storage.frame_files import FrameFiles
 from shoal.recipe.next_round import is_warming_up, round_parameters
 from shoal.recipe.run_plan import RunPlan
 
@@ -44,6 +47,8 @@ T = TypeVar("T")
 # Maximum size of deltas that wait for their height to be committed here; others are fetched
 # again later.
 WAITING_BYTES_MAX = 64 << 20
+# Those that are stored as files are limited to this many of each member instead.
+WAITING_FILES_MAX = 4
 # A sparse delta of up to this size takes about a millisecond to add, and handing it to a thread and
 # back would add half as much again.
 INLINE_BYTES = 128 << 10
@@ -80,12 +85,13 @@ class SharedModel:
         read_anchor: Callable[[int], Anchor],
         run_plan: RunPlan = RunPlan(),  # noqa: B008 - it is immutable
         inline_bytes: int = 0,
+        files: FrameFiles | None = None,
     ) -> None:
         """Take ownership of `committed`, which becomes the live anchor and is changed in place.
 
         `read_anchor` loads the anchor of a height from disk and raises OSError, GossipError or
         PeerError. While frames cannot exceed `inline_bytes`, deltas are added on the event loop
-        whenever the model's thread is idle.
+        whenever the model's thread is idle. `files` stores large deltas.
         """
         self.mesh_id = mesh_id
         self.mesh = mesh
@@ -109,7 +115,9 @@ class SharedModel:
         self._checking: dict[tuple[DeltaReference, ...], asyncio.Event] = {}
         self._changed = asyncio.Condition()
         self._waiting: dict[bytes, Delta] = {}
-        self.deltas = DeltaStore(database, self._parse_own)
+        self.deltas = DeltaStore(database, self._parse_own, files)
+        # What went wrong in the newest exact round, for the status.
+        self.problems: Sequence[str] = ()
         # Whether this node has computed a candidate, as only validators do.
         self._attests = False
         self._cuts: Earlier = {}
@@ -149,6 +157,11 @@ class SharedModel:
     def tokens(self) -> int:
         """Tokens that all members have trained the live anchor on."""
         return self.terms.tokens + sum(header.tokens for header in self.tally.updates())
+
+    @property
+    def has_updates(self) -> bool:
+        """Whether a checkpoint is still to come even if the run has ended."""
+        return bool(self.tally.updates()) and not self.rule.is_exact
 
     def has_committed(self, tokens: int) -> bool:
         """Whether the newest checkpoint has been trained on at least this many tokens."""
@@ -224,7 +237,7 @@ class SharedModel:
 
     # --- deltas -------------------------------------------------------------------------------
 
-    def parse(self, blob: bytes) -> Delta:
+    def parse(self, blob: Blob) -> Delta:
         """Parse a delta; raises DeltaError."""
         return Delta.from_bytes(blob, frame_bytes_max=self.frame_bytes_max)
 
@@ -283,22 +296,31 @@ class SharedModel:
                 "reached",
             )
         await self.compute(lambda: delta.require_signature(verify))
-        waiting = sum(len(other.frame) for other in self._waiting.values())
-        if waiting + len(delta.frame) <= WAITING_BYTES_MAX:
-            self._waiting[delta.header.id] = delta
+        header, waiting = delta.header, self._waiting.values()
+        if self.deltas.files is None:
+            if sum(len(other.frame) for other in waiting) + len(delta.frame) <= WAITING_BYTES_MAX:
+                self._waiting[header.id] = delta
+        elif header.sender in self.terms.members and (
+            sum(other.header.sender == header.sender for other in waiting) < WAITING_FILES_MAX
+        ):
+            await self.deltas.put(delta)
+            self._waiting[header.id] = self.deltas.cached(header.reference) or delta
+        if header.height <= self.height:
+            # Its height was committed in the meantime.
+            await self.after_commit()
 
-    def _parse_own(self, blob: bytes) -> Delta:
+    def _parse_own(self, blob: Blob) -> Delta:
         """Parse a stored delta, whose height may have allowed larger frames than now."""
         return Delta.from_bytes(blob, frame_bytes_max=self.rule.frame_bytes_max())
 
     async def restore_pending(self) -> None:
         """After a restart, load the deltas on disk that no cut has settled."""
         self.tally.begin(self.live, (), await self._earlier_if_here())
-        for stored in await self._database.unsettled_deltas():
+        for blob in await self.deltas.unsettled():
             try:
-                await self.add(self._parse_own(stored.blob))
+                await self.add(self._parse_own(blob))
             except (GossipError, FrameError) as error:
-                log.debug("delta.dropped", sequence=stored.sequence, why=error.reason)
+                log.debug("delta.dropped", why=error.reason)
 
     # --- cuts ---------------------------------------------------------------------------------
 
@@ -342,7 +364,12 @@ class SharedModel:
             return known.outcome
         # Its memory is needed for the next one.
         self._last_outcome = known = None
-        outcome = await self._compute_outcome(base, cut, basis)
+        try:
+            outcome = await self._compute_outcome(base, cut, basis)
+        except GossipError as error:
+            if error.reason == STRATEGY_FAILED:
+                self.problems = (str(error),)
+            raise
         if isinstance(basis, Roster):
             # An attestation promises that this node can serve the deltas of the cut.
             self._attests = True
@@ -448,7 +475,9 @@ class SharedModel:
             log.info("weights.shrunk", height=outcome.terms.height, why=why)
         async with self._lock:
             self.before = None
-            if self.mesh().evict_harmful:
+            if self.rule.is_exact:
+                self.problems = outcome.problems
+            elif self.mesh().evict_harmful:
                 self.before = Before(await self.committed(), self.index.settled, outcome.anchor)
             base = DeltaIndex(self.mesh_id, self.index.settled)
             self._unwritten = outcome.anchor
@@ -474,7 +503,9 @@ class SharedModel:
             self._unwritten = anchor
             earlier = await self._earlier_if_here()
             deltas = await self._load_all([header.reference for header in self.index.pending()])
-            await self.compute(lambda: self.tally.begin(anchor.copy(), deltas, earlier))
+            await self.compute(
+                lambda: self._emit_changes(self.tally.begin(anchor.copy(), deltas, earlier))
+            )
             done = [header.id for header in gone]
             await self._settle(done)
         await self.after_commit()
@@ -489,6 +520,7 @@ class SharedModel:
         ready = [d for d in self._waiting.values() if d.header.height <= self.height]
         for delta in ready:
             del self._waiting[delta.header.id]
+        for delta in ready:
             try:
                 await self.add(delta)
             except (GossipError, FrameError) as error:

@@ -19,6 +19,7 @@ from shoal.consensus.ledger.records import Join
 from shoal.consensus.quorum import quorum
 from shoal.gossip.delta import COUNTER_MAX
 from shoal.gossip.liveness.messages import Opinion, State
+from shoal.gossip.rule.exact import ExactTally
 from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.gossip.weighting.spot_check import Strikes
 from shoal.node.common.counters import LoopLag, Meters
@@ -289,6 +290,7 @@ def status_reply(state: NodeState, *, brief: bool = False) -> StatusReply:
             *filter(None, ["" if member else state.facts.approval]),
             *backup_warnings(settings.node.directory, state.node_id),
             *state.warnings,
+            *state.model.problems,
         ],
         retention=retention_of(settings).common,
         role="validator" if validator else "member" if member else "joining",
@@ -367,10 +369,25 @@ def _training(state: NodeState) -> inspect_pb2.Training:
         metrics_height=facts.held_out_height,
         round_steps=state.trainer.steps_done if state.trainer is not None else 0,
         fallbacks=state.trainer.fallbacks if state.trainer is not None else (),
-        waiting_for=named(awaited, state.names),
+        waiting_for=named(awaited, state.names) or _lacking(state),
+        strategy=state.genesis.recipe.strategy,
+        mesh_rounds=state.model.terms.rounds or 0,
         continued_without=named(facts.skipped, state.names),
         dominant_label=state.dominant_labels.get(state.node_id, ""),
     )
+
+
+def _lacking(state: NodeState) -> str:
+    """Say how many members an exact round lacks, if the mesh has fewer than its minimum."""
+    roll = state.model.tally.roll_call(state.model.mesh())
+    if (
+        roll is None
+        or roll.is_enough
+        or state.node_id not in roll.sent
+        or roll.expected - roll.sent
+    ):
+        return ""
+    return f"further members, since a round needs {roll.minimum} updates"
 
 
 def _rounds_left(state: NodeState, per_round: int) -> int:
@@ -380,6 +397,8 @@ def _rounds_left(state: NodeState, per_round: int) -> int:
     if model.is_warming_up:
         mesh = model.mesh().worked_out(members)
         early = max(0, warmup_end(length, per_round) - model.tokens)
+    if mesh.rounds and model.terms.rounds is not None:
+        return max(0, mesh.rounds - model.terms.rounds)
     usual = members * mesh.local_steps * state.facts.full_step_tokens
     return math.ceil(early / per_round + max(0, length - model.tokens - early) / usual)
 
@@ -389,6 +408,7 @@ def _run(state: NodeState) -> inspect_pb2.Run | None:
     if not length:
         return None
     now = asyncio.get_running_loop().time()
+    mesh = model.mesh_now
     tokens, left_s, rounds, soon_s = model.tokens, 0.0, facts.sequence, 0.0
     if state.trainer is not None and state.trainer.ready and facts.state == "training":
         members = max(1, len(model.terms.members))
@@ -396,7 +416,7 @@ def _run(state: NodeState) -> inspect_pb2.Run | None:
         per_round = step_tokens * model.mesh_now.local_steps
         left = _rounds_left(state, per_round)
         # Rounds are counted by sequence number, and secure aggregation uses two per round.
-        rounds += left if model.tally.cuts_freely else 2 * left
+        rounds += 2 * left if state.genesis.is_secure else left
         # Assume that the other members are as far into their rounds as this node.
         tokens += step_tokens * state.trainer.steps_done
         seconds_per_token = facts.seconds_per_token(
@@ -420,7 +440,7 @@ def _run(state: NodeState) -> inspect_pb2.Run | None:
                 waited_s=waited_s,
             )
             if not model.tally.cuts_freely:
-                # With secure aggregation, a checkpoint follows each round.
+                # A checkpoint follows each round.
                 soon_s = seconds_per_token * per_round
     return inspect_pb2.Run(
         tokens=min(tokens, length),
@@ -430,7 +450,7 @@ def _run(state: NodeState) -> inspect_pb2.Run | None:
         seconds_left=left_s,
         checkpoint_seconds=soon_s,
         loss_before=facts.evaluations.get(0, 0.0),
-        epochs=model.run_plan.epochs(model.mesh_now, sum(state.shards().values())),
+        epochs=model.run_plan.epochs(mesh, sum(state.shards().values())) if mesh.ends else 0.0,
         stage_start=state.run_span().start,
     )
 
@@ -454,8 +474,12 @@ def _gossip(state: NodeState) -> inspect_pb2.Gossip:
     # The keys that follow the last checkpoint of a run need no further checkpoint.
     is_done = state.run_tokens() > 0 and state.model.has_committed(state.run_tokens())
     is_done = is_done or state.budgets_are_spent
+    pending = state.model.index.pending()
+    if is_done:
+        pending = tuple(state.model.tally.updates()) if state.model.has_updates else ()
+    shares = state.model.tally.shares if isinstance(state.model.tally, ExactTally) else {}
     return inspect_pb2.Gossip(
-        pending_deltas=len(state.model.tally.updates() if is_done else state.model.index.pending()),
+        pending_deltas=len(pending),
         missing_deltas=state.member.exchange.missing,
         applied_deltas=state.model.applied,
         late_deltas=state.model.late,
@@ -465,7 +489,7 @@ def _gossip(state: NodeState) -> inspect_pb2.Gossip:
         compression_vs_fp32=4 * facts.values_dense / max(1, facts.frame_bytes),
         alpha=terms.alpha,
         kept_per_chunk=terms.kept_per_chunk if state.model.rule.is_sparse else CHUNK,
-        weight=dict(terms.weights).get(state.node_id, 0.0),
+        weight=dict(shares or terms.weights).get(state.node_id, 0.0),
     )
 
 

@@ -54,6 +54,7 @@ class RoundResult:
     """The result of one round of local steps; its delta is in `delta_slot`.
 
     With differential privacy, `spent` is the cost of all rounds (training/privacy/budget.py).
+    `size` is a user program's number of examples.
     """
 
     round: int
@@ -63,6 +64,7 @@ class RoundResult:
     seconds: float
     spent: Mapping[str, Any] | None = None
     metrics: Mapping[str, float] | None = None
+    size: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,6 +121,8 @@ class TrainerProcess:
         self.ready: dict[str, Any] = {}
         # Whether members share one dataset (shared_text.py); set by `shard_tokens`.
         self.shares_text = False
+        # A user program's number of examples, as of its last round.
+        self.program_size = 0
         # Steps completed in the current round.
         self.steps_done = 0
         # Whether a multi-step round is in its last step. Fast steps are not reported.
@@ -142,6 +146,11 @@ class TrainerProcess:
         self._reader: asyncio.Task[None] | None = None
         self._loading = "loading the model"
         self._reported_at = 0.0
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether the child has ended."""
+        return bool(self._failure)
 
     async def start(self, configuration: Mapping[str, Any]) -> None:
         """Send the child its configuration; it is not ready yet when this returns."""
@@ -305,6 +314,13 @@ class TrainerProcess:
         if self.ready.get("is_program"):
             self._send({"cmd": "rest"})
 
+    def warn(self, text: str, *, is_fatal: bool = False) -> None:
+        """Show a text in the status, and pass it to a user program as a warning or an error."""
+        if text not in self.fallbacks:
+            self.fallbacks.append(text)
+        if self.ready.get("is_program"):
+            self._send({"cmd": "warn", "text": text, "is_fatal": is_fatal})
+
     def evaluation_slot(self) -> Array:
         """Return the slot for the weights that `batch_losses` evaluates."""
         return cast(Array, self._vectors[EVALUATE_IN])
@@ -382,6 +398,7 @@ class TrainerProcess:
             elif kind == "round":
                 self.steps_done, self.in_last_step, self._reported_at = 0, False, now
                 loss = math.nan if event["loss"] is None else event["loss"]
+                self.program_size = event.get("size", 0)
                 self._rounds.put_nowait(RoundResult(**{**event, "loss": loss}))
             elif kind == "program":
                 if not event["there"]:

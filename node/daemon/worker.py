@@ -5,11 +5,13 @@ import random
 import shutil
 import time
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import structlog
 
+from shoal.compression.blob import Blob
 from shoal.consensus.pbft.effects import Decided
 from shoal.gossip.delta import BLOB_OVERHEAD_BYTES, Delta, DeltaReference
 from shoal.gossip.relay.relay_events import Arriving
@@ -33,6 +35,7 @@ from shoal.node.storage.certified_checkpoint import (
 )
 from shoal.node.storage.checkpoints import CheckpointStore
 from shoal.node.storage.database import Database
+from shoal.node.storage.frame_files import lazy_file
 from shoal.node.storage.recovery_advice import new_key
 from shoal.node.storage.vote_memory import FORGOTTEN
 from shoal.node.telemetry.run_events import CheckpointDone, Row
@@ -42,6 +45,8 @@ log = structlog.get_logger()
 ASK_TIMEOUT_S = 5.0
 # A checkpoint is fetched from at most this many peers. Another attempt picks new ones.
 HOLDERS_MAX = 16
+# A larger update of an exact round is downloaded into a file.
+IN_MEMORY_BYTES_MAX = 16 << 20
 
 
 async def perform_here(job: jobs.Job[Any], model: SharedModel, database: Database) -> object:
@@ -129,6 +134,7 @@ class NodeWorker:
                 if is_kept:
                     await self._write(found, outcome, deltas)
                 await self._reached(found, sum(len(blob or b"") for blob in deltas))
+                await self._model.deltas.remove_old_files()
             case _:
                 return await perform_here(job, self._model, self._database)
         return None
@@ -136,13 +142,25 @@ class NodeWorker:
     async def _download(
         self, peer: bytes, item: DeltaReference, feed: Callable[[Event], None]
     ) -> Delta:
-        blob = await transfers.fetch_delta(
+        limit_bytes, files = (
+            BLOB_OVERHEAD_BYTES + self._model.frame_bytes_max,
+            self._model.deltas.files,
+        )
+        fetch = partial(
+            transfers.fetch_delta,
             self._links.stub(peer),
             self._model.mesh_id,
             item,
-            limit_bytes=BLOB_OVERHEAD_BYTES + self._model.frame_bytes_max,
+            limit_bytes=limit_bytes,
             on_data=lambda received: feed(Arriving(peer, item.key, received)),
         )
+        blob: Blob
+        if files is None or limit_bytes <= IN_MEMORY_BYTES_MAX:
+            blob = await fetch()
+        else:
+            with files.temporary() as file:
+                await fetch(write=file.write)
+                blob = lazy_file(file)
         self._links.record(peer).received_bytes += len(blob)
         self._state.meters.received_bytes["bulk"] += len(blob)
         return await self._model.compute(lambda: self._model.parse(blob))
@@ -179,7 +197,7 @@ class NodeWorker:
         )
 
     async def _put_on_disk(
-        self, found: CertifiedCheckpoint, outcome: Outcome, deltas: list[bytes | None]
+        self, found: CertifiedCheckpoint, outcome: Outcome, deltas: list[Blob | None]
     ) -> None:
         genesis, epochs = self._state.genesis, self._state.member.replica.epochs
         await asyncio.to_thread(
@@ -187,7 +205,7 @@ class NodeWorker:
         )
 
     async def _write(
-        self, found: CertifiedCheckpoint, outcome: Outcome, deltas: list[bytes | None]
+        self, found: CertifiedCheckpoint, outcome: Outcome, deltas: list[Blob | None]
     ) -> None:
         await self._put_on_disk(found, outcome, deltas)
         self._model.written(found.height)

@@ -22,6 +22,7 @@ from shoal.gossip.rule.rule import Cut, Outcome, Roster
 from shoal.gossip.weighting.contribution_trust import FULL_PERMILLE
 from shoal.gossip.weighting.delta_terms import DeltaTerms
 from shoal.node.identity.identity import short
+from shoal.node.member.closing import Closing
 from shoal.node.member.events import StageEnded
 from shoal.node.member.exchange import Exchange
 from shoal.node.member.jobs import (
@@ -76,9 +77,11 @@ class Checkpointer:
         voting: Voting,
         exchange: Exchange,
         retention: Retention,
+        closing: Closing | None,
         vote: Callable[[CandidateReady | Checked], None],
     ) -> None:
-        self._run, self._me, self._model = run, me, model
+        """`closing` is given in a mesh with exact rounds."""
+        self._run, self._me, self._model, self._closing = run, me, model, closing
         self._voting, self._replica, self._vote = voting, voting.replica, vote
         self._exchange, self._retention = exchange, retention
         self._obtain_s = deadline_s(OBTAIN_TIMEOUT_S, model.schema.layout.total)
@@ -90,7 +93,9 @@ class Checkpointer:
 
     def propose(self, wish: Propose) -> Procedure[None]:
         """Build the record of `Tally.cut`."""
-        record = yield from self._current(wish.height, "propose", partial(self._propose, wish))
+        cut = (yield from self._closing.cut(wish.height)) if self._closing else None
+        work = partial(self._propose, wish, cut)
+        record = yield from self._current(wish.height, "propose", work)
         if record is not None:
             self._vote(CandidateReady(record))
 
@@ -133,14 +138,16 @@ class Checkpointer:
             if among is None:
                 among = frozenset(self._replica.ledger.members)
 
-    def _propose(self, wish: Propose, roster: Roster) -> Procedure[CheckpointRecord | None]:
+    def _propose(
+        self, wish: Propose, cut: Cut | None, roster: Roster
+    ) -> Procedure[CheckpointRecord | None]:
         if self._model.height != wish.height - 1:
             return None
         mesh, members = roster.mesh, max(1, len(roster.members))
         # A node that has shortened its rounds waits for more of them.
         awaited = self._model.mesh_now.rounds_per_checkpoint
         rounds = CUT_ROUNDS * max(awaited, mesh.worked_out(members).rounds_per_checkpoint)
-        cut = self._model.tally.cut(rounds * members)
+        cut = self._model.tally.cut(rounds * members) if cut is None else cut
         try:
             outcome = yield from AddUp(cut, roster)
             if outcome.out_of_range:
@@ -188,6 +195,11 @@ class Checkpointer:
         )
         if not equal:
             log.warning("candidate.wrong", height=record.height, proposer=short(record.proposer))
+        elif self._closing:
+            listed = outcome.terms.members
+            equal = yield from self._closing.accepts(record.height, cut_of(record), listed)
+            if not equal and self._model.height < record.height:
+                log.warning("candidate.unfair", height=record.height, by=short(record.proposer))
         return equal
 
     def _obtain_outcome(
@@ -247,6 +259,8 @@ class Checkpointer:
             log.warning("sum.closed", height=height, why=problem)
         if outcome.step is not None:
             log.info("sum.opened", height=height, members=len(outcome.step.members))
+        if outcome.shares:
+            log.info("round.closed", round=outcome.terms.rounds, members=len(outcome.shares))
         yield from self._keep(found, outcome)
         return True
 
@@ -279,8 +293,8 @@ class Checkpointer:
             self._written = found.height
         else:
             log.info("checkpoint.passed", height=found.height, newest=self._target)
-        yield from Write(found, outcome, is_kept)
         yield from Resume()
+        yield from Write(found, outcome, is_kept)
 
 
 def _log_trust_changes(before: Mapping[bytes, int], after: Mapping[bytes, int]) -> None:

@@ -1,7 +1,7 @@
 """Decides when a checkpoint is due, by checking the pending deltas whenever they change.
 
 This only starts the search for a cut that a quorum can check (consensus/attest.py), so nodes may
-disagree, and it may depend on the local clock.
+disagree, and it may depend on the local clock. closing.py does the same for exact rounds.
 """
 
 from collections.abc import Callable, Iterator
@@ -55,6 +55,25 @@ def _pause(run: Procedures, me: bytes, model: Model, replica: Replica) -> Proced
         yield from run.sleep(LOOK_S)
 
 
+class MembershipChange:
+    """Tells when a checkpoint is due because it must list other members."""
+
+    def __init__(self, model: Model) -> None:
+        self._members, self._until_height = set(model.terms.members), 0
+        self._height, self._committed_at = -1, 0.0
+
+    def is_due(self, now: float, model: Model, replica: Replica) -> bool:
+        """Call this after each change of the ledger or of the model's height."""
+        if (members := set(replica.ledger.members)) != self._members:
+            # The last checkpoint may have been in progress when the members changed.
+            self._members, self._until_height = members, model.height + 1
+        if model.height != self._height:
+            self._height, self._committed_at = model.height, now
+        is_outdated = members != set(model.terms.members) and model.height <= self._until_height
+        pause_s = min(PAUSE_MAX_S, PAUSE_PER_MEMBER_S * (len(members) - 1))
+        return is_outdated and now - self._committed_at >= pause_s
+
+
 def watch_for_cuts(
     run: Procedures,
     *,
@@ -69,15 +88,10 @@ def watch_for_cuts(
     """Notify the attestor whenever a checkpoint is due."""
     pending, since = 0, run.now
     height, committed_at = model.height, run.now
-    members, until_height = set(model.terms.members), 0
-    stragglers, resumption = Stragglers(), Resumption()
+    stragglers, resumption, change = Stragglers(), Resumption(), MembershipChange(model)
     while True:
         yield from _pause(run, me, model, replica)
         now = run.now
-        if set(replica.ledger.members) != members:
-            # A checkpoint contains the list of members who train; the last one may have been in
-            # progress when the members changed.
-            members, until_height = set(replica.ledger.members), model.height + 1
         count = model.index.pending_count
         if count != pending:
             pending, since = count, now
@@ -110,10 +124,8 @@ def watch_for_cuts(
             )
             if resumption.is_due(span, height, _pending_of_active(model, replica, liveness)):
                 why = why or "the run had resumed"
-        is_outdated = members != set(model.terms.members) and model.height <= until_height
-        pause_s = min(PAUSE_MAX_S, PAUSE_PER_MEMBER_S * (len(members) - 1))
-        if not why and is_outdated and now - committed_at >= pause_s:
+        if change.is_due(now, model, replica) and not why:
             why = "the membership had changed"
         if why and model.height == replica.ledger.height:
             cut_history.due(now, coming, why)
-            vote(CutDue(coming))
+            vote(CutDue(coming, liveness.dead))

@@ -33,6 +33,7 @@ from shoal.gossip.relay.relay_events import Announced, LinkDown, LinkUp, Summary
 from shoal.node.identity.identity import Identity, verify
 from shoal.node.identity.signed_statements import statement_reader
 from shoal.node.member.checkpointer import Checkpointer, deadline_s
+from shoal.node.member.closing import Closing
 from shoal.node.member.cut_history import CutHistory
 from shoal.node.member.cut_trigger import watch_for_cuts
 from shoal.node.member.events import Effect, Event, Finished, Recorded, TickAt
@@ -119,6 +120,9 @@ class Member:
         )
         self._ticked_at, self._tick_at = -math.inf, math.inf
         self.cut_history = CutHistory(self.liveness.states)
+        closing = None
+        if model.rule.is_exact:
+            closing = Closing(run, model, training, replica, self.liveness, self.cut_history)
         self._checkpointer = Checkpointer(
             run,
             me=me,
@@ -126,13 +130,16 @@ class Member:
             voting=self.voting,
             exchange=self.exchange,
             retention=retention_of(settings),
+            closing=closing,
             vote=self._vote,
         )
         memory = Recall(me, replica, rows, verify)
         self._duties = (
             Recalling(run, me, memory, replica, model, training, is_private, self._begin).watch(),
             self._checkpointer.follow(),
-            watch_for_cuts(
+            closing.watch(self._vote)
+            if closing
+            else watch_for_cuts(
                 run,
                 me=me,
                 model=model,

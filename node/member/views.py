@@ -36,6 +36,8 @@ class Model(Protocol):
     @property
     def mesh_now(self) -> MeshParameters: ...
 
+    def has_committed(self, tokens: int) -> bool: ...
+
 
 class Training(Protocol):
     """A view of the member's own training rounds."""
@@ -47,6 +49,14 @@ class Training(Protocol):
     @property
     def round_s(self) -> float:
         """The duration of a round in seconds; 0 if no further round is expected."""
+
+    @property
+    def last_round_s(self) -> float:
+        """How long it trained in its last round; 0 before the first."""
+
+    @property
+    def stopped_members(self) -> frozenset[bytes]:
+        """The other members that have reported that they do not train."""
 
     @property
     def slow_wait_s(self) -> float:

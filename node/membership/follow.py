@@ -325,6 +325,9 @@ class Follower:
         """
         found = await asyncio.to_thread(self._writer.certifier.check, described)
         count = len(found.cut)
+        if self._genesis.recipe.is_exact:
+            # One dense update is as large as the model.
+            return False
         if self._genesis.rule.cut_bytes(found.terms, count) > described.anchor_bytes:
             return False
         if await asyncio.to_thread(self._writer.shrinks, found):

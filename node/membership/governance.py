@@ -29,13 +29,15 @@ from shoal.node.network.checked_stubs import strict_stub
 from shoal.node.replication.archive import open_holdings
 from shoal.node.replication.handover import Outstanding, estate_of, hand_over
 from shoal.node.settings.node_settings import load_settings
-from shoal.node.settings.parameter_change import MeshAnswer, changed
+from shoal.node.settings.parameter_change import MeshAnswer, changed, program_note
 from shoal.node.settings.parameters_in_force import change_to, differences
-from shoal.node.storage.genesis import load_genesis
+from shoal.node.storage.genesis import load_document, load_genesis
 from shoal.node.telemetry.status_client import fetch_status
 from shoal.proto import inspect_pb2
 from shoal.proto.inspect_pb2 import StatusReply
 from shoal.proto.mesh_pb2 import JoinRequest
+from shoal.recipe.recipe import RecipeError
+from shoal.recipe.strategy import require_effect
 
 ANSWER_TIMEOUT_S = 5.0
 # With fewer validators than this, the mesh tolerates no failure.
@@ -240,7 +242,15 @@ def approve_parameters(directory: Path, settings: Mapping[str, str]) -> str:
                 "--set evict_harmful is not allowed in a mesh with [privacy], because the votes "
                 "would depend on the members' private data"
             )
-        what = ", ".join(f"{k} {v}" for k, v in differences(answer.in_force, after).items())
+        changes = differences(answer.in_force, after)
+        genesis, _ = load_document(directory / "genesis")
+        values = {name: getattr(after, name) for name in changes}
+        try:
+            require_effect(genesis.recipe.strategy, values, is_secure=genesis.is_secure)
+        except RecipeError as error:
+            raise UserError(f"--set: {error}") from None
+        note = program_note(changes) if status.training.by_program else ""
+        what = ", ".join(f"{k} {v}" for k, v in changes.items())
         if after == answer.decided:
             return f"already decided: {what}; this takes effect in the next validator epoch"
         operation = approval(identity, mesh_id, answer.epoch, change_to(after))
@@ -249,7 +259,7 @@ def approve_parameters(directory: Path, settings: Mapping[str, str]) -> str:
         return (
             f"approved in validator epoch {answer.epoch}: {what}; this takes effect in the next "
             f"one, which begins once {quorum(validators)} of {validators} validators approve the "
-            "same values"
+            f"same values{note}"
         )
 
     return asyncio.run(work())

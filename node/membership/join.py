@@ -30,6 +30,7 @@ from shoal.node.settings.node_settings import (
     write_settings,
 )
 from shoal.node.settings.presets import Preset, with_preset
+from shoal.node.settings.strategies import installed_strategy
 from shoal.node.storage.genesis import Genesis
 from shoal.training.errors import TrainingError
 from shoal.training.settings import TrainingOptions
@@ -53,6 +54,15 @@ class MissingOptionsError(UserError):
 
 def require_options(genesis: Genesis, chosen: Mapping[str, Any]) -> None:
     """Raise MissingOptionsError if a member with these settings could not train."""
+    if ":" in (strategy := genesis.recipe.strategy):
+        # Even a member that does not train computes each round.
+        if not chosen.get("train.strategy"):
+            raise MissingOptionsError(
+                f"this mesh runs the code of the strategy {strategy}, which you must have "
+                "installed and trust",
+                {"--strategy": strategy},
+            )
+        installed_strategy(genesis.recipe, chosen["train.strategy"])
     if not chosen.get("train.enabled", True):
         return
     needs, options = [], {}

@@ -211,7 +211,8 @@ class MeshServicer(mesh_pb2_grpc.MeshServicer):
         holdings = self._backend.holdings
         match want:
             case WantDelta(reference):
-                blob = _found(await self._backend.delta_blob(*reference))
+                if (blob := await self._backend.delta_blob(*reference)) is None:
+                    raise _NotHereError
                 for chunk in chunks(blob):
                     yield chunk
             case WantGenesis(in_pieces):

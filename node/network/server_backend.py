@@ -3,6 +3,7 @@
 from pathlib import Path
 from typing import Protocol
 
+from shoal.compression.blob import Blob
 from shoal.node.network.transfer_messages import (
     Contact,
     Description,
@@ -60,7 +61,7 @@ class Backend(Protocol):
     def genesis(self) -> ServingGenesis:
         """The genesis for joining nodes."""
 
-    async def delta_blob(self, member: bytes, sequence: int, delta_id: bytes) -> bytes | None:
+    async def delta_blob(self, member: bytes, sequence: int, delta_id: bytes) -> Blob | None:
         """Return a delta, or None if it is not here."""
 
     async def recall(self, member: bytes) -> Recalled:

@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable
 from itertools import islice
 from typing import TypeAlias
 
+from shoal.compression.blob import Blob
 from shoal.node.network.link_messages import (
     SMALL_DELTA_BYTES_MAX,
     SMALL_DELTAS_MAX,
@@ -23,7 +24,7 @@ from shoal.node.network.link_messages import (
 from shoal.node.network.transfers import FetchFailed, NotHeld
 
 # (member, sequence, id) -> the stored delta, or None
-LoadDelta: TypeAlias = Callable[[bytes, int, bytes], Awaitable[bytes | None]]
+LoadDelta: TypeAlias = Callable[[bytes, int, bytes], Awaitable[Blob | None]]
 
 # The reply to a request is split when it reaches this size.
 REPLY_BYTES = 256 << 10
@@ -104,6 +105,6 @@ class SmallDeltas:
             reference = self._wanted.popleft()
             blob = await self._load(*reference) or b""
             is_large = len(blob) > SMALL_DELTA_BYTES_MAX
-            deltas.append(SentDelta(reference, b"" if is_large else blob, is_large))
+            deltas.append(SentDelta(reference, b"" if is_large else blob[:], is_large))
             size += len(blob)
         return DeltasSent(tuple(deltas))

@@ -5,13 +5,14 @@ here: the caller checks the data by its hash or certificate.
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
 import grpc
 
+from shoal.compression.blob import Blob, pieces_of
 from shoal.node.common.cancellation import raise_if_cancelled
 from shoal.node.common.errors import PeerError
 from shoal.node.network.checked_stubs import strict_stub
@@ -101,13 +102,9 @@ def invited_stub(channel: grpc.aio.Channel, invitation: bytes) -> "MeshAsyncStub
     return cast("MeshAsyncStub", stub)
 
 
-def chunks(data: bytes) -> list[Chunk]:
+def chunks(data: Blob) -> Iterator[Chunk]:
     """Split `data` into chunks for sending."""
-    view = memoryview(data)
-    return [
-        Chunk(data=bytes(view[start : start + DATA_BYTES_MAX]))
-        for start in range(0, len(data), DATA_BYTES_MAX)
-    ]
+    return (Chunk(data=piece) for piece in pieces_of(data, DATA_BYTES_MAX))
 
 
 async def _next(
@@ -133,7 +130,9 @@ async def _collect(
     limit_bytes: int,
     stall_s: float | None = STALL_TIMEOUT_S,
     on_data: Callable[[int], object] | None = None,
+    write: Callable[[bytes], object] | None = None,
 ) -> bytes:
+    """Return a stream's data, or else pass it to `write`, on a thread."""
     parts: list[bytes] = []
     total = 0
     while (chunk := await _next(stream, stall_s)) is not None:
@@ -142,7 +141,10 @@ async def _collect(
             raise PeerError(
                 "oversized", f"the reply is larger than the expected {limit_bytes} bytes"
             )
-        parts.append(chunk.data)
+        if write is None:
+            parts.append(chunk.data)
+        else:
+            await asyncio.to_thread(write, chunk.data)
         if on_data is not None:
             on_data(total)
     return b"".join(parts)
@@ -155,14 +157,15 @@ async def fetch_delta(
     *,
     limit_bytes: int,
     on_data: Callable[[int], object] | None = None,
+    write: Callable[[bytes], object] | None = None,
 ) -> bytes:
     """Return a delta's blob from another member; raises FetchFailed or PeerError.
 
-    on_data: called with the number of bytes so far.
+    on_data: called with the number of bytes so far. write: takes the data instead, as it arrives.
     """
     call = stub.Fetch(make_fetch(mesh_id, WantDelta(reference)), wait_for_ready=True)
     try:
-        return await _collect(aiter(call), limit_bytes=limit_bytes, on_data=on_data)
+        return await _collect(aiter(call), limit_bytes=limit_bytes, on_data=on_data, write=write)
     finally:
         call.cancel()
 
@@ -281,17 +284,10 @@ async def fetch_delta_log(
     The data is unchecked. Raises NotHeld, FetchFailed, and PeerError("oversized").
     """
     call = _call(stub, mesh_id, WantDeltaLog(height))
-    total = 0
+    totals = [0]
     try:
-        stream = aiter(call)
-        while (chunk := await _next(stream)) is not None:
-            total += len(chunk.data)
-            if total > limit_bytes:
-                raise PeerError(
-                    "oversized", f"the reply is larger than the expected {limit_bytes} bytes"
-                )
-            await asyncio.to_thread(write, chunk.data)
-        return total
+        await _collect(aiter(call), limit_bytes=limit_bytes, on_data=totals.append, write=write)
+        return totals[-1]
     finally:
         call.cancel()
 

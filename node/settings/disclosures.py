@@ -104,7 +104,7 @@ DISCLOSURES = (
         {
             "status.training": "state device parameters round max_rounds local_steps "
             "tokens_per_second tokens computing_share steps rounds_per_checkpoint round_steps "
-            "by_program unit waiting_for continued_without",
+            "by_program unit waiting_for continued_without strategy mesh_rounds",
             "status.run": "tokens length done rounds seconds_left checkpoint_seconds epochs "
             "stage_start",
             "status.validation": "stage mesh_members absent_members",
@@ -121,7 +121,7 @@ DISCLOSURES = (
             # Unless another entry says otherwise, this is a constant.
             "genesis.founders": "shard_tokens",
             "config": "shoal_kind shoal_task shoal_by_programs shoal_submodels "
-            "shoal_adapter_scales shoal_untied",
+            "shoal_adapter_scales shoal_untied shoal_local",
         },
     ),
     Disclosure(
@@ -154,7 +154,12 @@ DISCLOSURES = (
         Mode.SECURE,
         {"genesis": "mean_size"},
     ),
-    Disclosure("masked dataset size", "rounded up by under 25%", Mode.SECURE, needs=(WEIGHTED,)),
+    Disclosure(
+        "masked dataset size",
+        "with `delta-log`, rounded up by under 25%",
+        Mode.SECURE,
+        needs=(WEIGHTED,),
+    ),
     Disclosure(
         "data statistics",
         "the initial members' language, and their label density or score mean and deviation, "

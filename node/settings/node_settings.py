@@ -158,6 +158,8 @@ class TrainSettings(TrainingOptions):
     """if false, this node only relays updates and validates checkpoints"""
     program: bool = False
     """whether your own training loop runs the steps (shoal.join_training)"""
+    strategy: Annotated[str, Field(pattern=r"^([A-Za-z0-9_.]+:[A-Za-z0-9_.]+)?$")] = ""
+    """module:Class of the mesh's own strategy, as consent to import it"""
     max_rounds: Annotated[int, Field(ge=0)] = 0
     """stop training after this many rounds; 0: no limit"""
     slow_wait_s: Annotated[float, Field(ge=0, le=86_400)] = 600.0

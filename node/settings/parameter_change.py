@@ -4,7 +4,7 @@ gossip/rule/mesh_parameters.py defines which ones can change, and parameters_in_
 """
 
 import tomllib
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from typing import Any
@@ -64,6 +64,17 @@ def changed(mesh: MeshParameters, settings: Mapping[str, str]) -> MeshParameters
     if after == mesh:
         raise UserError("nothing to change; the mesh already has these values")
     return after
+
+
+def program_note(names: Collection[str]) -> str:
+    """Return what a change of these parameters means for user programs, as a further sentence."""
+    if "learning_rate" in names:
+        return (
+            ". A program has its own optimiser, so learning_rate has no effect on it unless it "
+            "reads mesh.learning_rate"
+        )
+    owned = " and ".join(name for name in ("warmup_tokens", "schedule_tokens") if name in names)
+    return f". A program has its own schedule, so {owned} has no effect on it" if owned else ""
 
 
 def _value(name: str, text: str) -> int | float | bool:

@@ -33,7 +33,7 @@ from shoal.node.identity.identity import verify
 from shoal.node.settings.parameters_in_force import follow
 from shoal.node.storage.certified_checkpoint import DIGEST_BYTES, cut_of
 from shoal.node.storage.checkpoint_dirs import checkpoint_directories
-from shoal.node.storage.checkpoints import read_checkpoint, read_list
+from shoal.node.storage.checkpoints import read_blobs, read_checkpoint, read_list
 from shoal.node.storage.cut_deltas import read_delta_log
 from shoal.node.storage.genesis import Genesis, anchor_from_bytes, parse_document
 from shoal.node.verify.verify import verify_checkpoint
@@ -114,11 +114,12 @@ class Audit:
         ]
 
 
-def audit_checkpoint(directory: Path, previous: Path | None = None) -> Audit:
+def audit_checkpoint(directory: Path, previous: Path | None = None, strategy: str = "") -> Audit:
     """Replay one checkpoint directory.
 
     previous: directory of the previous checkpoint, or for height 1 the one with the genesis'
-    anchor.bin; by default found next to it, as in a node's directory.
+    anchor.bin; by default found next to it, as in a node's directory. strategy: the module:Class
+    that may be imported.
     Raises Refused as `shoal verify` does, DamagedError if the previous checkpoint is not its
     parent, and a plain UserError if something was not kept.
     """
@@ -134,7 +135,7 @@ def audit_checkpoint(directory: Path, previous: Path | None = None) -> Audit:
     genesis = _genesis(directory)
     anchor, settled = _base(directory, genesis, record, previous)
     initial = directory.resolve().parent.parent / "genesis"
-    rule, base = genesis.rule_with_weights(initial), DeltaIndex(record.mesh_id, settled)
+    rule, base = genesis.rule_with_weights(initial, strategy), DeltaIndex(record.mesh_id, settled)
     before = previous or directory.resolve().parent / str(base.height)
     problems: list[Problem] = []
     cut = list(_valid(directory, rule, base, record, problems))
@@ -155,8 +156,11 @@ def audit_checkpoint(directory: Path, previous: Path | None = None) -> Audit:
         members = [(member, 1, 1000) for member, _ in certified.weights]
         roster = Roster(_in_force(directory, genesis), members, certified.weights)
         # Like the weights, the stage depends on the sizes that members had declared at that time.
-        terms = replace(rule.terms_after(base, cut, roster), stage=certified.stage)
-        problems += _differences(record, outcome, terms)
+        try:
+            terms = replace(rule.terms_after(base, cut, roster), stage=certified.stage)
+            problems += _differences(record, outcome, terms)
+        except GossipError as error:
+            problems.append(Problem(error.reason, str(error)))
         limit = max_shrunk(roster.mesh, base.terms(base.height), len(members)) / WHOLE_SHARE
         if shrinkage > limit:
             why = f"stage_shrink and the change of members allow {limit:.1%}"
@@ -179,14 +183,16 @@ def audit_checkpoint(directory: Path, previous: Path | None = None) -> Audit:
     )
 
 
-def audit_all(directory: Path, previous: Path | None = None) -> tuple[list[Audit], dict[int, str]]:
+def audit_all(
+    directory: Path, previous: Path | None = None, strategy: str = ""
+) -> tuple[list[Audit], dict[int, str]]:
     """Replay a checkpoint directory, or every checkpoint of a node's directory.
 
     Returns the audits by height, and the reason for each height that could not be audited.
     Raises what `audit_checkpoint` raises, and UserError if no height could be audited.
     """
     if not (directory / "checkpoints").is_dir():
-        return [audit_checkpoint(directory, previous)], {}
+        return [audit_checkpoint(directory, previous, strategy)], {}
     if previous is not None:
         raise UserError(
             "--previous applies to a single checkpoint; pass DIR/checkpoints/HEIGHT instead of "
@@ -195,7 +201,7 @@ def audit_all(directory: Path, previous: Path | None = None) -> tuple[list[Audit
     audits, skipped = [], {}
     for height, path in checkpoint_directories(directory).items():
         try:
-            audits.append(audit_checkpoint(path))
+            audits.append(audit_checkpoint(path, strategy=strategy))
         except DamagedError:
             raise
         except UserError as error:
@@ -305,7 +311,7 @@ def _valid(
 ) -> Iterator[Delta]:
     """Yield the valid deltas; adds a problem for each of the others."""
     frame_max = rule.frame_bytes_max(max(t.kept_per_chunk for t in base.settled.recent_terms))
-    blobs = read_list(directory / "deltas.bin", BLOB_OVERHEAD_BYTES + frame_max)
+    blobs = read_blobs(directory / "deltas.bin", BLOB_OVERHEAD_BYTES + frame_max)
     for number, entry in enumerate(cut_of(record)):
         report_progress(f"replaying checkpoint {record.height}, deltas", number, len(record.cut))
         name = f"delta {entry.sequence} of {entry.member.hex()[:16]}"

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from threading import Lock
 
+from shoal.compression.blob import Blob
 from shoal.consensus.errors import ConsensusError
 from shoal.consensus.ledger.certificate import Certificate, parse_certificate, verify_certificate
 from shoal.consensus.ledger.epochs import EpochChain, build_chain, parse_link, split_links
@@ -212,7 +213,7 @@ def write_checkpoint(
     genesis: Genesis,
     tokenizer: Mapping[str, bytes],
     epochs: EpochChain,
-    deltas: Sequence[bytes | None] | None = None,
+    deltas: Sequence[Blob | None] | None = None,
 ) -> None:
     """Write a checked checkpoint to disk, with the deltas of its cut if all are available.
 
@@ -251,5 +252,6 @@ def write_checkpoint(
             "deltas_kept": complete,
             "tokens": found.terms.tokens,
             "alpha": found.terms.alpha,
+            **({} if found.terms.rounds is None else {"exact_rounds": found.terms.rounds}),
         },
     )

@@ -21,15 +21,17 @@ against the certificate before using it.
 """
 
 import json
+import os
 import shutil
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
+from shoal.compression.blob import Blob, pieces_of
 from shoal.consensus.ledger.epochs import LINK_BYTES_MAX
 from shoal.consensus.ledger.fields import u32
 from shoal.consensus.ledger.records import OPERATION_BYTES_MAX
@@ -42,6 +44,7 @@ from shoal.gossip.schema import FLOAT32, PARAMETERS_MAX
 from shoal.node.common.atomic_files import sync, sync_directory
 from shoal.node.common.errors import DamagedError
 from shoal.node.network.transfer_messages import CERTIFICATE_BYTES_MAX
+from shoal.node.storage.frame_files import FILE_BYTES_MIN, lazy_file
 from shoal.training.models.config import ADAPTER_CONFIG as ADAPTER_CONFIG
 from shoal.training.models.config import ADAPTER_WEIGHTS as ADAPTER_WEIGHTS
 from shoal.training.models.config import MODEL_WEIGHTS as MODEL_WEIGHTS
@@ -132,23 +135,29 @@ def _link_or_write(path: Path, data: memoryview, older: Path) -> None:
     _write(path, data)
 
 
-def _write_list(path: Path, items: Sequence[bytes]) -> None:
+def _write_list(path: Path, items: Sequence[Blob]) -> None:
     with path.open("wb") as file:
         file.write(u32(len(items)))
         for item in items:
             file.write(u32(len(item)))
-            file.write(item)
+            file.writelines(pieces_of(item))
         file.flush()
         sync(file.fileno())
 
 
 def read_list(path: Path, item_bytes_max: int) -> Iterator[bytes]:
-    """Yield the items of a list file.
+    """Yield the items of a list file; raises like `read_blobs`."""
+    return (item[:] for item in read_blobs(path, item_bytes_max))
+
+
+def read_blobs(path: Path, item_bytes_max: int) -> Iterator[Blob]:
+    """Yield the items of a list file, of which the large ones are read on demand.
 
     Raises GossipError("bad-list") before reading an item that is too long or incomplete.
     """
     left = path.stat().st_size
     with path.open("rb") as file:
+        whole = lazy_file(file)
 
         def number() -> int:
             nonlocal left
@@ -164,7 +173,10 @@ def read_list(path: Path, item_bytes_max: int) -> Iterator[bytes]:
                     "bad-list", f"{path.name} has an item with an invalid size of {size} bytes"
                 )
             left -= size
-            yield file.read(size)
+            if size < FILE_BYTES_MIN:
+                yield file.read(size)
+            else:
+                yield replace(whole, start=file.seek(size, os.SEEK_CUR) - size, size=size)
         if left:
             raise GossipError("bad-list", f"{path.name} has {left} extra bytes at its end")
 
@@ -172,7 +184,7 @@ def read_list(path: Path, item_bytes_max: int) -> Iterator[bytes]:
 def is_whole_list(path: Path) -> bool:
     """Whether the lengths in a list file fit its size."""
     try:
-        for _ in read_list(path, path.stat().st_size):
+        for _ in read_blobs(path, path.stat().st_size):
             pass
     except GossipError:
         return False
@@ -276,7 +288,7 @@ class CheckpointStore:
         manifest: Manifest,
         *,
         genesis: bytes,
-        deltas: Sequence[bytes] | None,
+        deltas: Sequence[Blob] | None,
         model_config: Mapping[str, Any],
         tokenizer: Mapping[str, bytes],
         facts: Mapping[str, Any],

@@ -12,7 +12,7 @@ from shoal.gossip.delta import BLOB_OVERHEAD_BYTES, Delta
 from shoal.node.common.errors import PeerError
 from shoal.node.identity.identity import verify
 from shoal.node.network.transfer_messages import Description
-from shoal.node.storage.checkpoints import read_list
+from shoal.node.storage.checkpoints import read_blobs
 
 
 def check_delta_log(described: Description, path: Path, *, frame_bytes_max: int) -> None:
@@ -28,7 +28,7 @@ def read_delta_log(
 ) -> Iterator[Delta]:
     """Yield the deltas of a certified cut, their signatures unchecked; raises as above."""
     named = iter(record.cut)
-    for blob in read_list(path, BLOB_OVERHEAD_BYTES + frame_bytes_max):
+    for blob in read_blobs(path, BLOB_OVERHEAD_BYTES + frame_bytes_max):
         delta = Delta.from_bytes(blob, frame_bytes_max=frame_bytes_max)
         entry = next(named, None)
         if entry is None or delta.header.id != entry.delta_id:

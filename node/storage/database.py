@@ -287,6 +287,11 @@ class Database:
 
         return await self._run(work)
 
+    async def delta_ids(self) -> list[bytes]:
+        """Return the ids of all stored deltas."""
+        query = "SELECT delta_id FROM deltas"
+        return await self._run(lambda: [row[0] for row in self._connection.execute(query)])
+
     async def unsettled_deltas(self) -> list[StoredDelta]:
         """Return all deltas that no cut has settled, by member and sequence."""
 

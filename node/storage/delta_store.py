@@ -4,11 +4,16 @@ Each is read again for a neighbour and twice for its cut. In a large mesh, writi
 would cost as much as applying it, so other members' deltas may stay in memory. If the node is
 killed, it downloads them again. Only validators then keep the deltas of older cuts for nodes that
 are behind. Every member still writes a cut's deltas into its checkpoint.
+
+The large updates of exact rounds are files (frame_files.py), with only their headers in the
+database.
 """
 
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 
+from shoal.compression.blob import Blob
 from shoal.gossip.delta import (
     BLOB_OVERHEAD_BYTES,
     HEADER_BYTES,
@@ -17,7 +22,9 @@ from shoal.gossip.delta import (
     DeltaKey,
     DeltaReference,
 )
+from shoal.gossip.errors import DeltaError
 from shoal.node.storage.database import Database, StoredDelta
+from shoal.node.storage.frame_files import FILE_BYTES_MIN, FrameFiles, blob_of, remove
 
 RECENT_BYTES = 6 << 20
 # A delta counts with this much more than its frame, for its header and its objects.
@@ -26,13 +33,21 @@ ENTRY_BYTES = 1 << 10
 LARGEST_BYTES = RECENT_BYTES // 32
 # Heights for which settled deltas stay on disk, for nodes that are behind.
 RETAINED_HEIGHTS = 8
+# The same for files. A node that is further behind downloads less by fetching a checkpoint.
+RETAINED_FILE_HEIGHTS = 4
 
 
 class DeltaStore:
     """A write-back cache in front of the database; the oldest entry is dropped first."""
 
-    def __init__(self, database: Database, parse: Callable[[bytes], Delta]) -> None:
-        self._database, self._parse = database, parse
+    def __init__(
+        self, database: Database, parse: Callable[[Blob], Delta], files: FrameFiles | None = None
+    ) -> None:
+        self._database, self._parse, self.files = database, parse, files
+        # The recent deltas whose files have been checked, and those that are not durable yet.
+        self._filed: dict[bytes, Delta] = {}
+        self._unsynced: set[bytes] = set()
+        self._filing = asyncio.Lock()
         self._recent: dict[DeltaKey, Delta] = {}
         self._bytes = 0
         # The recent deltas that are not in the database, by id.
@@ -43,6 +58,8 @@ class DeltaStore:
     async def put(self, delta: Delta, *, own: bool = False, may_wait: bool = False) -> None:
         """Store a delta. An own one is durable on return."""
         header = delta.header
+        if self.files is not None and len(delta.frame) >= FILE_BYTES_MIN:
+            return await self._put_file(self.files, delta, own=own)
         fits = len(delta.frame) <= LARGEST_BYTES
         if own or not (may_wait and fits) or header.key in self._recent:
             await self._database.put_deltas(_rows([delta]), own=own)
@@ -57,6 +74,29 @@ class DeltaStore:
             if oldest.header.id in self._unwritten:
                 await self.flush()
 
+    async def _put_file(self, files: FrameFiles, delta: Delta, *, own: bool) -> None:
+        header = delta.header
+
+        def write() -> Delta:
+            filed = files.write(delta)
+            if own:
+                files.sync([header.id])
+            return filed
+
+        async with self._filing:
+            if header.id not in self._filed:
+                self._filed[header.id] = await asyncio.to_thread(write)
+                self._unsynced.update(() if own else [header.id])
+            row = StoredDelta(*header.reference, header.height, header.to_bytes() + delta.signature)
+            await self._database.put_deltas([row], own=own)
+
+    async def remove_old_files(self) -> None:
+        """Delete the files of deltas that are no longer in the database."""
+        if self.files is not None:
+            async with self._filing:
+                old = self.files.others(await self._database.delta_ids())
+            await asyncio.to_thread(remove, old)
+
     async def flush(self) -> None:
         """Write all deltas to the database, where any later query finds them."""
         waiting, self._unwritten = self._unwritten, {}
@@ -66,6 +106,9 @@ class DeltaStore:
     async def sync(self) -> None:
         """Make all deltas durable."""
         await self.flush()
+        if self.files is not None and (unsynced := [*self._unsynced]):
+            await asyncio.to_thread(self.files.sync, unsynced)
+            self._unsynced.difference_update(unsynced)
         await self._database.sync()
 
     async def settle(self, delta_ids: Iterable[bytes], height: int, *, retain: bool) -> None:
@@ -80,12 +123,16 @@ class DeltaStore:
             else:
                 self._last_cut[each] = delta
         new = _rows(self._last_cut.values() if retain else ())
-        await self._database.settle_deltas(written, height, height - RETAINED_HEIGHTS, new)
+        retained = RETAINED_HEIGHTS if self.files is None else RETAINED_FILE_HEIGHTS
+        await self._database.settle_deltas(written, height, height - retained, new)
+        # Each holds an open file.
+        self._filed = {id: it for id, it in self._filed.items() if it.header.height >= height - 2}
+        self._unsynced.intersection_update(self._filed)
 
-    async def blobs(self, references: Sequence[DeltaReference]) -> list[bytes | None]:
+    async def blobs(self, references: Sequence[DeltaReference]) -> list[Blob | None]:
         """Return deltas as bytes, with None for each that is missing."""
         found = await self._find(references)
-        return [each.to_bytes() if isinstance(each, Delta) else each for each in found]
+        return [blob_of(each) if isinstance(each, Delta) else each for each in found]
 
     async def load(self, references: Sequence[DeltaReference]) -> list[Delta | None]:
         """Return deltas, with None for each that is missing."""
@@ -112,11 +159,27 @@ class DeltaStore:
         cached = [*map(self.cached, references)]
         others = [each for each, delta in zip(references, cached, strict=True) if delta is None]
         blobs = iter(await self._database.get_deltas(others) if others else ())
-        return [delta or next(blobs) for delta in cached]
+        return [delta or await self._whole(next(blobs)) for delta in cached]
+
+    async def _whole(self, row: bytes | None) -> Delta | bytes | None:
+        """Return a row of the database, or the delta in its file; None if that is damaged."""
+        if self.files is None or row is None or len(row) > BLOB_OVERHEAD_BYTES:
+            return row
+        delta_id = DeltaHeader.from_bytes(row[:HEADER_BYTES]).id
+        if delta_id not in self._filed and (blob := self.files.read(delta_id)) is not None:
+            with suppress(DeltaError):
+                self._filed[delta_id] = await asyncio.to_thread(self._parse, blob)
+        return self._filed.get(delta_id)
+
+    async def unsettled(self) -> list[Blob]:
+        """Return the stored deltas that no cut has settled, by member and sequence."""
+        found = [await self._whole(each.blob) for each in await self._database.unsettled_deltas()]
+        return [blob_of(each) if isinstance(each, Delta) else each for each in found if each]
 
     def cached(self, reference: DeltaReference) -> Delta | None:
         """Return a delta if it is in memory. An empty id matches any delta with that number."""
         delta = self._recent.get(reference.key) or self._last_cut.get(reference.delta_id)
+        delta = delta or self._filed.get(reference.delta_id)
         return delta if delta and reference.delta_id in (b"", delta.header.id) else None
 
 

@@ -17,29 +17,35 @@ from typing import Any
 import numpy as np
 
 from shoal.consensus.ledger.epochs import EpochRecord, first_epoch
-from shoal.gossip.anchor import Anchor
+from shoal.gossip.anchor import STATE_PREFIX, Anchor
+from shoal.gossip.delta import BLOB_OVERHEAD_BYTES
 from shoal.gossip.errors import GossipError
 from shoal.gossip.rule.clear import ClearRule
+from shoal.gossip.rule.exact import ExactRule
+from shoal.gossip.rule.exact_masked import ExactMaskedRule
 from shoal.gossip.rule.masked import MaskedRule
 from shoal.gossip.rule.mesh_parameters import (
     MeshParameters,
 )
 from shoal.gossip.rule.rule import Roster, Rule
 from shoal.gossip.rule.shrinkage import Initial, ReadInitial, no_initial_weights
-from shoal.gossip.schema import ModelSchema
+from shoal.gossip.schema import FLOAT32, ModelSchema
+from shoal.gossip.strategies.built_in import BUILT_IN, DELTA_LOG
+from shoal.gossip.strategies.strategy import Strategy, needs_only_sum
 from shoal.gossip.weighting import sample
 from shoal.gossip.weighting.delta_terms import DeltaTerms
 from shoal.node.common.atomic_files import write_durably
-from shoal.node.common.errors import DamagedError, PeerError
+from shoal.node.common.errors import DamagedError, PeerError, UserError
 from shoal.node.identity.identity import verify
 from shoal.node.settings.access import Access
+from shoal.node.settings.strategies import NEEDS_UPDATES, STATES_MAX, NotAllowed, installed_strategy
 from shoal.node.storage.checkpoints import OWN_NAMES
 from shoal.node.storage.recovery_advice import new_mesh
 from shoal.recipe import older_formats
 from shoal.recipe.recipe import Recipe
 from shoal.recipe.run_plan import RunPlan, run_plan
 from shoal.training.lora import Lora
-from shoal.training.models.config import ADAPTER_MATRICES, MODULE_FILE, PARAMETERS_MAX
+from shoal.training.models.config import ADAPTER_MATRICES, MODULE_FILE, PARAMETERS_MAX, is_statistic
 from shoal.training.privacy.settings import Privacy
 from shoal.training.workloads import Description, describe
 
@@ -54,7 +60,7 @@ FORMAT_PRIVATE = 4
 # weights and metrics in secure aggregation, stages of a run, weights that shrink in a new stage,
 # and rounds that shorten with label skew.
 FORMAT_EPOCHS = 7
-# Adds the recipe and the rules of access, by which a mesh is closed by default.
+# Adds the recipe with its strategy, constants, and the rules of access, by which a mesh is closed.
 FORMAT_RECIPE = 8
 # All that a join port of a closed mesh tells a client without an invitation. Older versions of
 # Shoal send none, and on reading this they advise an update.
@@ -64,6 +70,8 @@ DOCUMENT_BYTES_MAX = 1024 * 1024
 # The limit on JSON lists and objects; a tensor has one of each. A million empty ones parse slowly.
 DOCUMENT_PARTS_MAX = 16_384
 TOKENIZER_FILES_MAX = 16
+# A delta with its header must have a length of 32 bits.
+FRAME_BYTES_MAX = (1 << 32) - 1 - BLOB_OVERHEAD_BYTES
 VALIDATORS_MAX = 31
 
 
@@ -119,20 +127,43 @@ class Genesis:
         return self.privacy if self.privacy is not None and self.privacy.has_budget else None
 
     @property
+    def is_secure(self) -> bool:
+        """Whether the mesh has secure aggregation."""
+        return self.privacy is not None and self.privacy.masked_sums
+
+    @property
     def is_full_batch(self) -> bool:
         """Whether members train in lockstep, as in training/privacy/full_batch.py."""
         return self.privacy is not None and self.privacy.full_batch
 
     @cached_property
     def rule(self) -> Rule:
-        """The mesh's aggregation rule, which cannot compute a checkpoint that shrinks the weights.
+        """The mesh's aggregation rule, which cannot shrink the weights or run a user's strategy.
 
         Raises PeerError if the mesh's parameters are incompatible with it.
         """
-        return self._rule(no_initial_weights)
+        if not self.recipe.is_exact:
+            return self._rule(no_initial_weights)
+        if self.recipe.strategy not in BUILT_IN:
+            return self._exact_rule(NotAllowed())
+        try:
+            return self.rule_with_weights(Path())
+        except UserError as error:
+            raise PeerError("genesis-strategy", str(error)) from None
 
-    def rule_with_weights(self, directory: Path) -> Rule:
-        """Return the rule for all checkpoints, given a genesis directory with `anchor.bin`."""
+    def rule_with_weights(self, directory: Path, allowed: str = "") -> Rule:
+        """Return the rule for all checkpoints, given a genesis directory with `anchor.bin`.
+
+        `allowed` is the module:Class of a strategy that may be imported. Raises UserError.
+        """
+        if self.recipe.is_exact:
+            strategy = installed_strategy(self.recipe, allowed)
+            state = self.schema.tensors[len(self.schema.saved.tensors) :]
+            if [each.name for each in state] != [STATE_PREFIX + each for each in strategy.state]:
+                raise UserError("the strategy's state differs from the one in the mesh's genesis")
+            if self.is_secure and not needs_only_sum(strategy):
+                raise UserError(NEEDS_UPDATES.format(self.recipe.strategy))
+            return self._exact_rule(strategy)
 
         def read_initial() -> Initial:
             factors = {n.name for n in self.schema.tensors if n.name.endswith(ADAPTER_MATRICES)}
@@ -144,6 +175,11 @@ class Genesis:
                 ) from None
 
         return self._rule(read_initial)
+
+    def _exact_rule(self, strategy: Strategy) -> Rule:
+        schema, rule = self.schema.trainable, ExactMaskedRule if self.is_secure else ExactRule
+        statistics = {each.name for each in schema.tensors if is_statistic(each.name)}
+        return rule(schema, verify, strategy, self.recipe.update_bits, statistics)
 
     def _rule(self, read_initial: ReadInitial) -> Rule:
         schema, recipe = self.schema.trainable, self.recipe
@@ -419,8 +455,26 @@ def _check_genesis(genesis: Genesis) -> None:
         )
     if problems := genesis.parameters.problems():
         raise PeerError("genesis-parameters", "; ".join(problems))
+    _check_strategy(genesis)
+
+
+def _check_strategy(genesis: Genesis) -> None:
+    schema, mesh, is_exact = genesis.schema, genesis.parameters, genesis.recipe.is_exact
+    state = {(each.shape, each.dtype) for each in schema.tensors[len(schema.saved.tensors) :]}
+    if (
+        {bool(each.dtype) for each in schema.weights.tensors} != {is_exact}
+        or not state <= {((schema.trainable.layout.total,), FLOAT32)}
+        or schema.state > is_exact * STATES_MAX
+        or (is_exact and (mesh.stage_shrink or mesh.staleness != MeshParameters().staleness))
+    ):
+        raise PeerError("genesis-strategy", "the model or a parameter does not match the strategy")
     # Building the rule validates the parameters that it depends on.
-    _ = genesis.rule
+    if genesis.rule.is_exact and genesis.rule.frame_bytes_max() > FRAME_BYTES_MAX:
+        raise PeerError(
+            "genesis-size",
+            f"a dense update would exceed 4 GiB; use the strategy {DELTA_LOG}, fewer update_bits "
+            "or LoRA adapters",
+        )
 
 
 def write_genesis(

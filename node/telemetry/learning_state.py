@@ -19,7 +19,10 @@ HELD_OUT = "held_out_"
 AWAITING_MEMBERS = "waiting for members to join"
 # In the state of a node that waits for more members than the mesh requires.
 BY_POLICY = "by policy.min_members"
-WAIT_SETTINGS = "train.slow_wait_s and train.offline_wait_s set how long a node waits"
+WAIT_SETTINGS = (
+    "train.slow_wait_s and train.offline_wait_s set how long a node waits, or in exact rounds "
+    "mesh.round_deadline_s"
+)
 
 
 def loss_state(reply: StatusReply) -> str:

@@ -26,6 +26,9 @@ _FIELDS: tuple[tuple[str, float, float, float], ...] = (
     ("epochs", 0.0, 0.0, 1000.0),
     ("stage_shrink", 0.0, 0.0, 1.0),
     ("min_members", 0, 0, 1024),
+    ("rounds", 0, 0, 10**9),
+    ("min_updates", 0, 0, 1024),
+    ("round_deadline_s", 0.0, 0.0, 1e6),
 )
 _SWITCHES = ("normalise_steps", "trust", "evict_harmful", "ends")
 # By version. The first has the fields up to evict_harmful.
@@ -34,6 +37,7 @@ _FORMS = {
     4: Struct(">BIHdddddQQBBBBd"),
     5: Struct(">BIHdddddQQBBBBdd"),
     6: Struct(">BIHdddddQQBBBBddH"),
+    7: Struct(">BIHdddddQQBBBBddHIHd"),
 }
 # Values kept of each 4096, and the bytes per parameter that such a delta takes.
 _LEVELS = (
@@ -86,13 +90,18 @@ def parameters_after(before: Parameters, record: bytes, genesis: Parameters) -> 
     form = _FORMS.get(record[0])
     if form is None or len(record) != form.size:
         return before
-    values = (*form.unpack(record)[1:], 0, 0, 0, 0)[: len(_FIELDS)]
+    values = (*form.unpack(record)[1:], *[0] * len(_FIELDS))[: len(_FIELDS)]
     for value, (_, _, least, most) in zip(values, _FIELDS, strict=True):
         # Also refuses NaN.
         if not least <= value <= most:
             return before
-    *_, ends, epochs, shrink, members = values
-    used = {"ends": ends or epochs, "stage_shrink": shrink, "min_members": members}
+    *_, ends, epochs, shrink, members, rounds, _, _ = values
+    used = {
+        "ends": ends or epochs,
+        "stage_shrink": shrink,
+        "min_members": members,
+        "rounds": rounds,
+    }
     if any(value and not genesis[name] for name, value in used.items()):
         return before
     return {

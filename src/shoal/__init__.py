@@ -3,7 +3,7 @@
 `shoal.create_mesh` creates a mesh from a model. `shoal.join_training`, `shoal.MeshCallback` and
 `shoal.LightningCallback` connect your own training loop to it. `shoal.load` loads a checkpoint, and
 `shoal.losses` returns a run's losses as a table. Subclass `shoal.Task` to train a custom module on
-custom data.
+custom data, and `shoal.Strategy` to combine the members' updates in your own way.
 """
 
 import re
@@ -16,6 +16,7 @@ from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
+    from shoal.gossip.strategies.strategy import Strategy
     from shoal.node.creation.api import create_mesh, found_mesh
     from shoal.node.telemetry.run_summary import loss_table as losses
     from shoal.serving.open_model import load
@@ -29,6 +30,7 @@ __all__ = [
     "Cursor",
     "LightningCallback",
     "MeshCallback",
+    "Strategy",
     "Task",
     "create_mesh",
     "found_mesh",
@@ -43,6 +45,7 @@ _MODULES = {
     "Cursor": "training.task:Cursor",
     "LightningCallback": "training.client.lightning_callback:LightningCallback",
     "MeshCallback": "training.client.trainer_callback:MeshCallback",
+    "Strategy": "gossip.strategies.strategy:Strategy",
     "Task": "training.task:Task",
     "create_mesh": "node.creation.api:create_mesh",
     "found_mesh": "node.creation.api:found_mesh",

@@ -77,6 +77,8 @@ class LocalTrainer:
         self.scaler = LossScaler(model)
         self._steps_done = 0
         self._late = self._is_damped = False
+        # FedProx: the factor of the proximal term, and the weights at the start of the round.
+        self.proximal_mu, self._start = 0.0, torch.empty(0)
 
     def step(self, *, round: int, step: int, tokens: int) -> torch.Tensor:
         """Run step `step` of round `round`, after the whole mesh has trained on `tokens` tokens.
@@ -87,6 +89,10 @@ class LocalTrainer:
         if self._steps_done == 0:
             self._late = tokens > 0
         loss = self._add_gradient(round=round, step=step)
+        if self.proximal_mu:
+            weights = self._parameter.detach()
+            self._start = weights.clone() if step == 0 else self._start
+            self._model.gradient.add_(weights - self._start, alpha=self.proximal_mu)
         factor = min(1.0, _mean_of_ranks(loss) / ONE_LABEL_LOSS) if self._is_damped else 1.0
         self.optimiser.step(factor * self._learning_rate(tokens), whiten=self.schedule.whiten)
         self._model.gradient.zero_()

@@ -115,7 +115,7 @@ class Privacy:
         """The mesh's privacy guarantees, as a sentence."""
         sums = "members see only sums of three or more updates" if self.masked_sums else ""
         if not self.has_budget:
-            further = ["rounded dataset sizes"] * self.weighted
+            further = ["dataset sizes"] * self.weighted
             further += ["final validation metrics"] * self.sum_metrics
             return f"{sums}, and of their {' and '.join(further)}" if further else sums
         batch = "on all records" if self.full_batch else f"of {self.lot} records each"

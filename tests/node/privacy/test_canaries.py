@@ -16,7 +16,7 @@ from PIL import Image
 from shoal.cli.main import main
 from shoal.consensus.ledger.invitations import InvitedRole
 from shoal.gossip.delta import DeltaHeader
-from shoal.gossip.rule.senders import KEYS_TOKENS
+from shoal.gossip.rule.rule import KEYS_TOKENS
 from shoal.node.common.free_ports import free_ports
 from shoal.node.daemon import trainer_process
 from shoal.node.daemon.daemon import worker_configuration

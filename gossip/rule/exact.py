@@ -1,0 +1,296 @@
+"""The rule for exact rounds: a checkpoint applies a strategy to one dense update of each member.
+
+    model(r) = model(r - 1) + strategy(the updates in the cut)        float32, equal everywhere
+
+Nothing changes the model between checkpoints. An update that misses its round stays pending, and
+counts in the next. A checkpoint without updates only changes the members. node/member/closing.py
+decides when a round closes, and rule.py documents the methods.
+"""
+
+import math
+from collections.abc import Callable, Collection, Container, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+import numpy as np
+
+from shoal.compression.codec import SparseDelta
+from shoal.compression.dense import DenseFrame, Piece, dense_bytes, pieces
+from shoal.compression.layout import CHUNK
+from shoal.compression.vectors import norm
+from shoal.gossip.anchor import Anchor
+from shoal.gossip.delta import COUNTER_MAX, Delta, DeltaHeader, Verify
+from shoal.gossip.errors import DeltaError, GossipError
+from shoal.gossip.relay.delta_index import DeltaIndex
+from shoal.gossip.rule.mesh_parameters import MeshParameters
+from shoal.gossip.rule.outer_step import take_step
+from shoal.gossip.rule.rule import (
+    Change,
+    Closed,
+    Cut,
+    Deltas,
+    Earlier,
+    Outcome,
+    Part,
+    RollCall,
+    Roster,
+    Shortcut,
+)
+from shoal.gossip.rule.shrinkage import no_initial_weights
+from shoal.gossip.schema import ModelSchema
+from shoal.gossip.strategies.strategy import Strategy, Values
+from shoal.gossip.weighting.contribution_trust import FULL_PERMILLE
+from shoal.gossip.weighting.delta_terms import DeltaTerms
+
+# An honest member has one pending delta, or with secure aggregation one for each recent height.
+PENDING_MAX = 8
+
+
+def trainers(terms: DeltaTerms) -> frozenset[bytes]:
+    """The members that have declared training data."""
+    return frozenset(member for member, weight in terms.weights if weight)
+
+
+def updates_min(mesh: MeshParameters, terms: DeltaTerms) -> int:
+    """How many updates a round needs: by default, those of most members with data."""
+    return mesh.min_updates or len(trainers(terms)) // 2 + 1
+
+
+@dataclass
+class ExactRule:
+    """schema: the trainable tensors. bits: of each value of an update. statistics: the tensors
+    that get the combined update as it is, because an outer optimiser would distort them."""
+
+    schema: ModelSchema
+    verify: Verify
+    strategy: Strategy
+    bits: int = 32
+    statistics: Container[str] = ()
+    is_sparse, is_exact = False, True
+
+    def first_terms(self, roster: Roster) -> DeltaTerms:
+        return self._terms(roster, height=0, tokens=0, rounds=0)
+
+    def _terms(self, roster: Roster, *, height: int, tokens: int, rounds: int) -> DeltaTerms:
+        """The weights only record the declared sizes. Each update carries the one that counts."""
+        total = max(1, sum(size for _, size, _ in roster.members))
+        shares = tuple((member, size / total) for member, size, _ in sorted(roster.members))
+        return DeltaTerms(
+            height=height,
+            alpha=1.0,
+            weights=roster.weights or shares,
+            clip=(math.inf,) * len(self.schema.tensors),
+            kept_per_chunk=roster.mesh.kept_per_chunk(len(shares)),
+            tokens=min(COUNTER_MAX, tokens),
+            trust=(FULL_PERMILLE,) * len(shares),
+            rounds=rounds,
+        )
+
+    def frame_bytes_max(self, kept_per_chunk: int = CHUNK) -> int:
+        return dense_bytes(self.schema.layout, self.bits)
+
+    def cut_bytes(self, terms: DeltaTerms, count: int) -> float:
+        return count * self.frame_bytes_max()
+
+    def looks_back_to(self, height: int) -> range:
+        return range(0)
+
+    def open(self, delta: Delta, base: DeltaIndex, sparse: SparseDelta | None = None) -> Any:
+        return self.check(delta, base)()
+
+    def check(self, delta: Delta, base: DeltaIndex) -> Callable[[], Any]:
+        self._require_valid(delta, base)
+        if base.pending_of(delta.header.sender) >= PENDING_MAX and not base.get(delta.header.key):
+            raise DeltaError("too-many-pending", "the member has sent too many updates at once")
+        return lambda: (delta.header, self._decode(delta))
+
+    def _require_valid(self, delta: Delta, base: DeltaIndex) -> None:
+        base.examine(delta.header)
+        delta.require_signature(self.verify)
+
+    def _frame(self, delta: Delta) -> DenseFrame:
+        return DenseFrame(delta.frame, self.schema.layout, bits=self.bits)
+
+    def _decode(self, delta: Delta) -> Any:
+        """Read all of a frame once, so that no invalid update becomes pending."""
+        for _ in self._frame(delta):
+            pass
+
+    def terms_after(self, base: DeltaIndex, cut: Deltas, roster: Roster) -> DeltaTerms:
+        before = base.terms(base.height)
+        updates = self._updates_of_round(before, cut, roster.mesh)
+        return self._terms(
+            roster,
+            height=before.height + 1,
+            tokens=before.tokens + sum(each.tokens for each in updates),
+            rounds=(before.rounds or 0) + bool(updates),
+        )
+
+    def _updates_of_round(
+        self, terms: DeltaTerms, cut: Deltas, mesh: MeshParameters
+    ) -> Sequence[DeltaHeader]:
+        """Return the updates that count; raises GossipError if the cut is no valid round."""
+        senders = {delta.header.sender for delta in cut} & terms.members
+        if cut and not len(cut) == len(senders) >= updates_min(mesh, terms):
+            raise GossipError(
+                "bad-round",
+                f"a round needs one update each from at least {updates_min(mesh, terms)} members",
+            )
+        return [delta.header for delta in cut]
+
+    def apply_cut(
+        self, base: DeltaIndex, anchor: Anchor, cut: Deltas, terms: DeltaTerms, earlier: Earlier
+    ) -> Outcome:
+        for delta in cut:
+            self._require_valid(delta, base)
+        frames = {delta.header.sender: self._frame(delta) for delta in cut}
+        total = sum(frame.weight for frame in frames.values())
+        shares = {member: frames[member].weight / total for member in sorted(frames)}
+
+        def combined(parts: Sequence[Piece]) -> Values:
+            start = parts[0].values.start
+            updates = np.empty((len(shares), parts[-1].values.stop - start), np.float32)
+            for row, member in zip(updates, shares, strict=True):
+                for piece in parts:
+                    place = slice(piece.values.start - start, piece.values.stop - start)
+                    # A delta is the start minus the trained weights.
+                    np.negative(frames[member].read(piece), out=row[place])
+            return self.strategy.aggregate(updates, np.array([*shares.values()]))
+
+        return self._outcome(base, anchor, cut, terms, shares, combined)
+
+    def _outcome(
+        self,
+        base: DeltaIndex,
+        anchor: Anchor,
+        cut: Deltas,
+        terms: DeltaTerms,
+        shares: Mapping[bytes, float],
+        combined: Callable[[Sequence[Piece]], Values],
+    ) -> Outcome:
+        problems: tuple[str, ...] = ()
+        if shares:
+            problems = take_step(
+                anchor, self.strategy, combined, terms.rounds or 0, self.statistics
+            )
+        outcome = Outcome.of(base, anchor, cut, terms, no_initial_weights)
+        return replace(outcome, shares=shares, problems=problems)
+
+    def parts(self, base: DeltaIndex, cut: Deltas, outcome: Outcome) -> dict[bytes, Part]:
+        def parts() -> Iterator[tuple[bytes, Part]]:
+            for delta in cut:
+                member, frame = delta.header.sender, self._frame(delta)
+                length = math.hypot(*(norm(frame.read(it)) for it in pieces(self.schema.layout)))
+                share = outcome.shares[member]
+                yield member, Part(self.schema.layout.total, delta.header.tokens, share * length)
+
+        return dict(parts())
+
+    def tally(self, me: bytes, index: DeltaIndex, committed: Anchor) -> "ExactTally":
+        return ExactTally(self, index, committed)
+
+
+class ExactTally:
+    """Collects the deltas of the open round. Its live anchor is the committed one."""
+
+    cuts_freely = False
+
+    def __init__(self, rule: ExactRule, index: DeltaIndex, committed: Anchor) -> None:
+        self.rule, self.index = rule, index
+        self._missed = frozenset[bytes]()
+        # The members' shares of the last round.
+        self.shares: Mapping[bytes, float] = {}
+        self.begin(committed, (), None)
+
+    def begin(self, committed: Anchor, pending: Deltas, earlier: Earlier | None) -> list[Change]:
+        self._held = {each.header.id: self.rule.open(each, self.index) for each in pending}
+        self._move_to(committed, earlier)
+        return [Closed(None)]
+
+    def _move_to(self, committed: Anchor, earlier: Earlier | None) -> None:
+        self.live, self._earlier = committed, earlier
+        # Last, since other threads take this as the sign that the rest belongs to its height.
+        self.settled = self.index.settled
+
+    @property
+    def terms(self) -> DeltaTerms:
+        """The terms of this tally's height, which lags behind the index during a commit."""
+        return self.settled.recent_terms[-1]
+
+    def _pending(self) -> list[tuple[DeltaHeader, Any]]:
+        # A copy, since another thread may add to them.
+        held = sorted([*self._held.values()], key=lambda each: each[0].key)
+        return [each for each in held if each[0].sender in self.terms.members]
+
+    def _for_cut(self) -> list[DeltaHeader]:
+        """Each member's oldest pending update."""
+        return [*{each.sender: each for each, _ in reversed(self._pending())}.values()][::-1]
+
+    def updates(self) -> Sequence[DeltaHeader]:
+        return self._for_cut()
+
+    def is_applied(self) -> bool:
+        return self.settled is self.index.settled
+
+    def add(self, opened: tuple[DeltaHeader, Any]) -> list[Change]:
+        self._held[opened[0].id] = opened
+        return [opened[0]]
+
+    def commit(
+        self,
+        base: DeltaIndex,
+        outcome: Outcome,
+        unknown: Deltas,
+        expired: Deltas,
+        earlier: Earlier | None,
+    ) -> list[Change]:
+        if senders := {member for member, _ in outcome.settled.recent[-1]}:
+            self._missed = self._expected() - senders
+        self.shares = outcome.shares or self.shares
+        self._held = {id: it for id, it in self._held.items() if self.index.get(it[0].key) == it[0]}
+        self._move_to(outcome.anchor, earlier)
+        return [Closed(frozenset(outcome.shares))]
+
+    def _expected(self) -> frozenset[bytes]:
+        return trainers(self.terms)
+
+    def roll_call(self, mesh: MeshParameters) -> RollCall:
+        height, sent = self.terms.height, frozenset(each.sender for each in self._for_cut())
+        least = updates_min(mesh, self.terms)
+        return RollCall(height, sent, self._expected(), self._missed, least, len(sent) >= least)
+
+    def deltas_per_cut(self, mesh: MeshParameters) -> int:
+        return 1
+
+    def lacks_senders(self) -> bool:
+        return False
+
+    def awaited(self, away: Collection[bytes]) -> Collection[bytes]:
+        return ()
+
+    def why_due(
+        self,
+        mesh: MeshParameters,
+        validators: Collection[bytes],
+        quorum: int,
+        away: Collection[bytes],
+        quiet_s: float | None,
+    ) -> str:
+        return ""
+
+    def cut(self, limit: int) -> Cut:
+        return tuple(header.reference for header in self._for_cut())
+
+    def shortcut(self, cut: Cut) -> Shortcut | None:
+        """Saves reading the committed anchor from disk."""
+        if (earlier := self._earlier) is None:
+            return None
+        live = self.live
+
+        def finish(base: DeltaIndex, cut: Deltas, terms: DeltaTerms, surplus: Deltas) -> Outcome:
+            return self.rule.apply_cut(base, live.copy(), cut, terms, earlier)
+
+        return Shortcut((), finish)
+
+    def is_fair(self, outcome: Outcome) -> bool:
+        return True

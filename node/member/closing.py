@@ -1,0 +1,147 @@
+"""Decides when an exact round closes, and which updates a proposer must include. No I/O.
+
+A round is due once every expected member has sent its update, or at a deadline after it has reached
+its minimum. Each validator measures that with its own clock. It attests a candidate only if that
+includes every update which it held at that moment, so a proposer cannot choose whom to leave out.
+"""
+
+import math
+from collections.abc import Callable, Collection
+from functools import partial
+
+from shoal.consensus.pbft.effects import CutDue
+from shoal.consensus.replica import Replica
+from shoal.gossip.rule.mesh_parameters import MeshParameters
+from shoal.gossip.rule.rule import Cut, RollCall
+from shoal.node.member.cut_history import CutHistory
+from shoal.node.member.cut_trigger import IDLE_S, MembershipChange, run_span
+from shoal.node.member.liveness import Liveness
+from shoal.node.member.procedures import Procedure, Procedures
+from shoal.node.member.views import Model, Training
+
+# The automatic deadline, in seconds, and the shorter one of a lenient mesh.
+WAIT_S, LENIENT_WAIT_S = 60.0, 10.0
+# A member that is online may instead take this many times as long as this node's own round.
+SLOWER = 4
+
+
+def is_lenient(mesh: MeshParameters) -> bool:
+    """Whether the mesh prefers progress to complete rounds, as `create_mesh` does by default."""
+    return mesh.min_updates == 1 and not (mesh.round_deadline_s or mesh.ends or mesh.rounds)
+
+
+def _excused(roll: RollCall, mesh: MeshParameters, offline: Collection[bytes]) -> frozenset[bytes]:
+    return roll.missed if is_lenient(mesh) else roll.missed.intersection(offline)
+
+
+def awaited(roll: RollCall, mesh: MeshParameters, offline: Collection[bytes]) -> frozenset[bytes]:
+    """The members that a round waits for. One that has missed the last round may be excused."""
+    missing = roll.expected - roll.sent
+    return missing - _excused(roll, mesh, offline) if roll.is_enough else missing
+
+
+def deadline_s(mesh: MeshParameters, *, round_s: float, are_offline: bool) -> float:
+    """How long a round that has its minimum waits for the other members."""
+    least = LENIENT_WAIT_S if is_lenient(mesh) else WAIT_S
+    return mesh.round_deadline_s or (least if are_offline else max(least, SLOWER * round_s))
+
+
+class Closing:
+    """One member's view of the open round."""
+
+    def __init__(
+        self,
+        run: Procedures,
+        model: Model,
+        training: Training,
+        replica: Replica,
+        liveness: Liveness,
+        cut_history: CutHistory,
+    ) -> None:
+        self._run, self._model, self._training = run, model, training
+        self._replica, self._liveness, self._history = replica, liveness, cut_history
+        # The height after which a checkpoint is due, and the members that it must include.
+        self._due: tuple[int, frozenset[bytes]] = (-1, frozenset())
+        self._changes_members = -1
+        # The first roll call of the open round, its time, and when the round had its minimum.
+        self._first = self._roll()._replace(height=-1)
+        self._began_at = self._enough_at = math.inf
+
+    def _roll(self) -> RollCall:
+        roll = self._model.tally.roll_call(self._model.mesh())
+        assert roll is not None, "the mesh has exact rounds"
+        return roll
+
+    def _is_over(self) -> bool:
+        """Whether the run has ended. An update that came too late for it stays pending."""
+        end = run_span(self._model, self._replica).end
+        return end > 0 and self._model.has_committed(end)
+
+    def watch(self, vote: Callable[[CutDue], None]) -> Procedure[None]:
+        """Notify the attestor whenever a checkpoint is due."""
+        run, model, replica = self._run, self._model, self._replica
+        change = MembershipChange(model)
+        while True:
+            roll, sequence = self._roll(), replica.ledger.sequence
+            if roll.height != self._first.height:
+                self._first, self._began_at, self._enough_at = roll, run.now, math.inf
+            sent = {each: int(each in roll.sent) for each in roll.expected | roll.sent}
+            self._history.watch(run.now, roll.height + 1, sent, quorum=len(sent), rounds_wanted=1)
+            wait_s = self._close_if_due(roll)
+            # A checkpoint without the shares would lose a sum that is still masked.
+            may_interrupt = model.tally.is_applied() or run.now > self._began_at + WAIT_S
+            if change.is_due(run.now, model, replica) and may_interrupt:
+                self._changes_members = roll.height
+            if self._is_due(roll.height + 1) and roll.height == replica.ledger.height:
+                why = f"{len(roll.sent)} of {len(sent)} members had sent their update"
+                why = "the membership had changed" if wait_s else why
+                self._history.due(run.now, roll.height + 1, why)
+                vote(CutDue(roll.height + 1, self._liveness.dead))
+            has_news = partial(self._has_news, roll, sequence)
+            yield from run.until(has_news, min(wait_s or IDLE_S, IDLE_S))
+
+    def _has_news(self, roll: RollCall, sequence: int) -> bool:
+        return sequence != self._replica.ledger.sequence or roll != self._roll()
+
+    def _close_if_due(self, roll: RollCall) -> float:
+        """Return the seconds until the round is due, which are 0 from then on."""
+        if self._due[0] == roll.height:
+            return 0.0
+        if not (roll.is_enough and roll.sent) or self._is_over():
+            return math.inf
+        now, mesh = self._run.now, self._model.mesh()
+        self._enough_at = min(self._enough_at, now)
+        offline = self._liveness.dead | self._training.stopped_members
+        if missing := awaited(roll, mesh, offline):
+            round_s = self._training.last_round_s or self._enough_at - self._began_at
+            limit_s = deadline_s(mesh, round_s=round_s, are_offline=missing <= offline)
+            if now < self._enough_at + limit_s:
+                return self._enough_at + limit_s - now
+        # Nobody has waited for an excused member, so its update may not have reached the proposer.
+        self._due = roll.height, roll.sent - (_excused(roll, mesh, offline) - self._first.sent)
+        return 0.0
+
+    def _is_due(self, height: int) -> bool:
+        return height - 1 in (self._due[0], self._changes_members)
+
+    def cut(self, height: int) -> Procedure[Cut]:
+        """Wait until the checkpoint of this height is due or exists, and return its deltas."""
+        yield from self._run.until(lambda: self._model.height >= height or self._is_due(height))
+        return self._model.tally.cut(0) if self._due[0] == height - 1 else ()
+
+    def accepts(self, height: int, cut: Cut, listed: Collection[bytes]) -> Procedure[bool]:
+        """Whether a candidate with these members includes the updates that it must.
+
+        If it lacks one, this waits for that update or for the deadline.
+        """
+        included, roll = {each.member for each in cut}, self._roll()
+        if not cut:
+            return listed != self._model.terms.members
+        if self._is_over():
+            return False
+        if included >= roll.expected | roll.sent:
+            return True
+        yield from self._run.until(
+            lambda: self._model.height >= height or self._due[0] == height - 1
+        )
+        return self._due[0] == height - 1 and included >= self._due[1]

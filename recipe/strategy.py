@@ -1,0 +1,88 @@
+"""What a strategy changes in the choices of a new mesh. Functions raise RecipeError."""
+
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any
+
+from shoal.gossip.rule.mesh_parameters import OF_DELTA_LOG, OF_EXACT_ROUNDS, USUAL_STEPS
+from shoal.gossip.strategies.built_in import BUILT_IN, DELTA_LOG
+from shoal.recipe.choose import BY_USER, USUAL_MOMENTUM, Choices
+from shoal.recipe.recipe import Recipe, RecipeError
+
+# The fields of a recipe that `with_strategy` sets.
+FIELDS = ("strategy", "strategy_options", "update_bits")
+WHY_DELTA_LOG = "asynchronous, with sparse updates; --strategy chooses exact rounds instead"
+# Every exact round has a checkpoint, and no update is weighted by trust.
+EXACT_PARAMETERS = {"rounds_per_checkpoint": 1, "trust": False}
+
+
+def require_effect(strategy: str, given: Mapping[str, Any], *, is_secure: bool = False) -> None:
+    """Refuse mesh parameters that have no effect with this strategy."""
+    is_exact = strategy != DELTA_LOG
+    for name, value in given.items():
+        if is_exact and name in OF_DELTA_LOG and value != EXACT_PARAMETERS.get(name):
+            raise RecipeError(
+                f"mesh.{name} has no effect with the strategy {strategy}, only with {DELTA_LOG}"
+            )
+        if not is_exact and name in OF_EXACT_ROUNDS and value:
+            raise RecipeError(f"mesh.{name} has no effect with the strategy {DELTA_LOG}")
+    if is_secure and given.get("min_updates", 0) > 1:
+        raise RecipeError(
+            "mesh.min_updates cannot be raised with secure aggregation, whose rounds need more "
+            "than two thirds of the members, and at least three"
+        )
+
+
+def with_strategy(
+    choices: Choices, given: Mapping[str, Any], *, has_budget: bool, is_secure: bool
+) -> Choices:
+    """Apply the user's FIELDS of the recipe to a workload's choices, before any mesh parameter."""
+    values = {name: given[name] for name in FIELDS if name in given}
+    recipe = Recipe.from_json(choices.recipe.to_json() | values)
+    why = BY_USER if "strategy" in given else recipe.reasons.get("recipe.strategy", WHY_DELTA_LOG)
+    choices = choices._replace(recipe=recipe).with_reasons({"recipe.strategy": why})
+    if unused := [name for name in FIELDS[1:] if given.get(name)]:
+        if not recipe.is_exact:
+            raise RecipeError(f"{unused[0]} has no effect with the strategy {DELTA_LOG}")
+        if is_secure and recipe.update_bits != Recipe().update_bits:
+            raise RecipeError(
+                "update_bits cannot be changed with secure aggregation, which uses 64"
+            )
+    if not recipe.is_exact:
+        return choices
+    choices = _with_options(choices).without(*OF_DELTA_LOG)
+    if recipe.reasons.get("recipe.momentum", BY_USER) != BY_USER:
+        # A lower one makes up for late deltas, which exact rounds do not have.
+        choices = choices._replace(recipe=replace(choices.recipe, momentum=Recipe().momentum))
+        choices = choices.with_reasons({"recipe.momentum": USUAL_MOMENTUM})
+    if not is_secure:
+        why = BY_USER if "update_bits" in given else "16 or 8 sends less, with rounding errors"
+        choices = choices.with_reasons({"recipe.update_bits": why})
+    if "local_steps" not in choices.mesh:
+        choices = choices.with_mesh("the steps of each member in a round", local_steps=USUAL_STEPS)
+    if has_budget and not is_secure:
+        why = "the others continue when a member has spent its privacy budget"
+        choices = choices.with_mesh(why, min_updates=1)
+    elif "min_updates" not in choices.mesh:
+        most = "two thirds of the members, and three" if is_secure else "half of the members"
+        choices = choices.with_mesh(f"0: a round needs more than {most}", min_updates=0)
+    why = "0 waits for a missing member as long as docs/strategies.md describes"
+    return choices.with_mesh(why, round_deadline_s=0.0).with_mesh("", **EXACT_PARAMETERS)
+
+
+def _with_options(choices: Choices) -> Choices:
+    """Store a built-in strategy's defaults too, so that a later release cannot change them."""
+    recipe, built_in = choices.recipe, BUILT_IN.get(choices.recipe.strategy)
+    defaults = vars(built_in()) if built_in else {}
+    if built_in and (unknown := sorted(recipe.strategy_options.keys() - defaults.keys())):
+        raise RecipeError(
+            f"the strategy {recipe.strategy} has no option {unknown[0]}; its options are: "
+            f"{', '.join(defaults) or 'none'}"
+        )
+    reasons = dict.fromkeys(defaults, "the default") | dict.fromkeys(
+        recipe.strategy_options, BY_USER
+    )
+    recipe = replace(recipe, strategy_options={**defaults, **recipe.strategy_options})
+    return Choices(recipe, choices.mesh).with_reasons(
+        {f"strategy.{n}": it for n, it in reasons.items()}
+    )
