@@ -1,6 +1,7 @@
 """python -m tests.simulation.members [--seed N] [--schedules M] [--jobs J] [--replay SEED]
 
 Runs schedules of whole members, and prints those that fail and what happened in all of them.
+Half as many again have exact rounds, unless --exact gives their number.
 --replay runs one, and shows its log and the traceback if it fails.
 """
 
@@ -13,7 +14,7 @@ from multiprocessing import get_context
 
 import torch
 
-from tests.simulation.members.plan import draw_plan
+from tests.simulation.members.plan import EXACT_SEEDS, draw_plan
 from tests.simulation.members.schedule import simulate
 
 
@@ -21,6 +22,7 @@ def main():
     parser = argparse.ArgumentParser(prog="tests.simulation.members", description=__doc__)
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--schedules", type=int, default=100)
+    parser.add_argument("--exact", type=int)
     parser.add_argument("--jobs", type=int, default=1)
     parser.add_argument("--replay", type=int, metavar="SEED")
     given = parser.parse_args()
@@ -28,7 +30,9 @@ def main():
         print(simulate(draw_plan(given.replay), raises=True).trace)
         return 0
     began, counts, failures = time.monotonic(), Counter(), 0
-    seeds = range(given.seed, given.seed + given.schedules)
+    exact = given.schedules // 2 if given.exact is None else given.exact
+    seeds = [given.seed + each for each in range(given.schedules)]
+    seeds += [EXACT_SEEDS + given.seed + each for each in range(exact)]
     with ProcessPoolExecutor(given.jobs, get_context("spawn"), torch.set_num_threads, (1,)) as pool:
         for seed, result in zip(seeds, pool.map(simulate, map(draw_plan, seeds)), strict=True):
             counts += result.counts

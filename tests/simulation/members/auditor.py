@@ -127,8 +127,11 @@ class Auditor:
         outcome = self._rule.apply_cut(base, before.anchor.copy(), cut, found.terms, earlier)
         self.outcomes[height] = outcome
         self.require(outcome.root == found.record.anchor_root, "a wrong root is certified")
-        if outcome.step is not None:
-            self._summed(outcome.step, height - 2, base.terms(height - 1).clip)
+        self._applied(height, base)
+
+    def _applied(self, height, base):
+        if step := self.outcomes[height].step:
+            self._summed(step, height - 2, base.terms(height - 1).clip)
 
     def _summed(self, step, height, limits):
         self._mesh.counts["sums"] += 1

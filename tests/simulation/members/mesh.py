@@ -13,6 +13,7 @@ import random
 from collections import Counter
 from contextlib import ExitStack
 from functools import cache, lru_cache
+from unittest.mock import patch
 
 from structlog.testing import capture_logs
 
@@ -22,18 +23,24 @@ from shoal.gossip.anchor import Anchor
 from shoal.gossip.manifest import Manifest
 from shoal.gossip.relay.settled import SettledState
 from shoal.gossip.rule.clear import ClearRule
+from shoal.gossip.rule.exact import ExactRule
+from shoal.gossip.rule.exact_masked import ExactMaskedRule
 from shoal.gossip.rule.masked import MaskedRule
 from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.gossip.rule.rule import Outcome, Roster
 from shoal.gossip.schema import ModelSchema, TensorSchema
+from shoal.gossip.strategies.built_in import BUILT_IN
+from shoal.node.daemon import exact_rounds
 from shoal.node.identity.identity import verify
 from shoal.node.settings.node_settings import load_settings
 from testing.tls import identity_of
+from tests.simulation.members import exact_process
+from tests.simulation.members.exact_auditor import ExactAuditor
 from tests.simulation.members.auditor import Auditor
 from tests.simulation.members.costs import Processor
 from tests.simulation.members.network import Network
 from tests.simulation.members.process import Process
-from tests.simulation.members.storage import Disk
+from tests.simulation.members.storage import Disk, File
 from tests.simulation.members.virtual_time import Time, VirtualLoop
 
 SCHEMA = ModelSchema((TensorSchema("a", (12,), 24), TensorSchema("b", (2, 2), 28)))
@@ -55,6 +62,8 @@ class Machine:
         self.backup, self.processor = Disk(), None
         # It stops training after this many deltas.
         self.rounds = math.inf
+        # In exact rounds: its number of examples, and how often it has trained.
+        self.size, self.trainings = 1 + self.id[0], 0
 
     def __repr__(self):
         return self.address
@@ -74,7 +83,9 @@ class Mesh:
             local_steps=1,
             rounds_per_checkpoint=plan.rounds_per_checkpoint,
             budget=8.0,
-            trust=not plan.masked,
+            trust=not (plan.masked or plan.strategy),
+            min_updates=plan.min_updates,
+            round_deadline_s=plan.deadline_s,
             staleness=plan.staleness,
         )
         self.initial_members = [
@@ -89,15 +100,19 @@ class Mesh:
                 each.processor = shared or Processor(1)
         members = sorted((each.id, 1000, 1000) for each in self.initial_members)
         terms = self.rule().first_terms(Roster(self.parameters, members))
-        anchor = Anchor.zeros(SCHEMA)
+        anchor, auditor, self._process = Anchor.zeros(SCHEMA), Auditor, Process
+        if plan.strategy:
+            anchor = Anchor.zeros(exact_process.SCHEMA).with_state(self.rule().strategy.state)
+            auditor, self._process = ExactAuditor, exact_process.ExactProcess
         settled = SettledState.genesis(terms, staleness=plan.staleness)
-        self.auditor = Auditor(self, Outcome(anchor, Manifest.of(anchor), terms, settled, False))
+        self.auditor = auditor(self, Outcome(anchor, Manifest.of(anchor), terms, settled, False))
         self.network, self.loop, self._started = Network(self), VirtualLoop(self.time), []
 
     def __enter__(self):
         self._stack = ExitStack()
         # What the members log; a line of a step also has "at" and "by", the machine.
         self.lines = self._stack.enter_context(capture_logs())
+        self._stack.enter_context(patch.object(exact_rounds, "write_durably", File.write_durably))
         self.start(self._keep_running())
         return self
 
@@ -111,6 +126,9 @@ class Mesh:
             self.time.run_until(lambda: not any(each.tasks for each in loops))
 
     def rule(self):
+        if name := self.plan.strategy:
+            rule = ExactMaskedRule if self.plan.masked else ExactRule
+            return rule(exact_process.SCHEMA, verify_once, BUILT_IN[name](), self.plan.bits)
         return (MaskedRule if self.plan.masked else ClearRule)(SCHEMA, verify_once)
 
     def first_ledger(self):
@@ -151,7 +169,7 @@ class Mesh:
                 is_due = self.is_calm or self.time.now >= each.back_at
                 if is_due and not each.process and not each.is_gone:
                     each.boots += 1
-                    each.process = Process(self, each)
+                    each.process = self._process(self, each)
                     self._started.append(each.process)
             self.network.dial()
             await asyncio.sleep(LOOK_S)

@@ -1,7 +1,7 @@
 """What a seed makes of a schedule: each kind of fault is switched on or off, and has a strength."""
 
 import random
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from shoal.consensus.quorum import VALIDATORS_MAX
 from tests.simulation.members.costs import Costs
@@ -9,6 +9,11 @@ from tests.simulation.members.costs import Costs
 # What one member does beyond crashing: its disk loses the newest writes; it signs two deltas with
 # one number; its memory flips a bit; it never comes back; it accuses the living.
 ODD = ("forgets", "equivocates", "miscounts", "dies", "slanders")
+# In exact rounds, it may instead propose unfairly: without an update that it holds; as soon as a
+# round has its minimum; without any update.
+PROPOSERS = ("omits", "hurries", "empties")
+# The seeds from this one on have exact rounds.
+EXACT_SEEDS = 1_000_000
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -48,9 +53,34 @@ class Plan:
     joins: bool = False
     leaves: bool = False
     odd: str = ""
+    # The name of a strategy makes rounds exact, and the other three apply only then.
+    strategy: str = ""
+    bits: int = 32
+    min_updates: int = 0
+    deadline_s: float = 0.0
 
 
 def draw_plan(seed):
+    plan = _draw_faults(seed)
+    return _with_exact_rounds(plan) if seed >= EXACT_SEEDS else plan
+
+
+def _with_exact_rounds(plan):
+    chance = random.Random(f"exact {plan.seed}")
+    is_unfair = plan.initial_members > 3 and not plan.leaves and chance.random() < 0.4
+    return replace(
+        plan,
+        strategy=chance.choice(("fedavg", "diloco", *(() if plan.masked else ("median",)))),
+        bits=32 if plan.masked else chance.choice((32, 32, 16, 8)),
+        min_updates=chance.choice((0, 0, 1)),
+        deadline_s=chance.choice((0.0, 2.0, 5.0)),
+        odd=chance.choice(PROPOSERS) if is_unfair else plan.odd,
+        # Exact rounds do not let a mesh choose it.
+        staleness=2,
+    )
+
+
+def _draw_faults(seed):
     chance = random.Random(f"members {seed}")
 
     def sometimes(most):

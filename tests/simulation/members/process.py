@@ -114,7 +114,7 @@ class Process:
         secrets = masking.Masker(
             self.me, draw=mesh.chance.randbytes, shared_with=self.machine.shared_with
         )
-        sender = sender_of(self.model.tally, secrets, self.sequence)
+        sender = sender_of(self.model.tally, secrets, self.sequence, lambda: self.machine.size)
         self.publisher = Publisher(identity, self.model, sender, self.facts, asyncio.Event())
         self.model.on_pending.append(lambda header: self.driver.feed(Held(header)))
         await self.model.restore_pending()

@@ -70,6 +70,11 @@ class Schedule(Mesh):
 
     def _misbehave(self, odd):
         match odd.odd:
+            case "miscounts" if self.plan.strategy:
+                # A copy, since the live anchor is also the one that is about to be written.
+                tally = odd.process.model.tally
+                tally.live = tally.live.copy()
+                tally.live.array.view("float32")[-1] += 1
             case "miscounts":
                 odd.process.model.live.array[0] += 1
             case "forgets" if self.happens(0.5):
@@ -148,8 +153,11 @@ class Schedule(Mesh):
             await self._without_quorum()
         staying = await self._until_all("members change", self._has_changed)
         made, height = {each: each.sequence for each in staying}, auditor.height
+        trainings = {each: each.machine.trainings for each in staying}
 
         def is_heard(each):
+            if self.plan.strategy:
+                return max(auditor.counted[each.me], default=-1) >= trainings[each]
             if self.plan.masked:
                 steps = (found.step for at, found in auditor.outcomes.items() if at > height)
                 return any(step and each.me in step.members for step in steps)
@@ -174,7 +182,7 @@ class Schedule(Mesh):
         )
         for each in await self._until_all("all hold the same", self._is_settled):
             assert odd.odd or not each.replica.ledger.evictions(), "an honest member is evicted"
-            if not self.plan.masked:
+            if self.plan.strategy or not self.plan.masked:
                 auditor.account_for_deltas(each)
 
     async def _without_quorum(self):
@@ -203,8 +211,8 @@ class Schedule(Mesh):
         height, model = self.auditor.height, process.model
         if model.height != height or height not in process.disk.checkpoints:
             return False
-        # Keys for the next round stay pending.
-        return self.plan.masked or (
+        # Keys for the next round stay pending, and so do updates that are too few for a round.
+        return bool(self.plan.masked or self.plan.strategy) or (
             not model.index.pending() and model.live.root() == self.auditor.outcomes[height].root
         )
 

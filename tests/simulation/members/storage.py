@@ -5,6 +5,25 @@ from pathlib import Path
 
 
 @dataclass
+class File:
+    """Stands in for a Path."""
+
+    files: dict
+    name: str
+
+    def read_bytes(self):
+        if self.name not in self.files:
+            raise FileNotFoundError(self.name)
+        return self.files[self.name]
+
+    def write_durably(self, data, *, private):
+        self.files[self.name] = data
+
+    def unlink(self, *, missing_ok):
+        self.files.pop(self.name, None)
+
+
+@dataclass
 class Disk:
     rows: dict = field(default_factory=dict)
     meta: dict = field(default_factory=dict)
@@ -13,9 +32,13 @@ class Disk:
     cuts: dict = field(default_factory=dict)
     # height -> the certified checkpoint and its outcome
     checkpoints: dict = field(default_factory=dict)
+    files: dict = field(default_factory=dict)
 
     def copy(self):
         return Disk(*map(dict, vars(self).values()))
+
+    def __truediv__(self, name):
+        return File(self.files, name)
 
     def blob(self, member, sequence, delta_id):
         fitting = (key for key in self.deltas if key[:2] == (member, sequence))
@@ -71,6 +94,10 @@ class SimulatedDatabase:
     async def get_deltas(self, references):
         blob = self._disk.blob
         return await self._transact(lambda: [blob(*each) for each in references], reads=True)
+
+    async def newest_delta(self, member, size):
+        newest = max((key for key in self._disk.deltas if key[0] == member), default=None)
+        return self._disk.blob(*newest)[:size] if newest else b""
 
     async def unsettled_deltas(self):
         return [delta for _, (delta, settled) in sorted(self._disk.deltas.items()) if not settled]

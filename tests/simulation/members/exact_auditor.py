@@ -1,0 +1,161 @@
+"""What must also hold in exact rounds. The arithmetic here does not use the strategies' code."""
+
+import math
+from collections import defaultdict
+
+import numpy as np
+
+from shoal.compression.dense import DenseFrame
+from shoal.consensus.ledger.records import parse_record
+from shoal.gossip.masking.messages import is_update
+from shoal.node.storage.certified_checkpoint import CertifiedCheckpoint
+from tests.simulation.members.auditor import Auditor
+from tests.simulation.members.exact_process import MARKS, SCHEMA
+from tests.simulation.members.plan import PROPOSERS
+
+# Their disks or their signatures do not record their training.
+UNACCOUNTABLE = ("forgets", "equivocates")
+SIZE = SCHEMA.layout.total
+
+
+def marks_of(values):
+    """The trainings in an update, each as often as it is included."""
+    return np.repeat(range(MARKS), np.rint(values[:MARKS]).astype(int)).tolist()
+
+
+class ExactAuditor(Auditor):
+    def __init__(self, mesh, first):
+        super().__init__(mesh, first)
+        # By member: the trainings that must not be lost, and those that are in the model.
+        self._owed, self.counted = defaultdict(set), defaultdict(set)
+        # By process and height: when it first held an update, what it held when it entered the
+        # height, and what it held when the round was due.
+        self._first_held_at, self._carried, self._held_when_due = {}, {}, {}
+
+    # --- closing a round --------------------------------------------------------------------------
+
+    def stepped(self, process, event, effects):
+        if process.is_up:
+            key = process, process.model.tally.terms.height
+            held = self._held(process)
+            self._carried.setdefault(key, held)
+            if held:
+                self._first_held_at.setdefault(key, process.loop.time())
+            if process.closing._due[0] == key[1]:
+                self._held_when_due.setdefault(key, held)
+        super().stepped(process, event, effects)
+
+    def _held(self, process):
+        """The members whose deltas can be in this member's next cut."""
+        return {each.member for each in process.model.tally.cut(0)}
+
+    def _attesting(self, process, rows):
+        super()._attesting(process, rows)
+        for key, row in rows:
+            if row and key.startswith("attestor/candidate/"):
+                self._vouches(process, CertifiedCheckpoint(parse_record(row), b"", None))
+            elif row and key.startswith("attestor/vote/") and row[:32] in self._candidates:
+                found = self._candidates[row[:32]]
+                if found.record.proposer != process.me:
+                    self._vouches(process, found)
+
+    def _vouches(self, process, found):
+        """Any two quorums share an honest validator, so it is enough to check each of those."""
+        if process.machine.odd in PROPOSERS:
+            return
+        key, included = (process, found.height - 1), {each.member for each in found.cut}
+        members = self.outcomes[found.height - 1].terms.members
+        if not included:
+            self.require(found.terms.members != members, "it attests an idle checkpoint")
+            return
+        missed = self._missed(found.height - 1)
+        # The exception in closing.py: nobody has waited for these.
+        required = self._held_when_due.get(key, self._held(process)) - (missed - self._carried[key])
+        self.require(included >= required, "it attests a round without an update that it held")
+        if not self._mesh.plan.masked and members - included - missed:
+            waited_s = process.loop.time() - self._first_held_at.get(key, math.inf)
+            is_late = waited_s >= (self._mesh.plan.deadline_s or 10) - 1e-6
+            self.require(is_late, "it attests an incomplete round before the deadline")
+
+    def _missed(self, height):
+        """Those who may be excused: they were not in one of the last rounds.
+
+        A member that has downloaded a checkpoint does not know who was in the very last one.
+        """
+        rounds = [at for at in range(1, height + 1) if self._cuts[at]]
+        back = len(rounds) if self._mesh.counts["downloads"] else 1 + self._mesh.plan.masked
+        return {
+            member
+            for at in rounds[-back:]
+            for member in self.outcomes[at - 1].terms.members
+            - {each.header.sender for each in self._cuts[at]}
+        }
+
+    # --- the result of a round --------------------------------------------------------------------
+
+    def said(self, member, height, residual):
+        is_first = (member, height) not in self._said
+        self.require(is_first or not self._mesh.plan.masked, "two updates under one mask")
+        self._said[member, height] = residual.copy()
+
+    def _applied(self, height, base):
+        plan, cut = self._mesh.plan, self._cuts[height]
+        before, after = self.outcomes[height - 1], self.outcomes[height]
+        members = len(before.terms.members)
+        if plan.masked:
+            updates = {each: self._said[each, height - 2] for each in after.shares}
+            least = max(3, (size := len(base.terms(max(0, height - 3)).members)) - (size - 1) // 3)
+            sent = [each for each in self._cuts.get(height - 1, ()) if is_update(each.frame)]
+            senders = {each.header.sender for each in sent}
+            self.require(not updates or updates.keys() == senders, "a sum lacks a committed update")
+        else:
+            frames = (DenseFrame(each.frame, SCHEMA.layout, bits=plan.bits) for each in cut)
+            values = (np.concatenate([*each]) for each in frames)
+            updates = dict(zip((each.header.sender for each in cut), values, strict=True))
+            least = plan.min_updates or members // 2 + 1
+            self.require(len(updates) == len(cut), "a round has two updates of one member")
+        expected = before.anchor.array.view(np.float32).astype(np.float64)
+        if updates:
+            self._mesh.counts["exact sums" if plan.masked else "exact rounds"] += 1
+            self.require(len(updates) >= least, "a round has too few updates")
+            self._take_step(expected, updates)
+        found = after.anchor.array.view(np.float32)
+        is_right = np.allclose(found, expected, rtol=1e-6, atol=1e-7)
+        self.require(is_right, "a round is not its strategy's result")
+        for member, values in updates.items():
+            for mark in marks_of(values) if self._is_accountable(member) else ():
+                self.require(mark not in self.counted[member], "a training counts twice")
+                self.counted[member].add(mark)
+
+    def _take_step(self, words, updates):
+        rows, strategy = -np.float64([*updates.values()]), self._mesh.plan.strategy
+        sizes = [self._mesh.machines[each].size for each in updates]
+        change = np.median(rows, 0) if strategy == "median" else np.average(rows, 0, sizes)
+        if strategy == "diloco":
+            words[SIZE:] = 0.9 * words[SIZE:] + change
+            change = 0.7 * (change + 0.9 * words[SIZE:])
+        words[:SIZE] += change
+
+    # --- each member's training -------------------------------------------------------------------
+
+    def _is_accountable(self, member):
+        return self._mesh.machines[member].odd not in UNACCOUNTABLE
+
+    def trained(self, member, mark):
+        """Call this once the training is on the member's disk, as an update or as its residual."""
+        self._owed[member].add(mark)
+
+    def interrupted(self, member):
+        """A restart or a download may lose the masked update that is under way."""
+        heights = [height for sender, height in self._said if sender == member]
+        if self._mesh.plan.masked and heights:
+            self._owed[member] -= {*marks_of(self._said[member, max(heights)])}
+
+    def account_for_deltas(self, process):
+        """At the end, each training is either in the model or still with its member."""
+        start = np.empty(SIZE, np.float32)
+        process.publisher.sender.start(1.0, start)
+        held = marks_of(process.model.live.array.view(np.float32)[:SIZE] - start)
+        known = [*self.counted[process.me], *held]
+        assert len(known) == len({*known}), "a training would count twice"
+        assert self._owed[process.me] <= {*known}, "a training is lost"
