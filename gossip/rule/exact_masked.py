@@ -126,7 +126,8 @@ class ExactMaskedTally(ExactTally):
 
     def _plans(self) -> dict[bytes, RoundIntent]:
         """The intents of the members that can take part in the round that has begun."""
-        return {it.group[place]: it.keys_at(place).plan for it in self.begun for place in it.able}
+        plans = {it.group[place]: it.keys_at(place).plan for it in self.begun for place in it.able}
+        return {member: plan for member, plan in plans.items() if member in self.terms.members}
 
     def _expected(self) -> frozenset[bytes]:
         if not self.begun:
@@ -137,11 +138,11 @@ class ExactMaskedTally(ExactTally):
         terms, current = self.terms, self._current()
         sent, expected = frozenset(member for member, _ in current), self._expected()
         least = summands_min(len(terms.members))
+        # Keys count too: if an update that the round needs never comes, their senders are enough
+        # to start it again after the deadline.
         is_enough = len(sent) >= least
-        if self.begun:
-            updates = {member for member, is_update in current if is_update}
-            is_enough = len(updates) >= least
-            if len(self._plans().keys() - (sent - updates)) < least:
-                # Too few can still send an update, so the round starts again.
-                is_enough, expected = True, sent
+        unable = sent - {member for member, is_update in current if is_update}
+        if self.begun and len(self._plans().keys() - unable) < least:
+            # Too few can still send an update, so the round starts again at once.
+            is_enough, expected = True, sent
         return RollCall(terms.height, sent, expected, self._missed, least, is_enough)

@@ -63,6 +63,9 @@ class Closing:
         # The height after which a checkpoint is due, and the members that it must include.
         self._due: tuple[int, frozenset[bytes]] = (-1, frozenset())
         self._changes_members = -1
+        # The members that have been offline since they missed a round. With secure aggregation,
+        # a checkpoint of updates does not expect them, and so does not report them as missed.
+        self._absent = frozenset[bytes]()
         # The first roll call of the open round, its time, and when the round had its minimum.
         self._first = self._roll()._replace(height=-1)
         self._began_at = self._enough_at = math.inf
@@ -70,7 +73,10 @@ class Closing:
     def _roll(self) -> RollCall:
         roll = self._model.tally.roll_call(self._model.mesh())
         assert roll is not None, "the mesh has exact rounds"
-        return roll
+        return roll._replace(missed=roll.missed | self._absent)
+
+    def _offline(self) -> frozenset[bytes]:
+        return self._liveness.dead | self._training.stopped_members
 
     def _is_over(self) -> bool:
         """Whether the run has ended. An update that came too late for it stays pending."""
@@ -82,6 +88,8 @@ class Closing:
         run, model, replica = self._run, self._model, self._replica
         change = MembershipChange(model)
         while True:
+            last = self._roll()
+            self._absent = (last.missed & self._offline()) - last.sent
             roll, sequence = self._roll(), replica.ledger.sequence
             if roll.height != self._first.height:
                 self._first, self._began_at, self._enough_at = roll, run.now, math.inf
@@ -109,9 +117,8 @@ class Closing:
             return 0.0
         if not (roll.is_enough and roll.sent) or self._is_over():
             return math.inf
-        now, mesh = self._run.now, self._model.mesh()
+        now, mesh, offline = self._run.now, self._model.mesh(), self._offline()
         self._enough_at = min(self._enough_at, now)
-        offline = self._liveness.dead | self._training.stopped_members
         if missing := awaited(roll, mesh, offline):
             round_s = self._training.last_round_s or self._enough_at - self._began_at
             limit_s = deadline_s(mesh, round_s=round_s, are_offline=missing <= offline)
