@@ -123,7 +123,7 @@ def parse_wide_message(frame: Blob, schema: ModelSchema) -> Message:
     """Like `parse_message`, in exact rounds."""
     if frame[:2] == _UPDATE + bytes([WIDE]) and len(frame) == wide_bytes(schema):
         return WideUpdate(frame)
-    if frame[:1] == _KEYS and len(frame) <= KEYS_BYTES_MAX:
+    if is_keys(frame) and len(frame) <= KEYS_BYTES_MAX:
         return _parse_keys(frame[:])
     raise DeltaError("bad-frame", "the message is neither a key exchange nor this model's update")
 
@@ -132,6 +132,11 @@ def frame_bytes_max(schema: ModelSchema, *, is_weighted: bool = False) -> int:
     """The size of the largest frame in a mesh with secure aggregation."""
     values = packed_bytes(schema.layout.total, width_for(GROUP_MAX))
     return max(KEYS_BYTES_MAX, _levels_offset(schema, is_weighted) + values)
+
+
+def is_keys(frame: Blob) -> bool:
+    """Whether a frame is tagged as a key exchange."""
+    return frame[:1] == _KEYS
 
 
 def is_update(frame: Blob) -> bool:
@@ -143,7 +148,7 @@ def parse_message(frame: bytes, schema: ModelSchema, *, is_weighted: bool = Fals
     """Decode an untrusted frame; raises DeltaError("bad-frame")."""
     if is_update(frame):
         return _parse_update(frame, schema, is_weighted)
-    if frame[:1] == _KEYS:
+    if is_keys(frame):
         return _parse_keys(frame)
     raise DeltaError(
         "bad-frame", "the secure aggregation message is neither a key exchange nor a masked update"

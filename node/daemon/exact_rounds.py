@@ -13,7 +13,8 @@ from struct import Struct, error
 import structlog
 
 from shoal.compression.frame import FrameError
-from shoal.gossip.delta import HEADER_BYTES, DeltaHeader
+from shoal.gossip.delta import HEADER_BYTES, DeltaHeader, DeltaReference
+from shoal.gossip.masking.messages import is_keys
 from shoal.gossip.rule.exact_senders import ExactSender
 from shoal.gossip.rule.rule import Draft, RollCall
 from shoal.node.common.atomic_files import write_durably
@@ -25,7 +26,7 @@ from shoal.node.member.closing import awaited, is_lenient
 log = structlog.get_logger()
 
 UNSENT = "unsent.bin"
-# The node's number of updates when it wrote the file, and the steps and tokens of the frame.
+# The number of the node's last delta when it wrote the file, and the steps and tokens of the frame.
 _HEAD = Struct(">QQQ")
 # Other members may only be starting or restarting.
 ALONE_AFTER_S = 5.0
@@ -110,10 +111,19 @@ class ExactRounds:
             data = await asyncio.to_thread(self._path.read_bytes)
             self._has_file = True
             sequence, steps, tokens = _HEAD.unpack_from(data)
+            last = newest.header.sequence if newest else self._facts.sequence
             # Any later update has included it.
-            if sequence == self._facts.sequence:
+            if sequence <= last and await self._are_keys(range(sequence + 1, last + 1)):
                 unsent = Draft(data[_HEAD.size :], self._model.height, steps, tokens)
         try:
             await self._model.compute(lambda: self._sender.resume(newest, unsent))
         except FrameError:
             self._trainer.warn(f"{UNSENT} is damaged, so the training that it held is lost")
+
+    async def _are_keys(self, sequences: range) -> bool:
+        """Whether this node's deltas with these numbers are known to hold no training."""
+        for sequence in sequences:
+            (delta,) = await self._model.deltas.load([DeltaReference(self._me, sequence, b"")])
+            if delta is None or not is_keys(delta.frame):
+                return False
+        return True
