@@ -46,6 +46,15 @@ def deadline_s(mesh: MeshParameters, *, round_s: float, are_offline: bool) -> fl
     return mesh.round_deadline_s or (least if are_offline else max(least, SLOWER * round_s))
 
 
+def _covers(cut: Cut, held: Cut) -> bool:
+    """Whether a cut has each of these deltas, or an earlier one of the same member.
+
+    A later one does not count: after a restart, a member's keys may follow its masked update.
+    """
+    first = dict(sorted((each.key for each in cut), reverse=True))
+    return all(first.get(each.member, math.inf) <= each.sequence for each in held)
+
+
 class Closing:
     """One member's view of the open round."""
 
@@ -60,8 +69,8 @@ class Closing:
     ) -> None:
         self._run, self._model, self._training = run, model, training
         self._replica, self._liveness, self._history = replica, liveness, cut_history
-        # The height after which a checkpoint is due, and the members that it must include.
-        self._due: tuple[int, frozenset[bytes]] = (-1, frozenset())
+        # The height after which a checkpoint is due, and the deltas that it must include.
+        self._due: tuple[int, Cut] = (-1, ())
         self._changes_members = -1
         # The members that have been offline since they missed a round. With secure aggregation,
         # a checkpoint of updates does not expect them, and so does not report them as missed.
@@ -125,7 +134,8 @@ class Closing:
             if now < self._enough_at + limit_s:
                 return self._enough_at + limit_s - now
         # Nobody has waited for an excused member, so its update may not have reached the proposer.
-        self._due = roll.height, roll.sent - (_excused(roll, mesh, offline) - self._first.sent)
+        required = roll.sent - (_excused(roll, mesh, offline) - self._first.sent)
+        self._due = roll.height, [it for it in self._model.tally.cut(0) if it.member in required]
         return 0.0
 
     def _is_due(self, height: int) -> bool:
@@ -146,9 +156,9 @@ class Closing:
             return listed != self._model.terms.members
         if self._is_over():
             return False
-        if included >= roll.expected | roll.sent:
+        if included >= roll.expected and _covers(cut, self._model.tally.cut(0)):
             return True
         yield from self._run.until(
             lambda: self._model.height >= height or self._due[0] == height - 1
         )
-        return self._due[0] == height - 1 and included >= self._due[1]
+        return self._due[0] == height - 1 and _covers(cut, self._due[1])
