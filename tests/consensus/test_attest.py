@@ -385,3 +385,12 @@ def test_the_epoch_that_we_are_in_already_changes_nothing() -> None:
     for signer in (0, 2):
         effects = desk.hear(attestation(mesh, signer, record))
     assert len(only(effects, Submit)) == 1
+
+
+def test_the_turn_of_a_validator_that_is_away_is_skipped() -> None:
+    mesh = Mesh(4)
+    desk, keys = Desk.of(mesh, SECOND), mesh.validators.keys
+    assert not any(isinstance(each, Propose) for each in desk.step(CutDue(1)))
+    assert Propose(1, 1, MESH_ID) in desk.step(CutDue(1, frozenset([keys[FIRST]])))
+    # A validator never skips its own turn, and a repeated event does not extend the deadline.
+    assert desk.step(CutDue(1, frozenset(keys))) == desk.step(CutDue(1)) == []

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.fuzz import consensus_targets, file_targets, token_target, wire_targets
+from tests.fuzz import consensus_targets, exact_targets, file_targets, token_target, wire_targets
 
 CRASHERS = Path(__file__).parent / "crashers"
 
@@ -37,6 +37,8 @@ TARGETS = {
     "manifest": Target(wire_targets.manifest, wire_targets.manifest_seeds, 1024),
     "delta": Target(wire_targets.delta, wire_targets.delta_seeds),
     "streams": Target(wire_targets.streams, wire_targets.streams_seeds),
+    "dense": Target(exact_targets.dense, exact_targets.dense_seeds, 1024),
+    "wide": Target(exact_targets.wide, exact_targets.wide_seeds),
     "genesis": Target(file_targets.genesis, file_targets.genesis_seeds, 8192),
     "settled": Target(file_targets.settled, file_targets.settled_seeds),
     "identity": Target(file_targets.identity, file_targets.identity_seeds, 1024),

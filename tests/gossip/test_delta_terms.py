@@ -239,13 +239,28 @@ def test_bytes_round_trip() -> None:
         assert DeltaTerms.from_bytes(parameters.to_bytes()) == parameters
 
 
+@pytest.mark.parametrize("stage", [None, Stage(1, 2, 3, 4)])
+@pytest.mark.parametrize("rounds", [0, 7])
+def test_rounds_are_appended_to_the_earlier_encoding(stage: Stage | None, rounds: int) -> None:
+    without = replace(epoch(3, 4), stage=stage)
+    terms = replace(without, rounds=rounds)
+    assert terms.to_bytes() == without.to_bytes() + rounds.to_bytes(8, "big")
+    assert DeltaTerms.from_bytes(terms.to_bytes()) == terms
+    assert DeltaTerms.from_bytes(without.to_bytes()).rounds is None
+    for wrong in (terms.to_bytes()[:-1], terms.to_bytes() + b"\0"):
+        with pytest.raises(GossipError):
+            DeltaTerms.from_bytes(wrong)
+    with pytest.raises(GossipError):
+        replace(terms, rounds=-1)
+
+
 def test_the_largest_parameters_fit_a_checkpoint_record() -> None:
     start = epoch(0, 1)
     ids = sorted(hashlib.sha256(bytes([n % 256, n // 256])).digest() for n in range(MEMBERS_MAX))
     weights = tuple((who, 1 / MEMBERS_MAX) for who in ids)
     trust = (1000,) * MEMBERS_MAX
     largest = DeltaTerms(
-        1, 1.0, weights, (1.0,) * TENSORS_MAX, 4096, 0, trust, 0, Stage(1, 2, 3, 4)
+        1, 1.0, weights, (1.0,) * TENSORS_MAX, 4096, 0, trust, 0, Stage(1, 2, 3, 4), rounds=5
     )
     assert len(largest.to_bytes()) == TERMS_BYTES_MAX <= 64 * 1024
     assert DeltaTerms.from_bytes(largest.to_bytes()) == largest

@@ -46,8 +46,11 @@ class ExactAuditor(Auditor):
         super().stepped(process, event, effects)
 
     def _held(self, process):
-        """The members whose deltas can be in this member's next cut."""
-        return {each.member for each in process.model.tally.cut(0)}
+        return self._kinds(process.model.tally.cut(0))
+
+    def _kinds(self, cut):
+        """(member, whether it is a masked update) of each delta. Keys cannot replace an update."""
+        return {(each.member, is_update(self._deltas[each.delta_id].frame)) for each in cut}
 
     def _attesting(self, process, rows):
         super()._attesting(process, rows)
@@ -70,8 +73,12 @@ class ExactAuditor(Auditor):
             return
         missed = self._missed(found.height - 1)
         # The exception in closing.py: nobody has waited for these.
-        required = self._held_when_due.get(key, self._held(process)) - (missed - self._carried[key])
-        self.require(included >= required, "it attests a round without an update that it held")
+        excused = missed - {member for member, _ in self._carried[key]}
+        left_out = self._held_when_due.get(key, self._held(process)) - self._kinds(found.cut)
+        # The keys that a restarted member sends after its masked update have no use.
+        left_out -= {(member, False) for member, is_masked in self._kinds(found.cut) if is_masked}
+        is_fair = all(member in excused for member, _ in left_out)
+        self.require(is_fair, "it attests a round without an update that it held")
         if not self._mesh.plan.masked and members - included - missed:
             waited_s = process.loop.time() - self._first_held_at.get(key, math.inf)
             is_late = waited_s >= (self._mesh.plan.deadline_s or 10) - 1e-6

@@ -63,9 +63,10 @@ class ExactProcess(Process):
 
         sender.next_delta = audited
         auditor.interrupted(self.me)
-        await asyncio.gather(
-            self._rounds(), self.publisher.send_unsent(lambda: not self._is_training)
-        )
+        await asyncio.gather(self._rounds(), self.publisher.send_unsent(self._may_send_unsent))
+
+    def _may_send_unsent(self):
+        return self.publisher.certain.is_set() and not self._is_training
 
     async def _rounds(self):
         mesh, machine = self.mesh, self.machine

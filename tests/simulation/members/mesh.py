@@ -35,9 +35,9 @@ from shoal.node.identity.identity import verify
 from shoal.node.settings.node_settings import load_settings
 from testing.tls import identity_of
 from tests.simulation.members import exact_process
-from tests.simulation.members.exact_auditor import ExactAuditor
 from tests.simulation.members.auditor import Auditor
 from tests.simulation.members.costs import Processor
+from tests.simulation.members.exact_auditor import ExactAuditor
 from tests.simulation.members.network import Network
 from tests.simulation.members.process import Process
 from tests.simulation.members.storage import Disk, File
@@ -85,6 +85,7 @@ class Mesh:
             budget=8.0,
             trust=not (plan.masked or plan.strategy),
             min_updates=plan.min_updates,
+            rounds=plan.rounds,
             round_deadline_s=plan.deadline_s,
             staleness=plan.staleness,
         )

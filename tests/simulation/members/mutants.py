@@ -14,7 +14,7 @@ from multiprocessing import get_context
 from pathlib import Path
 from typing import NamedTuple
 
-from tests.simulation.members.plan import draw_plan
+from tests.simulation.members.plan import EXACT_SEEDS, draw_plan
 
 ROOT = Path(__file__).parents[3]
 SCHEDULES = 100
@@ -30,11 +30,14 @@ FAR_BEHIND = {
     "crashes": 0,
     "power_cuts": 0,
 }
+EXACT = {"strategy": "fedavg", "min_updates": 0, "deadline_s": 2.0}
+SECURE = EXACT | {"masked": True}
+RESTARTS = {"chaos_s": 25, "power_cuts": 0.2, "away_s": 4}
 
 
 class Mutant(NamedTuple):
     """One piece of a file's text in place of another. aim: what its plans have in any case.
-    test: the function of test_load.py to run instead of schedules."""
+    test: the function of test_load.py or test_exact.py to run instead of schedules."""
 
     name: str
     file: str
@@ -58,7 +61,104 @@ EXCHANGE, TRIGGER, MODEL = (
     "node/member/cut_trigger",
     "node/daemon/shared_model",
 )
+CLOSING, ROUNDS = "node/member/closing", "node/daemon/exact_rounds"
+RULE, MASKED_RULE, SENDERS = (f"gossip/rule/exact{each}" for each in ("", "_masked", "_senders"))
+OF_EXACT_ROUNDS = (
+    Mutant(
+        "exact: lets a proposer omit",
+        CLOSING,
+        " and _covers(cut, self._due[1])",
+        "",
+        EXACT | {"odd": "omits"},
+    ),
+    Mutant(
+        "exact: attests before the deadline",
+        CLOSING,
+        "included >= roll.expected and ",
+        "",
+        EXACT | {"odd": "hurries"},
+    ),
+    Mutant(
+        "exact: attests empty checkpoints",
+        CLOSING,
+        "listed != self._model.terms.members",
+        "True",
+        EXACT | {"odd": "empties"},
+    ),
+    Mutant(
+        "exact: takes keys for an update",
+        CLOSING,
+        "first.get(each.member, math.inf) <= each.sequence",
+        "each.member in first",
+        SECURE | RESTARTS | {"odd": "omits"},
+    ),
+    Mutant("exact: has no deadline", CLOSING, "now < self._enough_at + limit_s", "False", EXACT),
+    Mutant(
+        "exact: waits for the dead again",
+        CLOSING,
+        "roll.missed | self._absent",
+        "roll.missed",
+        test="test_a_dead_member_costs_secure_rounds_one_deadline",
+    ),
+    Mutant(
+        "exact: waits for a dead proposer",
+        CLOSING,
+        "roll.height + 1, self._liveness.dead)",
+        "roll.height + 1, frozenset())",
+        test="test_a_dead_member_costs_one_deadline_and_no_attempt_timeout",
+    ),
+    Mutant(
+        "exact: has no minimum", RULE, "or len(trainers(terms)) // 2 + 1", "or 1", EXACT | RESTARTS
+    ),
+    Mutant(
+        "exact: ignores weights", RULE, "frames[member].weight / total", "1 / len(frames)", EXACT
+    ),
+    Mutant(
+        "exact: never restarts a secure round",
+        MASKED_RULE,
+        "is_enough = len(sent) >= least",
+        "is_enough = len(self.updates() if self.begun else sent) >= least",
+        test="test_a_secure_round_starts_again_if_it_needs_a_member_that_has_died",
+    ),
+    Mutant(
+        "exact: resends a pending update",
+        SENDERS,
+        "sent.draft.height < settled.oldest_height",
+        "True",
+        EXACT | RESTARTS,
+    ),
+    Mutant("exact: drops a lost update", SENDERS, "values + lost.values", "values", SECURE),
+    Mutant(
+        "exact: resends a summed update",
+        SENDERS,
+        "age == 2 and self._me in closed.members",
+        "False",
+        SECURE,
+    ),
+    Mutant(
+        "exact: forgets its residual",
+        SENDERS,
+        "if unsent is not None:",
+        "if False:",
+        EXACT | RESTARTS,
+    ),
+    Mutant(
+        "exact: forgets its last update",
+        SENDERS,
+        "if newest is not None:",
+        "if False:",
+        EXACT | RESTARTS,
+    ),
+    Mutant(
+        "exact: resumes a sent residual",
+        ROUNDS,
+        "not is_keys(delta.frame)",
+        "False",
+        EXACT | RESTARTS,
+    ),
+)
 MUTANTS = (
+    *OF_EXACT_ROUNDS,
     Mutant(
         "attests any root", CHECKPOINTER, "outcome.root == record.anchor_root", "True", MISCOUNTS
     ),
@@ -184,16 +284,17 @@ MUTANTS = (
 
 def first_failure(mutant, seeds):
     """The first of these schedules that fails, and why; None if none does."""
-    from tests.simulation.members import test_load
+    from tests.simulation.members import test_exact, test_load
     from tests.simulation.members.schedule import simulate
 
     if mutant.test:
         try:
-            return getattr(test_load, mutant.test)()
+            return (vars(test_load) | vars(test_exact))[mutant.test]()
         except AssertionError as error:
             return 1, traceback.extract_tb(error.__traceback__)[-1].line
     for seed in seeds:
-        if failure := simulate(replace(draw_plan(seed), **USUAL | mutant.aim)).failure:
+        plan = draw_plan(seed + EXACT_SEEDS * ("strategy" in mutant.aim))
+        if failure := simulate(replace(plan, **USUAL | mutant.aim)).failure:
             return seed, failure
     return None
 
@@ -230,7 +331,7 @@ def main():
                 verdict = f"WITHOUT IT AS WELL: {without}"
             elif found:
                 caught, verdict = caught + 1, f"seed {found[0]}: {found[1]:.80}"
-            print(f"{mutant.name:<36} {verdict}", flush=True)
+            print(f"{mutant.name:<40} {verdict}", flush=True)
     print(f"{caught} of {len(mutants)} caught")
     return 0 if caught == len(mutants) else 1
 

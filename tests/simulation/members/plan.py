@@ -53,11 +53,12 @@ class Plan:
     joins: bool = False
     leaves: bool = False
     odd: str = ""
-    # The name of a strategy makes rounds exact, and the other three apply only then.
+    # The name of a strategy makes rounds exact, and the other four apply only then.
     strategy: str = ""
     bits: int = 32
     min_updates: int = 0
     deadline_s: float = 0.0
+    rounds: int = 0
 
 
 def draw_plan(seed):

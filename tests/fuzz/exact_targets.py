@@ -1,0 +1,58 @@
+"""The frames of exact rounds: dense updates, and the messages of secure aggregation."""
+
+import random
+
+import numpy as np
+
+from shoal.compression.dense import TYPES, DenseFrame, encode_dense, pieces
+from shoal.compression.frame import FrameError
+from shoal.gossip.anchor import Anchor
+from shoal.gossip.errors import DeltaError
+from shoal.gossip.masking.member import Masker
+from shoal.gossip.masking.messages import Keys, Update, parse_wide_message
+from shoal.gossip.masking.ring import WIDE
+from shoal.gossip.masking.wide import Mean, quantize
+from shoal.gossip.schema import FLOAT32, ModelSchema, TensorSchema
+from tests.gossip.builders import member
+
+SCHEMA = ModelSchema(tuple(TensorSchema(f"t{size}", (size,), dtype=FLOAT32) for size in (9, 1, 4)))
+# The scalar is a chunk of zeros.
+UPDATE = np.arange(-9, 5, dtype=np.float32)
+
+
+def dense(data: bytes) -> None:
+    """A dense update, in a mesh of each width."""
+    for bits in TYPES:
+        try:
+            values = np.concatenate([*DenseFrame(data, SCHEMA.layout, bits=bits)])
+        except FrameError:
+            continue
+        assert values.shape == UPDATE.shape and values.dtype == np.float32
+        assert np.isfinite(values).all()
+
+
+def dense_seeds() -> list[bytes]:
+    """One of each width."""
+    return [encode_dense(UPDATE, SCHEMA.layout, bits=bits, weight=5) for bits in TYPES]
+
+
+def wide(data: bytes) -> None:
+    """Keys or a masked update. Any words are a sum with a finite mean."""
+    try:
+        message = parse_wide_message(data, SCHEMA)
+    except DeltaError:
+        return
+    if isinstance(message, Keys):
+        assert message.to_bytes() == data
+        return
+    assert Update(WIDE, message.quantized).to_bytes() == data
+    mean = Mean([message.quantized], Anchor.zeros(SCHEMA))
+    assert np.isfinite(mean.of([*pieces(SCHEMA.layout)])).all()
+
+
+def wide_seeds() -> list[bytes]:
+    """One of each kind."""
+    masker = Masker(member(1), draw=random.Random(1).randbytes, shared_with=lambda other: other)
+    words, _ = quantize(UPDATE, 5, Anchor.zeros(SCHEMA))
+    keys = masker.keys(1, map(member, (1, 2, 3)), None)
+    return [keys.to_bytes(), Update(WIDE, words).to_bytes()]

@@ -1,0 +1,76 @@
+"""The 64-bit updates of secure aggregation in exact rounds."""
+
+import numpy as np
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from shoal.compression.dense import WEIGHT_MAX, pieces
+from shoal.compression.select import NonFiniteError
+from shoal.gossip.anchor import Anchor
+from shoal.gossip.errors import DeltaError
+from shoal.gossip.masking import wide
+from shoal.gossip.masking.messages import GROUP_MAX, Update, parse_wide_message
+from shoal.gossip.masking.ring import WIDE, total
+from shoal.gossip.schema import FLOAT32, ModelSchema, TensorSchema
+
+SIZES = (5000, 3)
+SCHEMA = ModelSchema(tuple(TensorSchema(f"t{size}", (size,), dtype=FLOAT32) for size in SIZES))
+ONES = np.ones(sum(SIZES), np.float32)
+
+
+def model_of(values):
+    return Anchor(SCHEMA, np.float32(values).view(np.int32))
+
+
+def mean_of(updates, weights, model, groups=1):
+    words = [wide.quantize(*each, model)[0] for each in zip(updates, weights, strict=True)]
+    sums = [total(words[group::groups]) for group in range(groups)]
+    return wide.Mean(sums, model).of([*pieces(SCHEMA.layout)])
+
+
+@settings(max_examples=40, deadline=None, derandomize=True, database=None)
+@given(
+    exponents=st.tuples(st.integers(-30, 30), st.integers(-30, 30)),
+    weights=st.lists(st.integers(1, 10**8), min_size=2, max_size=GROUP_MAX),
+    groups=st.integers(1, 2),
+)
+def test_the_mean_is_as_precise_as_the_weights_at_any_scale(exponents, weights, groups):
+    scales = np.repeat(10.0 ** np.array(exponents), SIZES)
+    updates = np.float32(scales * np.random.default_rng(1).normal(size=(len(weights), len(ONES))))
+    found = mean_of(updates, weights, model_of(-scales), groups)
+    assert (abs(found - np.average(np.float64(updates), 0, weights)) <= scales * 2**-24).all()
+
+
+def test_a_tensor_of_zeros_can_change():
+    found = mean_of([130 * ONES, 1e-3 * ONES], [1, 3], model_of(0 * ONES))
+    assert np.allclose(found, (130 + 3e-3) / 4, rtol=0, atol=1e-8)
+
+
+@pytest.mark.parametrize("sign", [1, -1])
+def test_clipping_is_reported_and_keeps_a_whole_group_from_wrapping_around(sign):
+    model, weight = model_of(0.99 * ONES), 2**10
+    assert wide.quantize(sign * 2.0**24 * ONES, weight, model)[1] == 1
+    assert wide.quantize(sign * 2.0**26 * ONES, weight, model)[1] == pytest.approx(0.25)
+    found = mean_of([sign * 3e38 * ONES] * GROUP_MAX, [weight] * GROUP_MAX, model)
+    assert (found == sign * 2.0**24).all()
+
+
+@pytest.mark.parametrize(("weight", "sent"), [(0, 1), (2**70, WEIGHT_MAX)])
+def test_the_weight_is_kept_in_range(weight, sent):
+    assert wide.quantize(ONES, weight, model_of(ONES))[0].levels[-1] == sent
+
+
+@pytest.mark.parametrize("value", [np.nan, np.inf])
+def test_values_that_are_not_finite_are_refused(value):
+    with pytest.raises(NonFiniteError):
+        wide.quantize(np.append(ONES[1:], value), 1, model_of(ONES))
+
+
+def test_a_frame_round_trips_and_must_match_the_model():
+    words, _ = wide.quantize(-ONES, 7, model_of(ONES))
+    frame = Update(WIDE, words).to_bytes()
+    assert np.array_equal(parse_wide_message(frame, SCHEMA).quantized.levels, words.levels)
+    for wrong in (b"", frame[:-8], frame + b"\0", b"K" + frame[1:], b"U\x06" + frame[2:]):
+        with pytest.raises(DeltaError):
+            parse_wide_message(wrong, SCHEMA)
