@@ -186,7 +186,11 @@ MUTANTS = (
         "False",
     ),
     Mutant(
-        "wakes nobody after a commit", CHECKPOINTER, "yield from Resume()", "pass", {"masked": True}
+        "wakes nobody after a commit",
+        CHECKPOINTER,
+        "yield from Resume()",
+        "pass",
+        test="test_a_round_begins_right_after_a_commit",
     ),
     Mutant(
         "gives up after one failure",

@@ -45,6 +45,12 @@ def test_a_run_ends_after_its_rounds(masked):
         assert mesh.auditor.height == (7 if masked else 3)
 
 
+def test_a_round_begins_right_after_a_commit():
+    with exact_mesh(round_s=0.1) as mesh:
+        mesh.run(5)
+        assert rounds_of(mesh) >= 10
+
+
 def attempt_timeouts_after_a_death(*, masked):
     """Seven more rounds must fit into one deadline and a little more."""
     with exact_mesh(masked=masked, deadline_s=30.0) as mesh:
