@@ -79,6 +79,7 @@ nav:
       - Train language models: models.md
       - Train other tasks: tasks.md
       - Read and change the recipe: recipe.md
+      - Choose a strategy: strategies.md
       - Use your own training loop: your-program.md
       - Use a GPU or a Mac: hardware.md
       - Evaluate a model: evaluate.md

@@ -40,8 +40,9 @@ def simulate(
     strategy: Annotated[
         str,
         typer.Option(
-            help="training algorithm: delta-log (Shoal's algorithm), or one of the baselines "
-            "choco (CHOCO-SGD), gasloc (GASLoC), noloco (NoLoCo), diloco (DiLoCo), dpsgd "
+            help="training algorithm: delta-log, fedavg, fedadam, diloco, trimmed-mean or median, "
+            "as on real nodes, or one of the baselines "
+            "choco (CHOCO-SGD), gasloc (GASLoC), noloco (NoLoCo), dpsgd "
             "(decentralized SGD) and isolated (no communication)"
         ),
     ] = "delta-log",

@@ -10,6 +10,7 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
+from shoal.gossip.strategies.built_in import DELTA_LOG
 from shoal.node.common.terminal import duration, loss, new_table, printable, size
 from shoal.node.telemetry.learning_state import is_untrained, metrics_state, skipped_text
 from shoal.node.telemetry.mesh_state import mesh_state
@@ -213,7 +214,13 @@ def _progress(reply: StatusReply) -> str:
 
 
 def _gossip_facts(reply: StatusReply) -> str:
-    gossip = reply.gossip
+    gossip, strategy = reply.gossip, printable(reply.training.strategy)
+    if strategy not in ("", DELTA_LOG):
+        return (
+            f"{strategy}, {reply.training.mesh_rounds} exact rounds closed; "
+            f"{gossip.pending_deltas} updates pending, {gossip.missing_deltas} missing\n"
+            f"{gossip.bits_per_kept_value:.2f} bits per value, weight {gossip.weight:.3f}"
+        )
     return (
         f"{gossip.pending_deltas} deltas pending, {gossip.missing_deltas} missing, "
         f"{gossip.bits_per_kept_value:.2f} bits per kept value, "

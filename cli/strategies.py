@@ -43,7 +43,9 @@ def strategies(
         rows[DELTA_LOG] = {"about": about, "options": {}, "secure": True}
         lines = [f"{key:13} {each['about']} {each['options'] or ''}" for key, each in rows.items()]
         return answer(rows, [*map(str.rstrip, lines)], as_json=as_json)
-    values = {key.removeprefix("strategy."): it for key, it in parse_overrides(options).items()}
+    # `shoal init` needs the section's name, so it is accepted here too.
+    parsed = parse_overrides([f"strategy.{each.removeprefix('strategy.')}" for each in options])
+    values = {key.removeprefix("strategy."): value for key, value in parsed.items()}
     strategy = installed.build_strategy(name, values)
     fingerprint, is_secure = installed.fingerprint(name, strategy), needs_only_sum(strategy)
     if installed.depends_on_cpu(name, values):

@@ -7,13 +7,15 @@ from shoal.compression.layout import CHUNK
 from shoal.gossip.relay.topology import GRAPHS
 from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.gossip.schema import ModelSchema
+from shoal.gossip.strategies.built_in import BUILT_IN
+from shoal.gossip.strategies.strategy import Strategy
 from shoal.gossip.weighting.delta_terms import first_terms
 from shoal.node.common.errors import UserError
 from shoal.simulator.strategies.attacks import ATTACKS
 from shoal.simulator.strategies.choco import Choco
 from shoal.simulator.strategies.delta_log import DeltaLog
-from shoal.simulator.strategies.diloco import Diloco
 from shoal.simulator.strategies.dpsgd import Dpsgd
+from shoal.simulator.strategies.exact import Exact
 from shoal.simulator.strategies.gasloc import Gasloc
 from shoal.simulator.strategies.noloco import Noloco
 from shoal.simulator.strategies.robust import PULLS, Pull, robust_pull
@@ -184,6 +186,10 @@ class Choice:
     reach: Reach | None
 
 
+def _exact(strategy: Strategy) -> Choice:
+    return Choice(lambda plan, schema, members, shares: Exact(strategy, shares), Exact.reach)
+
+
 # A new strategy is a file in simulator/strategies/ and a line here.
 STRATEGIES = {
     "delta-log": Choice(_delta_log, Reach.EVERYBODY),
@@ -196,6 +202,7 @@ STRATEGIES = {
     "gasloc": Choice(lambda plan, *_: Gasloc(pull=plan.pull), Gasloc.reach),
     "dpsgd": Choice(lambda plan, *_: Dpsgd(pull=plan.pull), Dpsgd.reach),
     "noloco": Choice(lambda *_: Noloco(), Noloco.reach),
-    "diloco": Choice(lambda plan, schema, members, shares: Diloco(shares=shares), Diloco.reach),
+    # The simulated local steps have no proximal term.
+    **{name: _exact(kind()) for name, kind in BUILT_IN.items() if not kind().proximal_mu},
     "isolated": Choice(lambda *_: Dpsgd(), None),
 }

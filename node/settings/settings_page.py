@@ -13,6 +13,7 @@ from dataclasses import fields
 from typing import Any
 
 from shoal.gossip.rule.mesh_parameters import FIXED, RANGES, MeshParameters
+from shoal.gossip.strategies.built_in import BUILT_IN, DELTA_LOG
 from shoal.node.settings.access import Access
 from shoal.node.settings.node_settings import SECTIONS, Settings
 from shoal.node.settings.presets import SECURE_AGGREGATION
@@ -62,6 +63,8 @@ and `shoal init` [prints](recipe.md) the defaults that it chose for your model.
 # The fields of a recipe that a user can set. The others are derived, or serve stored meshes.
 RECIPE_SETTINGS = {
     "name": "plain has no special rules; also `--recipe`",
+    "strategy": "[how updates are combined](strategies.md), or `module:Class`; also `--strategy`",
+    "update_bits": "bits per value of an update in exact rounds: 32, 16 or 8",
     "momentum": "AdamW's first beta",
     "batch": "a built-in task's batch size, which then stays as members join",
     "head": "how a classifier's output layer is initialised and trained",
@@ -120,9 +123,10 @@ def _default(value: object, schema: Mapping[str, Any]) -> str:
 
 
 def _recipe_rows() -> Iterator[tuple[str, ...]]:
-    choices = {"name": recipe.NAMES, "head": recipe.HEADS}
+    choices = {"name": recipe.NAMES, "head": recipe.HEADS, "strategy": (DELTA_LOG, *BUILT_IN)}
+    ranges = recipe.RANGES | {"update_bits": (min(recipe.UPDATE_BITS), max(recipe.UPDATE_BITS))}
     for name, text in RECIPE_SETTINGS.items():
-        schema = _schema(name, getattr(recipe.Recipe(), name), recipe.RANGES, choices)
+        schema = _schema(name, getattr(recipe.Recipe(), name), ranges, choices)
         yield f"`{name}`", _describe_values(schema) or "`true`, `false`", text
 
 

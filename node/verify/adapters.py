@@ -45,6 +45,9 @@ def parse_adapters(genesis: Mapping[str, Any]) -> Adapters | None:
         raise ValueError("the hash of a base model file is not 32 bytes long")
     kinds = genesis["model"].get("architectures")
     masked = type(kinds) is list and any(str(kind).endswith("ForMaskedLM") for kind in kinds)
+    is_causal = genesis["model"].get("shoal_by_programs") is not True and not (
+        masked or "shoal_kind" in genesis["model"]
+    )
     config = {
         "base_model_name_or_path": base,
         "bias": "none",
@@ -54,7 +57,7 @@ def parse_adapters(genesis: Mapping[str, Any]) -> Adapters | None:
         "peft_type": "LORA",
         "r": rank,
         "target_modules": targets,
-        "task_type": None if masked or "shoal_kind" in genesis["model"] else "CAUSAL_LM",
+        "task_type": "CAUSAL_LM" if is_causal else None,
     }
     if "layers" in lora:
         layers = lora["layers"]

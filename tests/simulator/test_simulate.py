@@ -27,6 +27,7 @@ GAINS = {
     "gasloc": 0.20,
     "noloco": 0.05,
     "diloco": 0.09,
+    "fedavg": 0.02,
     "dpsgd": 0.02,
 }
 TOGETHER = 0.25
@@ -66,7 +67,7 @@ def assert_learns_together(last: Measured, isolated: float, gain: float) -> None
 def test_every_strategy_beats_isolated_training(strategy: str, isolated: float) -> None:
     last, world = play(replace(PLAN, strategy=strategy))
     assert_learns_together(last, isolated, GAINS[strategy])
-    assert world.cuts.checked == {"delta-log": 4, "diloco": 0}.get(strategy, 1)
+    assert world.cuts.checked == {"delta-log": 4, "diloco": 0, "fedavg": 0}.get(strategy, 1)
     if world.loss_committed is not None:
         assert world.loss_committed == pytest.approx(last.loss_mean, abs=0.02)
 

@@ -12,12 +12,13 @@ import pytest
 import torch
 
 from shoal.gossip.relay.topology import graph, matching
+from shoal.gossip.strategies.diloco import DiLoCo
 from shoal.gossip.weighting.delta_terms import first_terms
 from shoal.simulator.strategies.agreed_model import choose, median_model, take_snapshot
 from shoal.simulator.strategies.choco import Choco
 from shoal.simulator.strategies.delta_log import DeltaLog
-from shoal.simulator.strategies.diloco import Diloco
 from shoal.simulator.strategies.dpsgd import Dpsgd, MixingState
+from shoal.simulator.strategies.exact import Exact
 from shoal.simulator.strategies.gasloc import Gasloc
 from shoal.simulator.strategies.mixing import Row, mixing_rows, pair_row
 from shoal.simulator.strategies.noloco import Noloco
@@ -66,7 +67,7 @@ STRATEGIES: dict[str, AnyStrategy] = {
     "choco": Choco(SCHEMA, kept_per_chunk=512),
     "gasloc": Gasloc(),
     "noloco": Noloco(),
-    "diloco": Diloco(),
+    "diloco": Exact(DiLoCo()),
     "dpsgd": Dpsgd(),
 }
 
