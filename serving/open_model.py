@@ -75,8 +75,8 @@ def served_configuration(directory: Path) -> Mapping[str, Any]:
     config = read_configuration(directory)
     if local := config.get(LOCAL):
         raise UserError(
-            f"{directory} lacks the tensors that stay at each member ({local!s:.200}), so it cannot "
-            "be served; save the whole model in your program"
+            f"{directory} lacks the tensors that stay at each member ({local!s:.200}), so it "
+            "cannot be served; save the whole model in your program"
         )
     return with_known_loss(config)
 

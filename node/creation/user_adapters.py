@@ -57,7 +57,7 @@ def user_adapters(module: Any) -> UserAdapters | None:
         raise UserError(f"a mesh trains one adapter, but {active} are active; call set_adapter")
     config = module.peft_config[active[0]]
     _require_supported(config)
-    base = _base_of(config.base_model_name_or_path or getattr(model, "name_or_path", ""))
+    base = base_of(config.base_model_name_or_path or getattr(model, "name_or_path", ""))
     layers = config.layers_to_transform
     table = {
         "rank": config.r,
@@ -94,7 +94,8 @@ def _require_supported(config: Any) -> None:
         )
 
 
-def _base_of(name: str) -> Path:
+def base_of(name: str) -> Path:
+    """Return the directory of a base model, given its path or Hub name; raises UserError."""
     if not name:
         raise UserError(
             "members load the base model of the adapters from files, but this one has none; save "

@@ -3,6 +3,7 @@
 import json
 import tempfile
 from collections.abc import Collection, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -12,7 +13,7 @@ from safetensors.torch import load_file
 
 from shoal.node.common.errors import PeerError, UserError
 from shoal.node.creation.model_source import read_model_config
-from shoal.node.creation.user_adapters import UserAdapters, embeddings_of, user_adapters
+from shoal.node.creation.user_adapters import UserAdapters, base_of, embeddings_of, user_adapters
 from shoal.node.creation.user_tensors import UserWeights as UserWeights
 from shoal.node.creation.user_tensors import of_arrays, of_tensors, without_local
 from shoal.node.settings.hub import local_model
@@ -133,8 +134,11 @@ def _of_checkpoint(path: Path, genesis: Genesis) -> UserWeights:
     if lora is None:
         return _of_files(path, constants)
     # PEFT knows neither the class of the model nor where this machine has its base.
+    directory = own_base(path, None)
     hint = "as train.base in the node.toml of the node that has the checkpoint"
-    base = require_base(lora, own_base(path, None), named=hint)
+    with suppress(UserError):
+        directory = directory or base_of(lora.base)
+    base = require_base(lora, directory, named=hint)
     stored = load_file(path / ADAPTER_WEIGHTS)
     tensors = {name_in_files(each.name): stored[each.name] for each in schema.saved.tensors}
     files = {name: (path / name).read_bytes() for name in genesis.tokenizer_hashes}

@@ -1,12 +1,9 @@
-"""The tasks of examples/heart and examples/movies read their documented files."""
-
-import json
-from pathlib import Path
+"""examples/heart and examples/movies read their documented files."""
 
 from torch.utils.data import default_collate
 
 from examples.heart.task import Heart
-from examples.movies import task as movies
+from examples.movies import compare as movies
 
 
 def test_the_heart_example_skips_incomplete_records(tmp_path):
@@ -18,10 +15,12 @@ def test_the_heart_example_skips_incomplete_records(tmp_path):
     assert task.loss(task.build(), default_collate(train)) > 0
 
 
-def test_a_movie_history_has_only_ratings_of_other_movies(tmp_path):
-    ratings = [(user, n, (user + n) % 11) for user in range(5) for n in range(10)]
-    for (_, movie, _), (_, history) in zip(ratings, movies.queries(ratings, ratings), strict=True):
-        assert history and all(seen != movie for seen, _ in history)
-    (path := tmp_path / "a.csv").write_text("".join("{},{},{}\n".format(*n) for n in ratings))
-    task = movies.Movies(json.loads(Path(movies.__file__).with_name("config.json").read_text()))
-    assert task.loss(task.build(), default_collate(task.read(str(path))[0])) > 0
+def test_the_services_divide_the_movie_ratings_by_user_and_learn(tmp_path):
+    lines = (f"{user}::0{7 * n}::{user % 5 + n % 5}::0\n" for user in range(12) for n in range(50))
+    (path := tmp_path / "ratings.dat").write_text("".join(lines))
+    data = movies.read(path)
+    services = [movies.of_service(data, index) for index in range(movies.SERVICES)]
+    assert sum(len(each.train.values) for each in services) == len(data.train.values) == 480
+    assert {movies.new_model(each).users.shape[0] for each in services} == {3}
+    errors = movies.pooled(data, 0.015, 0.2)
+    assert (errors[-1] < errors[0] / 10).all()
