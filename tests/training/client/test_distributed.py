@@ -9,6 +9,8 @@ from pathlib import Path
 import pytest
 import torch
 
+import shoal
+from shoal.training.optim.schedule import Schedule
 from shoal.training.rounds import RoundOrder
 from shoal.training.worker.program_session import ProgramConfig, ProgramSession
 from testing.forks.python import PYTHON
@@ -17,6 +19,7 @@ pytestmark = pytest.mark.timeout(200)
 
 SIZE = 6
 ROUNDS, STEPS = 2, 3
+SCHEDULE = Schedule(learning_rate=0.5, warmup_tokens=0, schedule_tokens=1)
 PROGRAM = f"""
 import os, sys, torch
 from torch import distributed
@@ -25,11 +28,13 @@ import shoal
 directory, kind = sys.argv[1:]
 torch.manual_seed(0)
 module = torch.nn.Sequential(torch.nn.Linear({SIZE}, {SIZE}), torch.nn.Linear({SIZE}, 1))
+whole = module
 rank, count = int(os.environ.get("RANK", 0)), int(os.environ.get("WORLD_SIZE", 1))
+module.register_buffer("order", torch.tensor([rank, 7]))
 if count > 1:
     distributed.init_process_group("gloo")
 if kind == "DDP":
-    module = torch.nn.parallel.DistributedDataParallel(module)
+    module = torch.nn.parallel.DistributedDataParallel(module, broadcast_buffers=False)
 if kind == "FSDP2":
     from torch.distributed.device_mesh import init_device_mesh
     from torch.distributed.fsdp import fully_shard
@@ -40,6 +45,7 @@ if kind == "FSDP2":
 optimizer = torch.optim.SGD(module.parameters(), 0.1)
 data = torch.randn(100, 8, {SIZE}, generator=torch.Generator().manual_seed(7))
 with shoal.join_training(directory, module) as training:
+    assert whole.order.tolist() == [0, 7] and training.learning_rate == 0.5
     for step, batch in enumerate(data):
         if training.done:
             break
@@ -61,7 +67,8 @@ def deltas(directory: Path, kind: str) -> torch.Tensor:
     """What a program learns in some rounds, while others learn too."""
     module = torch.nn.Sequential(torch.nn.Linear(SIZE, SIZE), torch.nn.Linear(SIZE, 1))
     tensors = [(name, tuple(each.shape)) for name, each in module.named_parameters()]
-    directory.mkdir()
+    module.register_buffer("order", torch.tensor([0, 7]))
+    (directory,) = shoal.create_mesh(directory, module)
     config = ProgramConfig(
         directory=directory,
         tensors=tensors,
@@ -78,7 +85,9 @@ def deltas(directory: Path, kind: str) -> torch.Tensor:
             for number in range(ROUNDS):
                 session.rebase(start.numpy() * (1 + number))
                 delta = torch.zeros(session.parameters)
-                order = RoundOrder(round=number, steps=STEPS, tokens_done=0, tokens_per_step=1)
+                order = RoundOrder(
+                    round=number, steps=STEPS, tokens_done=0, tokens_per_step=1, schedule=SCHEDULE
+                )
                 report = session.run_round(order, delta.numpy(), lambda: None)
                 assert (report.steps, report.tokens) == (STEPS, 8 * STEPS)
                 found.append(delta)
