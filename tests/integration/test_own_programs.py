@@ -124,9 +124,17 @@ def test_trainers_of_images(tmp_path):
     assert right("images", tmp_path, *base, "--steps", 600, "--rate", 1e-2) > 0.75
 
 
-def test_programs_learn_by_masked_sums(tmp_path):
+@pytest.mark.parametrize(
+    ("strategy", "event"), [("delta-log", "sum.opened"), (None, "round.closed")]
+)
+def test_programs_learn_by_masked_sums(tmp_path, strategy, event):
     nodes = shoal.found_mesh(
-        tmp_path, {"w": torch.zeros(99)}, nodes=3, port=free_ports(3)[0], masked_sums=True
+        tmp_path,
+        {"w": torch.zeros(99)},
+        nodes=3,
+        port=free_ports(3)[0],
+        masked_sums=True,
+        strategy=strategy,
     )
     # Each pulls towards a value of its own.
     programs = [
@@ -135,7 +143,7 @@ def test_programs_learn_by_masked_sums(tmp_path):
     ]
     members = [run_node(node) for node in nodes]
     try:
-        wait_until(lambda: len(members[0].events("sum.opened")) >= 12, members)
+        wait_until(lambda: len(members[0].events(event)) >= 12, members)
     finally:
         for each in (*programs, *members):
             each.kill()
@@ -147,7 +155,12 @@ def test_programs_learn_by_masked_sums(tmp_path):
 
 def test_a_fast_program_waits_for_a_slow_one_in_synchronous_rounds(tmp_path):
     nodes = shoal.create_mesh(
-        tmp_path, {"w": torch.zeros(99)}, nodes=2, port=free_ports(2)[0], round_wait_s=60.0
+        tmp_path,
+        {"w": torch.zeros(99)},
+        nodes=2,
+        port=free_ports(2)[0],
+        strategy="delta-log",
+        round_wait_s=60.0,
     )
     sources = PULL, PULL.replace("sleep(0.1)", "sleep(0.5)")
     programs = [
