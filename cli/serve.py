@@ -123,11 +123,11 @@ def serve(
     from shoal.serving.open_text import TextOpener
     from shoal.serving.serve import Serving, run
     from shoal.training.device import pick_device
-    from shoal.training.workloads import describe
+    from shoal.training.workloads import describe, with_known_loss
 
     configure_logging(level="info", output_format="auto", node="serve")
     place = pick_device(device or "auto")
-    if describe(read_configuration(newest_checkpoint(directory))).predicts:
+    if describe(with_known_loss(read_configuration(newest_checkpoint(directory)))).predicts:
         if grpc or also or quantize or average > 1 or engine is Engine.LLAMA:
             raise UserError(
                 "this checkpoint is not a language model, so --grpc, --also, --quantize, "

@@ -45,6 +45,10 @@ EXACT_PARAMETERS_MAX = 500_000_000
 # Fixed-point numbers would keep fewer than four digits of a smaller tensor.
 FIXED_POINT_MIN = 1e-3
 STATISTICS = ("averaged", "frozen", "local")
+_SECURE_HAS_NO_END = (
+    "`examples` cannot be combined with secure aggregation; omit it and pass `rounds=N`, or let "
+    "each program decide when to stop"
+)
 
 
 def create_mesh(
@@ -85,23 +89,16 @@ def create_mesh(
       with `min_updates=1`, or "delta-log" if one of that strategy's parameters is given.
       `strategy_options` has the strategy's own options, and `update_bits` is 32, 16 or 8.
     - `local`: patterns for the names of tensors that stay at each site, such as `["*.bn*"]`.
-    - `statistics`: how to treat BatchNorm running statistics. "averaged", the default in exact
-      rounds, combines them like weights. "frozen" keeps their current values, and "local" gives
-      each member its own.
-    - `secure_aggregation`: if true, members see only sums of each other's updates. `masked_sums` is
-      an alias.
-    - `public_model`, `require_approval`: as in the `[access]` table of a preset. By default, only
-      members and holders of an invitation can download the model.
-    - `parameters`: mesh parameters, as in the `[mesh]` table of a preset. For example, `rounds=N`
-      ends the run after N rounds.
+    - `statistics`: BatchNorm's running statistics are "averaged" like weights (the default in exact
+      rounds), "frozen" at their current values, or "local" to each member.
+    - `secure_aggregation`, or `masked_sums`: if true, members see only sums of the updates.
+    - `public_model`, `require_approval`: the `[access]` table of a preset; a new mesh is closed.
+    - `parameters`: the `[mesh]` table of a preset. For example, `rounds=N` ends the run.
     """
     secure_aggregation = secure_aggregation or masked_sums
+    if examples is not None and secure_aggregation:
+        raise ValueError(_SECURE_HAS_NO_END)
     if examples is not None:
-        if secure_aggregation:
-            raise ValueError(
-                "`examples` cannot be combined with secure aggregation; omit it and let each "
-                "program decide when to stop"
-            )
         parameters |= {"ends": True, "epochs": examples / (nodes * SHARD_TOKENS)}
     privacy = {"mode": "none", "aggregation": "masked"} if secure_aggregation else {}
     access = {"public_model": public_model, "require_approval": require_approval}
@@ -109,6 +106,20 @@ def create_mesh(
     recipe = {name: value for name, value in given.items() if value is not None}
     preset = Preset(mesh=parameters, recipe=recipe, privacy=privacy, access=access)
     request = MeshRequest(Path(directory), nodes, host, port, preset=preset, origin="create_mesh")
+    return _create(request, model, processor, local, statistics)
+
+
+# The function's name in the first release.
+found_mesh = create_mesh
+
+
+def _create(
+    request: MeshRequest,
+    model: Model,
+    processor: Saves | None,
+    local: Local | None,
+    statistics: str | None,
+) -> list[Path]:
     try:
         require_new(request)
         measured, anchor = _measure(user_weights(model, processor, local), statistics, request)
@@ -119,10 +130,6 @@ def create_mesh(
     if plan.warning:
         logging.getLogger("shoal").warning(plan.warning)
     return request.directories
-
-
-# The function's name in the first release.
-found_mesh = create_mesh
 
 
 def _measure(
