@@ -1,4 +1,5 @@
-"""Commands that change the mesh: leave, admit, promote, demote, expel, replace, parameters."""
+"""Commands that change the mesh: leave, admit, promote, demote, expel, restore, replace,
+parameters."""
 
 import json
 import sys
@@ -81,6 +82,8 @@ def admit(
     is needed once a member has invited so many nodes that they could unmask an update. A quorum of
     the validators must run the command. Confirm the id with the new node's operator first.
 
+    The same vote lets a suspended member train again.
+
     Example: shoal admit runs/mesh/node0 3f2a
     """
     from shoal.consensus.ledger.changes import ChangeKind
@@ -147,18 +150,48 @@ def demote(
 
 
 def expel(
-    directory: Directory, member: MemberArgument, force: Force = False, as_json: AsJson = False
+    directory: Directory,
+    member: MemberArgument,
+    force: Force = False,
+    as_json: AsJson = False,
+    restores: Annotated[
+        bool,
+        typer.Option(
+            "--restore",
+            help="Also return to the last checkpoint without the member's updates, and train "
+            "again from there.",
+        ),
+    ] = False,
 ) -> None:
     """Vote to expel a member from the mesh.
 
-    Only validators can vote, and the change requires a quorum of them. It cannot be undone.
+    Only validators can vote, and the change requires a quorum of them, who must all pass --restore
+    or all omit it. It cannot be undone.
 
-    Example: shoal expel runs/mesh/node0 3f2a
+    Example: shoal expel runs/mesh/node0 3f2a --restore
     """
-    from shoal.consensus.ledger.changes import ChangeKind
-    from shoal.node.membership import governance
+    from shoal.node.membership import restoring
 
-    _print_result(governance.approve(directory, ChangeKind.EXPEL, member, force=force), as_json)
+    _print_result(restoring.expel(directory, member, force=force, restores=restores), as_json)
+
+
+def restore(
+    directory: Directory,
+    height: Annotated[
+        int, typer.Argument(min=0, help="The checkpoint to return to; 0 is the initial model.")
+    ],
+    as_json: AsJson = False,
+) -> None:
+    """Vote to continue from an earlier checkpoint.
+
+    Once a quorum of the validators has voted for the same height, the mesh certifies a new
+    checkpoint with its weights. All later updates are dropped, and the run trains again to its end.
+
+    Example: shoal restore runs/mesh/node0 3
+    """
+    from shoal.node.membership import restoring
+
+    _print_result(restoring.restore(directory, height), as_json)
 
 
 def replace(directory: Directory, member: MemberArgument, as_json: AsJson = False) -> None:
@@ -232,5 +265,5 @@ def _print_result(sentence: str, as_json: bool) -> None:
 
 def register(app: typer.Typer) -> None:
     """Add these commands to the command line."""
-    for command in (leave, admit, promote, demote, expel, replace, parameters):
+    for command in (leave, admit, promote, demote, expel, restore, replace, parameters):
         app.command()(command)

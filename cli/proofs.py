@@ -49,7 +49,7 @@ def verify(
 
     Example: shoal verify runs/mesh/node0/checkpoints/3 --trust runs/mesh/node0/genesis/genesis.json
     """
-    from shoal.node.storage.checkpoint_dirs import BEST, reading
+    from shoal.node.storage.checkpoint_dirs import BEST, complete_checkpoint, reading
     from shoal.node.verify.compressed import FACTS
     from shoal.node.verify.formats import Refused
     from shoal.node.verify.verify import trusted_mesh, verify_checkpoint
@@ -61,7 +61,7 @@ def verify(
     if (directory / FACTS).is_file():
         _verify_compressed(directory, checkpoint, mesh_id, as_json=as_json)
         return
-    _refuse_mesh_directory(directory)
+    _refuse_mesh_directory(directory := complete_checkpoint(directory))
     is_of_node = (directory / "checkpoints").is_dir() or directory.match(BEST)
     try:
         with (

@@ -12,6 +12,7 @@ from rich.text import Text
 
 from shoal.gossip.strategies.built_in import DELTA_LOG
 from shoal.node.common.terminal import duration, loss, new_table, printable, size
+from shoal.node.telemetry.harm_text import harm_lines
 from shoal.node.telemetry.learning_state import is_untrained, metrics_state, skipped_text
 from shoal.node.telemetry.mesh_state import mesh_state
 from shoal.node.telemetry.status_client import (
@@ -43,6 +44,7 @@ def status_view(reply: StatusReply) -> RenderableType:
     state = Text(printable(sentence), style=_STYLES[tone])
     parts: list[RenderableType] = [_headline(reply), state]
     parts += [Text(printable(warning), style="bold red") for warning in reply.warnings]
+    parts += [Text(printable(line), style="yellow") for line in harm_lines(reply)]
     if advice := advice_to_continue(reply):
         parts.append(Text(advice, style="yellow"))
     for part in (

@@ -19,7 +19,7 @@ from safetensors.torch import save_file
 
 from shoal.node.common.errors import UserError
 from shoal.node.common.progress import ProgressCallback
-from shoal.node.storage.checkpoint_dirs import checkpoint_directories
+from shoal.node.storage.checkpoint_dirs import current_checkpoints
 from shoal.node.storage.checkpoints import ADAPTER_CONFIG
 from shoal.node.storage.genesis import Genesis, parse_document
 from shoal.node.verify.verify import Proof
@@ -45,7 +45,7 @@ def average(
     there are fewer than two or the target exists; Refused if a part fails verification.
     """
     require_new(target)
-    parts = list(checkpoint_directories(directory).values())[-last:]
+    parts = list(current_checkpoints(directory).values())[-last:]
     if len(parts) < 2:
         raise UserError(
             f"{directory} has {len(parts)} complete checkpoints, but averaging needs at least "

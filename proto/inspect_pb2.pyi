@@ -152,6 +152,8 @@ class StatusReply(_message.Message):
     SCORES_FIELD_NUMBER: _builtins.int
     MASKED_SCORE_FIELD_NUMBER: _builtins.int
     APPLICANTS_FIELD_NUMBER: _builtins.int
+    HARMS_FIELD_NUMBER: _builtins.int
+    RESTORE_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     """the operator's name for it"""
     node_id: _builtins.str
@@ -250,6 +252,14 @@ class StatusReply(_message.Message):
         callers on this machine.
         """
 
+    @_builtins.property
+    def harms(self) -> _containers.RepeatedCompositeFieldContainer[Global___Harm]:
+        """suspended members, and those with objections; at most 64"""
+
+    @_builtins.property
+    def restore(self) -> Global___Restore:
+        """unset if the mesh's genesis is older than format 8"""
+
     def __init__(
         self,
         *,
@@ -286,14 +296,120 @@ class StatusReply(_message.Message):
         scores: _abc.Iterable[Global___Score] | None = ...,
         masked_score: Global___MaskedScore | None = ...,
         applicants: _abc.Iterable[Global___Applicant] | None = ...,
+        harms: _abc.Iterable[Global___Harm] | None = ...,
+        restore: Global___Restore | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["consensus", b"consensus", "decided_parameters", b"decided_parameters", "event_loop", b"event_loop", "gossip", b"gossip", "masked_score", b"masked_score", "mesh_parameters", b"mesh_parameters", "privacy", b"privacy", "run", b"run", "training", b"training", "validation", b"validation"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["consensus", b"consensus", "decided_parameters", b"decided_parameters", "event_loop", b"event_loop", "gossip", b"gossip", "masked_score", b"masked_score", "mesh_parameters", b"mesh_parameters", "privacy", b"privacy", "restore", b"restore", "run", b"run", "training", b"training", "validation", b"validation"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "applicants", b"applicants", "archived_heights", b"archived_heights", "best_height", b"best_height", "carried_connections", b"carried_connections", "checkpoints", b"checkpoints", "consensus", b"consensus", "decided_parameters", b"decided_parameters", "event_loop", b"event_loop", "evicted", b"evicted", "examples", b"examples", "gossip", b"gossip", "masked_score", b"masked_score", "mesh_id", b"mesh_id", "mesh_parameters", b"mesh_parameters", "node", b"node", "node_id", b"node_id", "peers", b"peers", "privacy", b"privacy", "reached_through", b"reached_through", "received_bytes", b"received_bytes", "rejected", b"rejected", "resident_memory_bytes", b"resident_memory_bytes", "retention", b"retention", "role", b"role", "run", b"run", "scores", b"scores", "sent_bytes", b"sent_bytes", "training", b"training", "uptime_seconds", b"uptime_seconds", "validation", b"validation", "version", b"version", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "applicants", b"applicants", "archived_heights", b"archived_heights", "best_height", b"best_height", "carried_connections", b"carried_connections", "checkpoints", b"checkpoints", "consensus", b"consensus", "decided_parameters", b"decided_parameters", "event_loop", b"event_loop", "evicted", b"evicted", "examples", b"examples", "gossip", b"gossip", "harms", b"harms", "masked_score", b"masked_score", "mesh_id", b"mesh_id", "mesh_parameters", b"mesh_parameters", "node", b"node", "node_id", b"node_id", "peers", b"peers", "privacy", b"privacy", "reached_through", b"reached_through", "received_bytes", b"received_bytes", "rejected", b"rejected", "resident_memory_bytes", b"resident_memory_bytes", "restore", b"restore", "retention", b"retention", "role", b"role", "run", b"run", "scores", b"scores", "sent_bytes", b"sent_bytes", "training", b"training", "uptime_seconds", b"uptime_seconds", "validation", b"validation", "version", b"version", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___StatusReply: _TypeAlias = StatusReply  # noqa: Y015
+
+@_typing.final
+class Harm(_message.Message):
+    """A member whose updates seem to harm the model."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    SUSPENDED_FIELD_NUMBER: _builtins.int
+    OBJECTIONS_FIELD_NUMBER: _builtins.int
+    NEEDED_FIELD_NUMBER: _builtins.int
+    EVIDENCE_FIELD_NUMBER: _builtins.int
+    RESTORE_HEIGHT_FIELD_NUMBER: _builtins.int
+    IS_UNDONE_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.str
+    name: _builtins.str
+    suspended: _builtins.bool
+    """its updates no longer count"""
+    objections: _builtins.int
+    """by other members"""
+    needed: _builtins.int
+    """the objections that suspend it"""
+    evidence: _builtins.str
+    """what this node has measured; only for callers on this machine"""
+    restore_height: _builtins.int
+    """if it is suspended, the checkpoint that its objectors chose"""
+    is_undone: _builtins.bool
+    """a restore has been decided since it was suspended"""
+    def __init__(
+        self,
+        *,
+        node_id: _builtins.str = ...,
+        name: _builtins.str = ...,
+        suspended: _builtins.bool = ...,
+        objections: _builtins.int = ...,
+        needed: _builtins.int = ...,
+        evidence: _builtins.str = ...,
+        restore_height: _builtins.int = ...,
+        is_undone: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["evidence", b"evidence", "is_undone", b"is_undone", "name", b"name", "needed", b"needed", "node_id", b"node_id", "objections", b"objections", "restore_height", b"restore_height", "suspended", b"suspended"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Harm: _TypeAlias = Harm  # noqa: Y015
+
+@_typing.final
+class Restore(_message.Message):
+    """The newest decision to continue from an earlier checkpoint."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class CleanHeightsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    NUMBER_FIELD_NUMBER: _builtins.int
+    SOURCE_FIELD_NUMBER: _builtins.int
+    HEIGHT_FIELD_NUMBER: _builtins.int
+    CLEAN_HEIGHTS_FIELD_NUMBER: _builtins.int
+    number: _builtins.int
+    """restores are numbered from 1; 0 if there has been none"""
+    source: _builtins.int
+    """the restored checkpoint; 0 is the initial model"""
+    height: _builtins.int
+    """the checkpoint that restored it; 0 while that is pending"""
+    @_builtins.property
+    def clean_heights(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """By hex id, the last checkpoint without a member's updates. Only for callers on this machine."""
+
+    def __init__(
+        self,
+        *,
+        number: _builtins.int = ...,
+        source: _builtins.int = ...,
+        height: _builtins.int = ...,
+        clean_heights: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clean_heights", b"clean_heights", "height", b"height", "number", b"number", "source", b"source"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Restore: _TypeAlias = Restore  # noqa: Y015
 
 @_typing.final
 class Run(_message.Message):
@@ -665,6 +781,7 @@ class MeshParameters(_message.Message):
     ROUNDS_FIELD_NUMBER: _builtins.int
     MIN_UPDATES_FIELD_NUMBER: _builtins.int
     ROUND_DEADLINE_S_FIELD_NUMBER: _builtins.int
+    SCREENING_FIELD_NUMBER: _builtins.int
     local_steps: _builtins.int
     """0: derived from the budget"""
     rounds_per_checkpoint: _builtins.int
@@ -710,6 +827,8 @@ class MeshParameters(_message.Message):
     """updates that an exact round needs; 0: those of most members"""
     round_deadline_s: _builtins.float
     """wait for further updates; 0: automatic"""
+    screening: _builtins.bool
+    """members test each other's updates, and suspend harmful members"""
     def __init__(
         self,
         *,
@@ -741,10 +860,11 @@ class MeshParameters(_message.Message):
         rounds: _builtins.int = ...,
         min_updates: _builtins.int = ...,
         round_deadline_s: _builtins.float = ...,
+        screening: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["alpha", b"alpha", "beta", b"beta", "budget", b"budget", "clip_factor", b"clip_factor", "ends", b"ends", "epochs", b"epochs", "evict_harmful", b"evict_harmful", "learning_rate", b"learning_rate", "local_steps", b"local_steps", "min_members", b"min_members", "min_rate_share", b"min_rate_share", "min_updates", b"min_updates", "muon_scale", b"muon_scale", "normalise_steps", b"normalise_steps", "proportional_batches", b"proportional_batches", "round_deadline_s", b"round_deadline_s", "round_wait_s", b"round_wait_s", "rounds", b"rounds", "rounds_per_checkpoint", b"rounds_per_checkpoint", "schedule_tokens", b"schedule_tokens", "short_rate_share", b"short_rate_share", "short_rounds", b"short_rounds", "stage_shrink", b"stage_shrink", "staleness", b"staleness", "start_share", b"start_share", "trust", b"trust", "warmup_local_steps", b"warmup_local_steps", "warmup_tokens", b"warmup_tokens"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["alpha", b"alpha", "beta", b"beta", "budget", b"budget", "clip_factor", b"clip_factor", "ends", b"ends", "epochs", b"epochs", "evict_harmful", b"evict_harmful", "learning_rate", b"learning_rate", "local_steps", b"local_steps", "min_members", b"min_members", "min_rate_share", b"min_rate_share", "min_updates", b"min_updates", "muon_scale", b"muon_scale", "normalise_steps", b"normalise_steps", "proportional_batches", b"proportional_batches", "round_deadline_s", b"round_deadline_s", "round_wait_s", b"round_wait_s", "rounds", b"rounds", "rounds_per_checkpoint", b"rounds_per_checkpoint", "schedule_tokens", b"schedule_tokens", "screening", b"screening", "short_rate_share", b"short_rate_share", "short_rounds", b"short_rounds", "stage_shrink", b"stage_shrink", "staleness", b"staleness", "start_share", b"start_share", "trust", b"trust", "warmup_local_steps", b"warmup_local_steps", "warmup_tokens", b"warmup_tokens"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -16,8 +16,8 @@ from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 from shoal.node.common.errors import DamagedError
 from shoal.node.storage.checkpoint_dirs import (
     best_height,
-    checkpoint_directories,
     chosen_checkpoint,
+    current_checkpoints,
     kept,
     newest_checkpoint,
 )
@@ -144,7 +144,7 @@ class Watcher(Generic[T]):
     def _paths_to_load(self) -> list[Path]:
         """The checkpoints to use, ascending; never empty."""
         found = self._find(self._directory)
-        several = list(checkpoint_directories(self._directory).values())[-self._average :]
+        several = list(current_checkpoints(self._directory).values())[-self._average :]
         return several if self._average > 1 and found in several else [found]
 
 
@@ -164,7 +164,7 @@ class CheckpointWatcher(Watcher[Served]):
 
     def others(self) -> dict[str, Path]:
         """Other models available for comparison, by name: the node's checkpoints and their base."""
-        heights = checkpoint_directories(self._directory)
+        heights = current_checkpoints(self._directory)
         found = {f"checkpoint-{height}": heights[height] for height in reversed(heights)}
         base = self._open_text.base
         return {

@@ -250,6 +250,24 @@ class TrainingSession:
         with self._evaluating("batch-losses", weights):
             return [float(self.model.loss(each, random)) for each in batches(self.data)]
 
+    def screening_loss(self, path: Path | None, step: torch.Tensor, seed: int) -> float | None:
+        """Return the loss of a checkpoint whose first weights are moved by `step`.
+
+        It is None for a sharded model, and if the workload cannot judge. Raises FileNotFoundError.
+        """
+        if self._leader is not None and self._config.shard_base:
+            return None
+        with self._weights_of(path) as weights:
+            weights[: len(step)] += step
+            with self.model.holding(weights):
+                random = np.random.default_rng(seed)
+                return self.workload.screening_loss(self.model, self.data, random)
+
+    def forget_training(self) -> None:
+        """Reset the optimiser."""
+        with self._together("forget"):
+            self.trainer.forget()
+
     @contextmanager
     def _weights_of(self, path: Path | None) -> Iterator[torch.Tensor]:
         """Yield the weights of a checkpoint.

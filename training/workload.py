@@ -9,8 +9,10 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence, Sized
 from dataclasses import dataclass, field
 from pathlib import Path
+from statistics import fmean
 from typing import Any, NamedTuple, Protocol
 
+import numpy as np
 import torch
 
 from shoal.recipe.choose import Choices
@@ -26,6 +28,8 @@ from shoal.training.privacy.record_gradients import RecordGradients
 from shoal.training.privacy.settings import Privacy
 from shoal.training.scores import Score
 from shoal.training.settings import Defaults, Machine, TrainingOptions, WorkloadSettings
+
+SCREENED_BATCHES = 4
 
 
 class Data(Protocol):
@@ -206,6 +210,13 @@ class Workload(ABC):
         """Score the model's current weights on the validation batches."""
         score: Score = model.score(self.validation_batches(data, full=full))
         return score
+
+    def screening_loss(self, model: Any, data: Any, random: np.random.Generator) -> float | None:
+        """Return a loss on a small random sample, by which to judge other members' updates."""
+        batches = [*self.validation_batches(data)]
+        chosen = random.permutation(len(batches))[:SCREENED_BATCHES]
+        losses = [float(model.loss(batches[index], random)) for index in chosen]
+        return fmean(losses) if losses else None
 
     def answers(self, model: Any, data: Any) -> list[str]:
         """Answer the sample questions that `prepare` announced."""

@@ -11,6 +11,9 @@ node may be wrong about data unlike its own. So f + 1 objections, of which only 
 honest, are not enough: they take a full quorum, most of which is honest. Epochs have no maximum
 length but opinions should expire, so an objection also names its term, a range of TERM_HEIGHTS
 heights, and counts only within it.
+
+From genesis format 8 on, there are also SUSPEND, which any member may sign, and RESTORE
+(oversight.py).
 """
 
 import hashlib
@@ -28,7 +31,8 @@ TERM_HEIGHTS = 64
 
 class ChangeKind(IntEnum):
     """PROMOTE a member to validator, DEMOTE it, EXPEL it, put PARAMETERS in force, OBJECT to what
-    a member adds to the model, or ADMIT a newcomer (admission.py)."""
+    a member adds to the model, ADMIT a newcomer (admission.py) or a suspended member, SUSPEND a
+    member, or RESTORE a checkpoint."""
 
     PROMOTE = 1
     DEMOTE = 2
@@ -36,21 +40,33 @@ class ChangeKind(IntEnum):
     PARAMETERS = 4
     OBJECT = 5
     ADMIT = 6
+    SUSPEND = 7
+    RESTORE = 8
+
+
+_WITH_HEIGHT = (ChangeKind.SUSPEND, ChangeKind.RESTORE)
+_WITH_TERM = (ChangeKind.OBJECT, *_WITH_HEIGHT)
 
 
 @dataclass(frozen=True, slots=True)
 class Change:
     """`member` is the one concerned (NOBODY for PARAMETERS, the only kind with `parameters`);
-    `term` is the term in which an OBJECT counts, 0 for all other kinds."""
+    `term` is the term in which an OBJECT or a SUSPEND counts, or the number of a RESTORE.
+
+    `height` is the checkpoint to restore. A RESTORE that names a member also expels it, so that
+    none of its updates can follow the restore.
+    """
 
     kind: ChangeKind
     member: bytes = NOBODY
     parameters: bytes = b""
     term: int = 0
+    height: int = 0
 
     def to_bytes(self) -> bytes:
-        term = u64(self.term) if self.kind is ChangeKind.OBJECT else b""
-        return u8(self.kind) + self.member + blob(self.parameters) + term
+        term = u64(self.term) if self.kind in _WITH_TERM else b""
+        height = u64(self.height) if self.kind in _WITH_HEIGHT else b""
+        return u8(self.kind) + self.member + blob(self.parameters) + term + height
 
     @property
     def digest(self) -> bytes:
@@ -95,9 +111,11 @@ def read_change(reader: Reader) -> Change:
         kind,
         reader.take(ID_BYTES),
         reader.blob(EPOCH_PARAMETERS_BYTES_MAX),
-        reader.u64() if kind is ChangeKind.OBJECT else 0,
+        reader.u64() if kind in _WITH_TERM else 0,
+        reader.u64() if kind in _WITH_HEIGHT else 0,
     )
-    if (change.kind is ChangeKind.PARAMETERS) != (change.member == NOBODY):
+    is_unnamed = change.member == NOBODY
+    if kind is not ChangeKind.RESTORE and (kind is ChangeKind.PARAMETERS) != is_unnamed:
         raise ConsensusError(
             "bad-change",
             "a proposed change to the mesh must concern either one member or the mesh parameters",

@@ -13,13 +13,13 @@ STABLE votes sign the digest of the snapshot bytes.
 """
 
 import hashlib
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from enum import IntEnum
 
 from shoal.consensus.errors import ConsensusError
 from shoal.consensus.ledger.admission import NEEDS_APPROVAL, Admissions, Approval, read_admissions
-from shoal.consensus.ledger.changes import Approve, Change, ChangeKind, term_of
+from shoal.consensus.ledger.changes import NOBODY, Approve, Change, ChangeKind, term_of
 from shoal.consensus.ledger.epochs import (
     EPOCH_PARAMETERS_BYTES_MAX,
     EpochRecord,
@@ -30,6 +30,7 @@ from shoal.consensus.ledger.epochs import (
 from shoal.consensus.ledger.evidence import Evict
 from shoal.consensus.ledger.fields import DIGEST_BYTES, ID_BYTES, Reader, blob, u8, u16, u64
 from shoal.consensus.ledger.members import MemberRecord, enter, invitation_refusal, read_member
+from shoal.consensus.ledger.oversight import Oversight, Restore, read_oversight
 from shoal.consensus.ledger.records import Checkpoint, Join, Leave, Null, Operation
 from shoal.consensus.ledger.validators import STABILITY_INTERVAL
 from shoal.consensus.quorum import VALIDATORS_MAX, faults, quorum
@@ -40,11 +41,11 @@ DEPARTED_MAX = 1024
 # and leaves already make each operation single-use; this only lets a repeated one be refused for
 # the right reason.
 RECENT_OPERATIONS = 256
-LEDGER_BYTES_MAX = 640 * 1024
+LEDGER_BYTES_MAX = 768 * 1024
 # Open changes stored per validator; a further one displaces its oldest.
 OPEN_CHANGES_MAX = 8
-# The second version adds the admissions, and is used only by meshes that require approvals.
-_VERSION, _ADMISSIONS_VERSION = 3, 4
+# A snapshot's version, by whether it has admissions and whether it has oversight.
+_VERSIONS = {(False, False): 3, (True, False): 4, (False, True): 5, (True, True): 6}
 
 
 class Eviction(IntEnum):
@@ -94,6 +95,8 @@ class Ledger:
         self.next_parameters: bytes | None = None
         self.approvals: dict[bytes, tuple[bytes, ...]] = {}
         self.admissions = Admissions()
+        # None in a mesh whose genesis is older than format 8.
+        self.oversight: Oversight | None = None
 
     @classmethod
     def genesis(
@@ -103,10 +106,13 @@ class Ledger:
         validators: Iterable[bytes],
         interval: int = STABILITY_INTERVAL,
         approval: Approval = Approval.NEVER,
+        *,
+        has_oversight: bool = False,
     ) -> "Ledger":
         """The state before sequence 1: the genesis members and validators, no checkpoint."""
         ledger = cls(first_epoch(mesh_id, validators), interval)
         ledger.admissions = Admissions(approval)
+        ledger.oversight = Oversight() if has_oversight else None
         ledger.members = dict(sorted(members, key=lambda item: item[0]))
         if len(ledger.members) > MEMBERS_MAX:
             raise ValueError(f"a mesh can have at most {MEMBERS_MAX} members")
@@ -163,6 +169,22 @@ class Ledger:
         is_allowed = self.admissions.allows(join.member, inviter, self.members, decides=decides)
         return None if is_allowed else NEEDS_APPROVAL
 
+    @property
+    def contributors(self) -> Mapping[bytes, MemberRecord]:
+        """The members whose updates count: those that are not suspended, if any is left."""
+        if not (suspended := self.oversight.suspended if self.oversight else {}):
+            return self.members
+        return {n: each for n, each in self.members.items() if n not in suspended} or self.members
+
+    @property
+    def last_restore(self) -> Restore:
+        """The newest decision to restore a checkpoint."""
+        return self.oversight.restore if self.oversight else Restore()
+
+    def judges(self, member: bytes) -> set[bytes]:
+        """The members whose objections to this one count."""
+        return {n for n, each in self.contributors.items() if each.shard_tokens} - {member}
+
     def coming_validators(self) -> set[bytes]:
         """The voting set after all queued changes."""
         keys = set(self.epoch.keys)
@@ -183,6 +205,8 @@ class Ledger:
 
     def _check_approval(self, approve: Approve) -> str | None:
         change = approve.change
+        if change.kind is ChangeKind.SUSPEND:
+            return self._check_objection(change, approve.validator)
         if approve.epoch != self.epoch.number or approve.validator not in self.epoch.keys:
             return "wrong-epoch"
         if change.kind is ChangeKind.OBJECT and change.term != term_of(self.height):
@@ -193,6 +217,10 @@ class Ledger:
             return None
         if change.kind is ChangeKind.ADMIT:
             return self._check_admission(change.member)
+        if change.kind is ChangeKind.RESTORE:
+            reason = self._check_restore(change)
+            if reason or change.member == NOBODY:
+                return reason
         coming = self.coming_validators()
         if change.member not in self.members:
             return "not-a-member"
@@ -208,8 +236,26 @@ class Ledger:
             case _:
                 return self._check_removal(change.member)
 
+    def _check_objection(self, change: Change, objector: bytes) -> str | None:
+        if self.oversight is None:
+            return "no-oversight"
+        if change.member not in self.members:
+            return "not-a-member"
+        if change.height > self.height:
+            return "future-height"
+        return self.oversight.refusal(change, objector, self.judges(change.member))
+
+    def _check_restore(self, change: Change) -> str | None:
+        if self.oversight is None:
+            return "no-oversight"
+        if change.term != self.oversight.restore.number + 1:
+            return "wrong-restore"
+        return "future-height" if change.height > self.height else None
+
     def _check_admission(self, node: bytes) -> str | None:
         admissions = self.admissions
+        if self.oversight and node in self.oversight.suspended:
+            return None
         if admissions.approval is Approval.NEVER:
             return "no-approval-needed"
         if self.is_evicted(node):
@@ -239,6 +285,9 @@ class Ledger:
             case Checkpoint(record, _):
                 self.height, self.record_digest = record.height, record.digest
                 self.round = record.round
+                if self.oversight:
+                    senders = (entry.member for entry in record.cut)
+                    self.oversight.committed(record.height, senders, self.members)
             case Join():
                 self.departed.pop(operation.member, None)
                 if operation.member not in self.members and operation.invitation is not None:
@@ -250,6 +299,8 @@ class Ledger:
                 self._remove(operation.member, operation.time_ms)
             case Evict():
                 self._remove(operation.member, Eviction.EVIDENCE)
+            case Approve(change=change) if change.kind is ChangeKind.SUSPEND and self.oversight:
+                self.oversight.object_to(change, operation.validator, self.judges(change.member))
             case Approve():
                 self._count_approval(operation)
             case Null():
@@ -259,6 +310,8 @@ class Ledger:
         """Remove a member at once; a validator still votes until the epoch ends."""
         del self.members[member]
         self.admissions.sponsors.pop(member, None)
+        if self.oversight:
+            self.oversight.suspended.pop(member, None)
         self.turns.pop(member, None)
         if member in self.epoch.keys:
             self.turns[member] = False
@@ -287,6 +340,12 @@ class Ledger:
                 self._remove(change.member, Eviction.HARM)
             case ChangeKind.PARAMETERS:
                 self.next_parameters = change.parameters
+            case ChangeKind.RESTORE if self.oversight:
+                self.oversight.restore = Restore(change.term, change.height)
+                if change.member != NOBODY:
+                    self._remove(change.member, Eviction.PEOPLE)
+            case ChangeKind.ADMIT if self.oversight and change.member in self.oversight.suspended:
+                self.oversight.reinstate(change.member)
             case ChangeKind.ADMIT:
                 self.admissions.approve(change.member, is_member=change.member in self.members)
 
@@ -345,7 +404,7 @@ class Ledger:
         """The canonical encoding of the whole state; `restore` is the inverse."""
         has_admissions = self.admissions.approval is not Approval.NEVER
         parts = [
-            u8(_ADMISSIONS_VERSION if has_admissions else _VERSION),
+            u8(_VERSIONS[has_admissions, self.oversight is not None]),
             blob(self.epoch.to_bytes()),
             u8(self.interval),
             u64(self.sequence),
@@ -368,6 +427,8 @@ class Ledger:
             parts += [validator, u16(len(digests)), *digests]
         if has_admissions:
             parts.append(self.admissions.to_bytes(self.members))
+        if self.oversight:
+            parts.append(self.oversight.to_bytes())
         return b"".join(parts)
 
     @classmethod
@@ -396,8 +457,10 @@ class Ledger:
             identity = reader.take(ID_BYTES)
             count = reader.count(OPEN_CHANGES_MAX)
             ledger.approvals[identity] = tuple(reader.take(DIGEST_BYTES) for _ in range(count))
-        if data[0] == _ADMISSIONS_VERSION:
+        has_admissions, has_oversight = next(it for it, n in _VERSIONS.items() if n == data[0])
+        if has_admissions:
             ledger.admissions = read_admissions(reader, ledger.members)
+        ledger.oversight = read_oversight(reader) if has_oversight else None
         reader.end()
         if ledger.snapshot() != data:
             raise ConsensusError("not-canonical", "the ledger snapshot is not canonically encoded")
@@ -408,7 +471,7 @@ class Ledger:
 
 
 def _read_header(reader: Reader) -> EpochRecord:
-    if reader.u8() not in (_VERSION, _ADMISSIONS_VERSION):
+    if reader.u8() not in _VERSIONS.values():
         raise ConsensusError("unknown-version", "the ledger snapshot has an unknown format version")
     inner = Reader(reader.blob(LEDGER_BYTES_MAX))
     epoch = read_epoch(inner)

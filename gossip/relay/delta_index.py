@@ -92,6 +92,8 @@ class DeltaIndex:
         """
         if header.mesh_id != self.mesh_id:
             raise DeltaError("wrong-mesh", f"the delta belongs to mesh {header.mesh_id.hex()[:16]}")
+        if header.height < self.settled.oldest_height:
+            raise self.settled.expired(header.height)
         terms = self.settled.terms(header.height)
         if header.sender not in terms.members:
             raise DeltaError(

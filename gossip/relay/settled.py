@@ -128,8 +128,8 @@ class SettledState:
 
     @property
     def oldest_height(self) -> int:
-        """The smallest height that a delta may name now."""
-        return self.recent_terms[0].height
+        """The smallest height that a delta may name now. A restore ends all earlier ones."""
+        return max(self.recent_terms[0].height, self.recent_terms[-1].restored.height)
 
     def terms(self, height: int) -> DeltaTerms:
         """The terms of deltas made under `height`; raises DeltaError("stale" or "future")."""
@@ -139,14 +139,17 @@ class SettledState:
                 f"the delta refers to checkpoint {height}, but this node is only at checkpoint "
                 f"{self.height}",
             )
-        if height < self.oldest_height:
-            raise DeltaError(
-                "stale",
-                f"the delta has expired: it refers to checkpoint {height}, and this node is at "
-                "checkpoint "
-                f"{self.height}",
-            )
-        return self.recent_terms[height - self.oldest_height]
+        if height < self.recent_terms[0].height:
+            raise self.expired(height)
+        return self.recent_terms[height - self.recent_terms[0].height]
+
+    def expired(self, height: int) -> DeltaError:
+        """The error for a delta that names a height below `oldest_height`."""
+        return DeltaError(
+            "stale",
+            f"the delta has expired: it refers to checkpoint {height}, and this node is at "
+            f"checkpoint {self.height}",
+        )
 
     def floor(self, member: bytes) -> int:
         """All sequences of `member` up to this one are settled."""

@@ -19,6 +19,7 @@ from numpy.typing import NDArray
 from shoal.compression.codec import SparseDelta, decode, expand, max_frame_bytes
 from shoal.compression.frame import parse_frame
 from shoal.compression.layout import CHUNK
+from shoal.compression.vectors import Array
 from shoal.gossip.anchor import Anchor
 from shoal.gossip.delta import Delta, DeltaHeader, Verify
 from shoal.gossip.relay.delta_index import DeltaIndex
@@ -173,6 +174,14 @@ class ClearRule:
             kept = sum(len(self.undo(moved, delta, base).indices) for delta in own)
             found[member] = Part(kept, sum(delta.header.tokens for delta in own), moved.norm())
         return found
+
+    def step_of(self, base: DeltaIndex, deltas: Deltas) -> Array:
+        moved, step = Anchor.zeros(self.schema), np.empty(self.schema.layout.total, np.float32)
+        for delta in deltas:
+            opened = weigh(delta, base, self.schema)
+            moved.apply(opened.sparse, opened.increments)
+        moved.write_weights(step)
+        return step
 
     def tally(self, me: bytes, index: DeltaIndex, committed: Anchor) -> "ClearTally":
         return ClearTally(self, me, index, committed)

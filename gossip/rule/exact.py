@@ -17,7 +17,7 @@ import numpy as np
 from shoal.compression.codec import SparseDelta
 from shoal.compression.dense import DenseFrame, Piece, dense_bytes, pieces
 from shoal.compression.layout import CHUNK
-from shoal.compression.vectors import norm
+from shoal.compression.vectors import Array, norm
 from shoal.gossip.anchor import Anchor
 from shoal.gossip.delta import COUNTER_MAX, Delta, DeltaHeader, Verify
 from shoal.gossip.errors import DeltaError, GossipError
@@ -112,9 +112,8 @@ class ExactRule:
         return DenseFrame(delta.frame, self.schema.layout, bits=self.bits)
 
     def _decode(self, delta: Delta) -> Any:
-        """Read all of a frame once, so that no invalid update becomes pending."""
-        for _ in self._frame(delta):
-            pass
+        """Read all of a frame once, so that no invalid update becomes pending; returns its norm."""
+        return math.hypot(*map(norm, self._frame(delta)))
 
     def terms_after(self, base: DeltaIndex, cut: Deltas, roster: Roster) -> DeltaTerms:
         before = base.terms(base.height)
@@ -186,6 +185,12 @@ class ExactRule:
 
         return dict(parts())
 
+    def step_of(self, base: DeltaIndex, deltas: Deltas) -> Array | None:
+        (delta,) = deltas
+        values: Array = np.concatenate([*self._frame(delta)])
+        np.negative(values, out=values)
+        return values
+
     def tally(self, me: bytes, index: DeltaIndex, committed: Anchor) -> "ExactTally":
         return ExactTally(self, index, committed)
 
@@ -198,12 +203,14 @@ class ExactTally:
     def __init__(self, rule: ExactRule, index: DeltaIndex, committed: Anchor) -> None:
         self.rule, self.index = rule, index
         self._missed = frozenset[bytes]()
-        # The members' shares of the last round.
+        # The members' shares of the last round, and the norms of those updates that this node held.
         self.shares: Mapping[bytes, float] = {}
+        self.norms: Mapping[bytes, float] = {}
         self.begin(committed, (), None)
 
     def begin(self, committed: Anchor, pending: Deltas, earlier: Earlier | None) -> list[Change]:
         self._held = {each.header.id: self.rule.open(each, self.index) for each in pending}
+        self.norms = {}
         self._move_to(committed, earlier)
         return [Closed(None)]
 
@@ -246,7 +253,8 @@ class ExactTally:
     ) -> list[Change]:
         if senders := {member for member, _ in outcome.settled.recent[-1]}:
             self._missed = self._expected() - senders
-        self.shares = outcome.shares or self.shares
+        self.shares, cut = outcome.shares or self.shares, {*outcome.settled.recent[-1]}
+        self.norms = {it.sender: length for it, length in self._held.values() if it.key in cut}
         self._held = {id: it for id, it in self._held.items() if self.index.get(it[0].key) == it[0]}
         self._move_to(outcome.anchor, earlier)
         return [Closed(frozenset(outcome.shares))]

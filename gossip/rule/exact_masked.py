@@ -90,6 +90,9 @@ class ExactMaskedRule(ExactRule):
         """Individual contributions to a sum are unknown."""
         return {member: Part(self.schema.layout.total, 0, 0.0) for member in sorted(outcome.shares)}
 
+    def step_of(self, base: DeltaIndex, deltas: Deltas) -> None:
+        return None
+
     def tally(self, me: bytes, index: DeltaIndex, committed: Anchor) -> "ExactMaskedTally":
         return ExactMaskedTally(self, index, committed)
 

@@ -21,7 +21,7 @@ from shoal.gossip.masking.round import Round
 from shoal.gossip.rule.exact import ExactTally
 from shoal.gossip.rule.exact_masked import ExactMaskedTally
 from shoal.gossip.rule.rule import KEYS_TOKENS, Change, Closed, Draft
-from shoal.gossip.weighting.delta_terms import DeltaTerms
+from shoal.gossip.weighting.delta_terms import DeltaTerms, Restored
 
 STEPS_MAX = (1 << 32) - 1
 
@@ -87,6 +87,9 @@ class ExactSender:
         return encode_dense(values, self._layout, bits=bits, weight=self._weight), 1.0
 
     def on_change(self, change: Change) -> bool:
+        if isinstance(change, Restored):
+            self.residual.clear()
+            self._sent, self._steps, self._tokens = None, 0, 0
         if (sent := self._sent) is not None and not sent.is_lost:
             if isinstance(change, Closed):
                 self._sent = self._after(sent, change)
@@ -126,12 +129,14 @@ class ExactSender:
 
     def resume(self, newest: Delta | None, unsent: Draft | None) -> None:
         """Continue from the member's newest delta and stored residual; raises FrameError."""
-        if newest is not None:
+        # Training from before a restore must not reach the restored model.
+        restored = self._tally.terms.restored.height
+        if newest is not None and newest.header.height >= restored:
             header = newest.header
             draft = Draft(b"", header.height, header.steps, header.tokens)
             values = self._decode(newest.frame, self._tally.rule.bits)
             self._sent = self._after(_Sent(values, draft, header), Closed(None))
-        if unsent is not None:
+        if unsent is not None and unsent.height >= restored:
             self.residual.error = self._decode(unsent.frame, 32)
             self._steps, self._tokens = unsent.steps, unsent.tokens
 

@@ -165,6 +165,9 @@ class MaskedRule:
         kept, norm = self.schema.layout.total, moved.norm() / len(members)
         return {member: Part(kept, tokens.get(member, 0), norm) for member in members}
 
+    def step_of(self, base: DeltaIndex, deltas: Deltas) -> None:
+        return None
+
     def tally(self, me: bytes, index: DeltaIndex, committed: Anchor) -> "MaskedTally":
         return MaskedTally(self, index, committed)
 

@@ -156,6 +156,8 @@ class MeshParameters:
     """updates that an exact round needs; 0: those of most members"""
     round_deadline_s: float = _declare(0.0, Declared(0.0, 1e6, "d", since=ROUNDS_VERSION))
     """wait for further updates once an exact round has `min_updates`; 0: automatic"""
+    screening: bool = _declare(False, Declared(False, True, "B", since=ROUNDS_VERSION))
+    """members test each other's updates, and suspend a member that harms the model"""
 
     def worked_out(self, members: int) -> "MeshParameters":
         """Return a copy with the values that follow from the budget and the number of members.

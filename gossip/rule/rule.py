@@ -20,6 +20,7 @@ from numpy.typing import NDArray
 
 from shoal.compression.codec import SparseDelta
 from shoal.compression.layout import CHUNK
+from shoal.compression.vectors import Array
 from shoal.gossip.anchor import Anchor
 from shoal.gossip.delta import Delta, DeltaHeader, DeltaReference
 from shoal.gossip.manifest import Manifest
@@ -28,7 +29,7 @@ from shoal.gossip.relay.delta_index import DeltaIndex
 from shoal.gossip.relay.settled import SettledState
 from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.gossip.rule.shrinkage import ReadInitial, removed_share, shrink
-from shoal.gossip.weighting.delta_terms import DeltaTerms
+from shoal.gossip.weighting.delta_terms import DeltaTerms, Restored
 
 Cut = Sequence[DeltaReference]
 Deltas = Sequence[Delta]
@@ -56,12 +57,14 @@ class Roster(NamedTuple):
     """The ledger's members and mesh parameters for the next height.
 
     members: (id, shard tokens, share in thousandths) of each. weights: the certified weights, for
-    an audit, which does not know the shards and shares of that time.
+    an audit, which does not know the shards and shares of that time. restore: the number of the
+    newest restore that was decided, and the height that it restores (restoring.py).
     """
 
     mesh: MeshParameters
     members: Sequence[tuple[bytes, int, int]]
     weights: tuple[tuple[bytes, float], ...] | None = None
+    restore: tuple[int, int] = (0, 0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,8 +135,9 @@ class Closed(NamedTuple):
     members: frozenset[bytes] | None
 
 
-# A change to the live anchor. A header means that its delta was added.
-Change = DeltaHeader | Expired | Summed | Closed
+# A change to the live anchor. A header means that its delta was added. After a restore, a sender
+# forgets all training that it has not sent.
+Change = DeltaHeader | Expired | Summed | Closed | Restored
 
 
 class RollCall(NamedTuple):
@@ -192,6 +196,10 @@ class Rule(Protocol):
 
     def parts(self, base: DeltaIndex, cut: Deltas, outcome: Outcome) -> dict[bytes, Part]:
         """Each member's contribution to an outcome."""
+
+    def step_of(self, base: DeltaIndex, deltas: Deltas) -> Array | None:
+        """The change to the trainable weights that one member's deltas make, or None if that is
+        hidden. In exact rounds, it is not yet multiplied by the member's share."""
 
     def tally(self, me: bytes, index: DeltaIndex, committed: Anchor) -> "Tally":
         """Create a tally from the committed anchor at the index's height."""

@@ -31,7 +31,7 @@ from shoal.gossip.rule.exact_masked import ExactMaskedTally
 from shoal.gossip.rule.exact_senders import ExactMaskedSender, ExactSender
 from shoal.gossip.rule.masked import MaskedTally
 from shoal.gossip.rule.rule import KEYS_TOKENS, Change, Draft, Expired, Summed, Tally
-from shoal.gossip.weighting.delta_terms import DeltaTerms, clip_scales, message_norms
+from shoal.gossip.weighting.delta_terms import DeltaTerms, Restored, clip_scales, message_norms
 
 # Rounds for which a member keeps the levels it sent, until it knows which of them are in a sum.
 SENT_LEVELS_KEPT = 3
@@ -136,6 +136,8 @@ class ClearSender:
     def on_change(self, change: Change) -> bool:
         if isinstance(change, Expired):
             self.residual.restore(change.sparse, change.scales)
+        if isinstance(change, Restored):
+            self.residual.clear()
         return isinstance(change, DeltaHeader) and change.sender != self._me
 
     def start(self, share: float, out: Array) -> None:
@@ -206,6 +208,10 @@ class MaskedSender:
         return draft
 
     def on_change(self, change: Change) -> bool:
+        if isinstance(change, Restored):
+            self.residual.clear()
+            self._sent_levels, self._steps, self._tokens = {}, 0, 0
+            return True
         assert isinstance(change, Summed), "only sums change the anchor under secure aggregation"
         levels, schema = self._sent_levels.get(change.height), self._tally.live.schema.trainable
         if levels is not None and self.member.me in change.step.members:

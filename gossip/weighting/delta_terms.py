@@ -47,6 +47,7 @@ __all__ = [
     "Contribution",
     "DeltaTerms",
     "MemberShare",
+    "Restored",
     "Stage",
     "clip_scales",
     "contribution_of",
@@ -61,10 +62,11 @@ FIXED = Struct(">QQdHHHI")
 MEMBER = Struct(">32sdH")
 STAGE = Struct(">QQQQH")
 ROUNDS = Struct(">Q")
-# 59,468 bytes, below the limit of 64 KiB in a checkpoint record.
-TERMS_BYTES_MAX = (
-    FIXED.size + MEMBERS_MAX * MEMBER.size + TENSORS_MAX * 8 + STAGE.size + ROUNDS.size
-)
+RESTORED = Struct(">QQQ")
+# These three are optional. Their total size tells which of them are present.
+_OPTIONAL_BYTES = STAGE.size + ROUNDS.size + RESTORED.size
+# 59,492 bytes, below the limit of 64 KiB in a checkpoint record.
+TERMS_BYTES_MAX = FIXED.size + MEMBERS_MAX * MEMBER.size + TENSORS_MAX * 8 + _OPTIONAL_BYTES
 # Above 1 because runs were measured to learn faster if the sum of deltas is made longer than kappa
 # alone makes it (docs/adr/0025).
 GAIN = 1.6
@@ -85,6 +87,17 @@ class Stage(NamedTuple):
     size: int = 0
     changed_after: int = 0
     shrunk: int = 0
+
+
+class Restored(NamedTuple):
+    """The newest restore: its number, the height that it restored, and its own height.
+
+    All are 0 if there has been none (rule/restoring.py).
+    """
+
+    number: int = 0
+    source: int = 0
+    height: int = 0
 
 
 @dataclass(frozen=True)
@@ -108,6 +121,7 @@ class DeltaTerms:
     steps: int = 0
     stage: Stage | None = None
     rounds: int | None = None
+    restored: Restored = Restored()  # noqa: RUF009 - it is immutable
 
     def __post_init__(self) -> None:
         ids = [member for member, _ in self.weights]
@@ -142,6 +156,11 @@ class DeltaTerms:
                 "bad-parameters",
                 "the checkpoint height or token count in the aggregation parameters is out of "
                 "range",
+            )
+        number, source, height = self.restored
+        if any(self.restored) and not (number > 0 and 0 <= source < height <= self.height):
+            raise GossipError(
+                "bad-parameters", "the aggregation parameters name an invalid restore"
             )
         if self.stage and self.stage.shrunk > WHOLE_SHARE:
             raise GossipError(
@@ -207,6 +226,7 @@ class DeltaTerms:
                 pack(f">{len(self.clip)}d", *self.clip),
                 STAGE.pack(*self.stage) if self.stage else b"",
                 b"" if self.rounds is None else ROUNDS.pack(self.rounds),
+                RESTORED.pack(*self.restored) if self.restored.number else b"",
             )
         )
 
@@ -225,12 +245,16 @@ class DeltaTerms:
             rest = data[clip_start + 8 * tensors :]
             stage = Stage(*STAGE.unpack_from(rest)) if len(rest) >= STAGE.size else None
             rest = rest[STAGE.size :] if stage else rest
-            rounds = ROUNDS.unpack(rest)[0] if rest else None
+            rounds = ROUNDS.unpack_from(rest)[0] if len(rest) % RESTORED.size else None
+            rest = rest if rounds is None else rest[ROUNDS.size :]
+            restored = Restored(*RESTORED.unpack(rest)) if rest else Restored()
         except error as problem:
             raise GossipError("bad-parameters", str(problem)) from None
         weights = tuple((member, weight) for member, weight, _ in listed)
         trust = tuple(each for _, _, each in listed)
-        terms = cls(height, alpha, weights, clip, kept, tokens, trust, steps, stage, rounds)
+        terms = cls(
+            height, alpha, weights, clip, kept, tokens, trust, steps, stage, rounds, restored
+        )
         # Catches trailing bytes, a short member list, and -0.0 instead of 0.0.
         if terms.to_bytes() != data:
             raise GossipError(

@@ -15,7 +15,7 @@ from shoal.node.settings.access import Access
 from shoal.node.settings.disclosures import Disclosed
 from shoal.node.settings.policy import require_policy
 from shoal.node.settings.presets import check_names, with_preset
-from shoal.recipe.choose import BY_USER, Choices, with_settings
+from shoal.recipe.choose import BY_USER, Choices, with_screening, with_settings
 from shoal.recipe.recipe import Recipe, RecipeError
 from shoal.recipe.strategy import require_effect, with_strategy
 from shoal.training.lora import Lora
@@ -175,6 +175,7 @@ def with_request(
         choices = with_strategy(choices, request.strategy, **mode)
         given = {**request.mesh, **({"budget": request.budget} if has_link_budget else {})}
         require_effect(choices.recipe.strategy, given, is_secure=is_secure)
+        choices = with_screening(choices, request.mesh, is_private=privacy is not None)
         choices = with_settings(
             choices, request.mesh, ends=ends, has_link_budget=has_link_budget, **mode
         )

@@ -18,6 +18,7 @@ from shoal.node.creation.user_tensors import UserWeights as UserWeights
 from shoal.node.creation.user_tensors import of_arrays, of_tensors, without_local
 from shoal.node.settings.hub import local_model
 from shoal.node.storage.base_model import no_checkpoint, own_base
+from shoal.node.storage.checkpoint_dirs import complete_checkpoint
 from shoal.node.storage.checkpoints import ADAPTER_CONFIG, ADAPTER_WEIGHTS
 from shoal.node.storage.genesis import Genesis, parse_document
 from shoal.training.client.compatibility import describe
@@ -51,7 +52,7 @@ def user_weights(model: Model, processor: Saves | None, local: Local | None = ()
     elif isinstance(model, Mapping):
         weights = of_arrays(model)
     else:
-        weights = _of_path(local_model(Path(model)) or Path(model))
+        weights = _of_path(complete_checkpoint(local_model(Path(model)) or Path(model)))
     try:
         patterns = patterns_of(local)
         require_matches(patterns, weights.tensors | weights.constants)

@@ -94,6 +94,9 @@ class BestCheckpoint:
         changed_after: Callable[[], int] = int,
         takes_newest: Callable[[], bool] = bool,
         is_relearning: Callable[[], bool] = bool,
+        restored_at: Callable[[], int] = int,
+        ignored: Callable[[], Collection[bytes]] = tuple,
+        collapsed: Callable[[], Collection[int]] = tuple,
     ) -> None:
         """Create it.
 
@@ -102,12 +105,16 @@ class BestCheckpoint:
             changed_after: Returns the last checkpoint before a member's data changed, or 0.
             takes_newest: Returns whether to use the newest checkpoint, whatever its loss.
             is_relearning: Returns whether the weights have shrunk and may not have recovered yet.
+            restored_at: Returns the height of the newest restore, which ends all earlier ones.
+            ignored: Returns the members whose losses do not count.
+            collapsed: Returns the checkpoints that are much worse than an earlier one.
         """
         self._me = me.hex()
         self._directory = directory
         self._remember = remember
         self._measures_all, self._changed_after = measures_all, changed_after
         self._takes_newest, self._is_relearning = takes_newest, is_relearning
+        self._restored_at, self._ignored, self._collapsed = restored_at, ignored, collapsed
         self._lock = asyncio.Lock()
         self.losses: Losses = {}
         self._sizes: dict[str, int] = {}
@@ -181,7 +188,14 @@ class BestCheckpoint:
 
     def _best_of(self, candidates: Collection[int]) -> int | None:
         # Height 0 is the initial model, which is no checkpoint.
-        losses = {height: each for height, each in self.losses.items() if height}
+        first, collapsed = max(1, self._restored_at()), self._collapsed()
+        ignored = {each.hex() for each in self._ignored()}
+        losses = {
+            height: {member: loss for member, loss in each.items() if member not in ignored}
+            for height, each in self.losses.items()
+            if height >= first
+        }
+        candidates = [each for each in candidates if each >= first and each not in collapsed]
         # Earlier losses were measured on other validation data.
         recent = {height: each for height, each in losses.items() if height > self._changed_after()}
         losses = recent if recent.keys() & candidates else losses

@@ -58,7 +58,7 @@ from shoal.node.settings.hub import base_setting, local_data
 from shoal.node.settings.node_settings import Settings, TrainSettings, keep_settings
 from shoal.node.settings.parameters_in_force import ParametersInForce
 from shoal.node.settings.policy import require_policy
-from shoal.node.storage.certified_checkpoint import read_anchor
+from shoal.node.storage.certified_checkpoint import read_anchor, read_settled
 from shoal.node.storage.checkpoints import CheckpointStore
 from shoal.node.storage.database import Database
 from shoal.node.storage.frame_files import FILE_BYTES_MIN, FrameFiles
@@ -155,6 +155,7 @@ async def open_node(settings: Settings) -> Opened:
             settled=settled,
             database=database,
             read_anchor=partial(read_anchor, directory, genesis.schema),
+            read_settled=partial(read_settled, directory, genesis),
             run_plan=genesis.run_plan,
             inline_bytes=INLINE_BYTES,
         )
@@ -189,8 +190,14 @@ def _first_ledger(genesis: Genesis) -> Ledger:
         (f.node_id, MemberRecord(f.address, f.shard_tokens, f.share_permille))
         for f in genesis.initial_members
     ]
-    approval = approval_rule(genesis.access, genesis.privacy)
-    return Ledger.genesis(genesis.mesh_id, initial_members, genesis.validators, approval=approval)
+    return Ledger.genesis(
+        genesis.mesh_id,
+        initial_members,
+        genesis.validators,
+        approval=approval_rule(genesis.access, genesis.privacy),
+        # Members of earlier releases do not know these operations.
+        has_oversight=genesis.access is not None,
+    )
 
 
 def _keeping_whole(settings: Settings, least: int) -> Settings:
@@ -269,8 +276,7 @@ def newest_state(
     for height, why in found.damaged.items():
         aside = str(store.set_aside(height))
         log.warning("checkpoint.set-aside", height=height, why=why, now=aside)
-    settled = SettledState.genesis(genesis.first_terms(), staleness=genesis.parameters.staleness)
-    return found.newest or (genesis_anchor, settled)
+    return found.newest or (genesis_anchor, genesis.first_settled())
 
 
 def worker_configuration(

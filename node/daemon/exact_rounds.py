@@ -26,8 +26,9 @@ from shoal.node.member.closing import awaited, is_lenient
 log = structlog.get_logger()
 
 UNSENT = "unsent.bin"
-# The number of the node's last delta when it wrote the file, and the steps and tokens of the frame.
-_HEAD = Struct(">QQQ")
+# The number of the node's last delta when it wrote the file, and the frame's height, steps and
+# tokens.
+_HEAD = Struct(">QQQQ")
 # Other members may only be starting or restarting.
 ALONE_AFTER_S = 5.0
 ALONE = (
@@ -95,7 +96,7 @@ class ExactRounds:
         def write() -> None:
             draft = self._sender.unsent()
             if draft.steps:
-                head = _HEAD.pack(self._facts.sequence, draft.steps, draft.tokens)
+                head = _HEAD.pack(self._facts.sequence, draft.height, draft.steps, draft.tokens)
                 write_durably(self._path, head + draft.frame, private=True)
 
         self._has_file = True
@@ -110,11 +111,11 @@ class ExactRounds:
         with suppress(OSError, error):
             data = await asyncio.to_thread(self._path.read_bytes)
             self._has_file = True
-            sequence, steps, tokens = _HEAD.unpack_from(data)
+            sequence, height, steps, tokens = _HEAD.unpack_from(data)
             last = newest.header.sequence if newest else self._facts.sequence
             # Any later update has included it.
             if sequence <= last and await self._are_keys(range(sequence + 1, last + 1)):
-                unsent = Draft(data[_HEAD.size :], self._model.height, steps, tokens)
+                unsent = Draft(data[_HEAD.size :], height, steps, tokens)
         try:
             await self._model.compute(lambda: self._sender.resume(newest, unsent))
         except FrameError:

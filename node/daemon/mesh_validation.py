@@ -292,6 +292,8 @@ class MeshValidation:
 
     def _is_over(self) -> bool:
         state = self._state
+        if state.awaits_restore():
+            return False
         if 0 < (length := state.run_tokens()) <= state.model.terms.tokens:
             # With secure aggregation, one more checkpoint unmasks the last sum.
             return state.model.has_committed(length)
@@ -441,7 +443,10 @@ class MeshValidation:
             is_private=not (self._shares or summed),
             absent_members=absent,
         )
-        groups = self.scores.by_checkpoint(members)
+        # A suspended member's data would distort the metrics.
+        groups = self.scores.by_checkpoint(state.member.replica.ledger.contributors)
+        first = state.model.terms.restored.height
+        groups = {key: each for key, each in groups.items() if key.height >= first}
         if self._sums:
             is_over = stage in (COLLECTED, EXCHANGED)
             summary.secure_sum = SUMMED if summed else OVERDUE if is_over else PENDING
@@ -452,7 +457,7 @@ class MeshValidation:
             self._add_members(summary, groups[shown])
         if last and best in (0, last):
             start = state.run_span().start
-            known = state.checkpoints.items()
+            known = [it for it in state.checkpoints.items() if it[0] >= first]
             tokens = {height: each.tokens - start for height, each in known if each.tokens >= start}
             summary.loss_drop = recent_drop(state.best.losses, tokens, last)
         was_collected = state.validation.stage in (COLLECTED, EXCHANGED)

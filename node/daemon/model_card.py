@@ -2,7 +2,7 @@
 
 It is written beside the checkpoints, because `shoal verify` rejects files in a checkpoint that the
 mesh has not certified. Cards get published, so a card is built from the declared disclosures
-(node/settings/disclosures.py), and says nothing about a single member.
+(node/settings/disclosures.py), and names no member unless the mesh has suspended it.
 """
 
 import json
@@ -20,6 +20,7 @@ from shoal.node.daemon.disclosed_status import disclosed_status
 from shoal.node.daemon.status import NodeState, StatusReply, status_reply
 from shoal.node.settings.disclosures import Disclosed
 from shoal.node.storage.genesis import Genesis
+from shoal.node.telemetry.harm_text import checkpoint_name
 from shoal.node.telemetry.status_client import CheckpointReply
 from shoal.node.telemetry.validation_text import (
     SUMMED,
@@ -80,6 +81,7 @@ def model_card(
     disclosed = disclosed or Disclosed(genesis.privacy)
     reply = disclosed_status(copy(status), disclosed, ("status", "card"))
     trained = {each.height: each for each in reply.checkpoints if each.tokens and each.materialised}
+    trained = {height: each for height, each in trained.items() if height >= reply.restore.height}
     checkpoint = trained.get(reply.best_height or max(trained, default=0))
     if checkpoint is None:
         return ""
@@ -89,6 +91,7 @@ def model_card(
     for section in (
         _overview(genesis, reply, checkpoint),
         _data(genesis, reply, checkpoint, sizes, disclosed),
+        _oversight(reply),
         _evaluation(genesis, reply),
         _privacy(genesis),
     ):
@@ -159,6 +162,20 @@ def _data(
     if len(labels := genesis.workload.labels) > 1 and "card.labels" in disclosed:
         more = f", and {len(labels) - LABELS_SHOWN:,} more" * (len(labels) > LABELS_SHOWN)
         yield f"Labels: {', '.join(map(_code, labels[:LABELS_SHOWN]))}{more}."
+
+
+def _oversight(reply: StatusReply) -> Iterator[str]:
+    for each in reply.harms:
+        if each.suspended:
+            outcome = "The mesh then restored an earlier checkpoint."
+            yield (
+                f"Member `{each.node_id[:16]}` was suspended, because {each.objections} other "
+                "members measured that its updates harmed the model. "
+                + (outcome if each.is_undone else "Its earlier updates are part of this model.")
+            )
+    if height := reply.restore.height:
+        source = checkpoint_name(reply.restore.source)
+        yield f"At checkpoint {height}, the mesh returned to {source} and dropped later updates."
 
 
 def _evaluation(genesis: Genesis, reply: StatusReply) -> Iterator[str]:

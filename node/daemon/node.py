@@ -17,6 +17,7 @@ from typing import Any
 import structlog
 
 from shoal.compression.blob import Blob
+from shoal.consensus.ledger.changes import Change
 from shoal.consensus.ledger.epochs import join_links
 from shoal.consensus.replica import Replica
 from shoal.gossip.delta import DeltaReference
@@ -42,10 +43,12 @@ from shoal.node.daemon.neighbour_watch import watch_neighbours
 from shoal.node.daemon.peer_selection import PeerSelection, contacts, ledger_version
 from shoal.node.daemon.publisher import Publisher
 from shoal.node.daemon.questions import ANSWERS, Questions
+from shoal.node.daemon.restores import Restores
 from shoal.node.daemon.round import RoundLoop
 from shoal.node.daemon.round_facts import RoundFacts
 from shoal.node.daemon.run_extension import set_epochs
 from shoal.node.daemon.score_sum import STORED_SUM
+from shoal.node.daemon.screening import Screening
 from shoal.node.daemon.shared_model import SharedModel
 from shoal.node.daemon.shared_text import share_text
 from shoal.node.daemon.spot_checks import SpotChecks
@@ -58,7 +61,7 @@ from shoal.node.identity.identity import Identity
 from shoal.node.identity.signed_statements import header_statement
 from shoal.node.member.events import Effect, Event
 from shoal.node.member.member import Member
-from shoal.node.membership.membership import Membership
+from shoal.node.membership.membership import Membership, approval
 from shoal.node.membership.submit_operation import Submissions, download_refusal
 from shoal.node.network.links import Links
 from shoal.node.network.transfer_messages import Contact, Recalled
@@ -72,6 +75,7 @@ from shoal.node.storage.cut_deltas import check_delta_log
 from shoal.node.storage.database import Database
 from shoal.node.storage.genesis import Genesis
 from shoal.node.storage.served_genesis import ServedGenesis
+from shoal.node.telemetry.learning_state import collapsed
 from shoal.node.telemetry.run_events import Rows
 from shoal.training.privacy.settings import SHARED_DATA_CONFLICT, coarse
 
@@ -136,11 +140,40 @@ class Node:
             self.state, self.rows.tell, database.put_meta, self._worker.fetch_earlier, identity
         )
         self._evaluation = self._validation.evaluation
+        self._screening = Screening(self.state, self._vote)
+        self._restores = Restores(self.state, self._vote, self._worker.fetch_earlier)
+        self.state.findings = lambda: self._screening.findings
+        self.state.awaits_restore = lambda: (
+            self._screening.holds_training() or self._restores.is_awaited()
+        )
 
         size = 4 * genesis.schema.layout.total
         first = settings.node.directory / "genesis" / "anchor.bin"
         self.holdings = open_holdings(settings, anchor_bytes=size, meters=self.meters)
+        self.holdings.restorable = lambda: (
+            [*self._restores.heights(), *self._screening.heights()],
+            [*self._restores.useful_heights()],
+        )
         self.genesis = ServedGenesis(genesis, stored.tokenizer, anchor=first, meters=self.meters)
+
+    def _vote(self, change: Change) -> None:
+        operation = approval(self._identity, self.mesh_id, self._replica.validators.epoch, change)
+        if self._replica.check(operation) is None:
+            self.driver.submit(operation)
+
+    def _excluded(self) -> list[bytes]:
+        ledger = self._replica.ledger
+        return [*ledger.oversight.suspended, *ledger.evictions()] if ledger.oversight else []
+
+    def _collapsed(self) -> dict[int, int]:
+        """Return the checkpoints that secure aggregation may have hidden a harmful update in."""
+        if not self._genesis.is_secure or self._genesis.budget:
+            return {}
+        start, first = self.state.run_span().start, self._model.terms.restored.height
+        # A copy, since another thread calls this.
+        stage = {each.height for each in [*self.state.checkpoints.values()] if each.tokens > start}
+        own = self.state.best.own.items()
+        return collapsed({height: loss for height, loss in own if first <= height in stage})
 
     def _weight(self) -> int:
         """Return this node's number of examples, as far as the mesh may weight it by them."""
@@ -215,6 +248,9 @@ class Node:
             # other members' data. Epsilon does not cover a choice that depends on them.
             takes_newest=lambda: has_budget or (is_private and (has_labels or stage().start > 0)),
             is_relearning=lambda: is_relearning(self._model.terms, self.state.run_tokens()),
+            restored_at=lambda: self._model.terms.restored.height,
+            ignored=self._excluded,
+            collapsed=self._collapsed,
         )
         return NodeState(
             settings=settings,
@@ -319,6 +355,8 @@ class Node:
                 self.state.checkpoint_written, self.state.ledger_changed, self.links.changed
             ),
             self._validation.run(),
+            self._screening.run(),
+            self._restores.run(),
             keep_model_card(self.state),
             self._join_and_train(trainer),
             self.publisher.send_keys(
@@ -408,6 +446,7 @@ class Node:
             dominant_labels=self.state.labels_of_members,
             presence=self.state.presence,
             why_withheld=self.state.why_withheld,
+            awaits_restore=self.state.awaits_restore,
         )
         async with asyncio.TaskGroup() as group:
             group.create_task(self.publisher.send_unsent(rounds.may_send_unsent))
@@ -429,6 +468,7 @@ class Node:
         if found.height != self._model.height or not found.terms.tokens:
             return
         self._validation.news()
+        self._screening.on_checkpoint(found)
         if (trainer := self.state.trainer) is not None:
             # A vote that depends on private data would leak information about it.
             may_vote = "status.peers.strikes" in self.state.disclosed

@@ -28,6 +28,7 @@ from shoal.gossip.masking.groups import MEMBERS_MIN
 from shoal.gossip.rule.rule import KEYS_TOKENS, Change, Expired, Summed
 from shoal.gossip.weighting.barrier import Barrier
 from shoal.gossip.weighting.batch_sizes import applied_factors, batch_factors
+from shoal.gossip.weighting.delta_terms import Restored
 from shoal.gossip.weighting.pace import Pace
 from shoal.node.daemon.exact_rounds import ExactRounds
 from shoal.node.daemon.local_weights import LocalWeights
@@ -38,6 +39,7 @@ from shoal.node.daemon.residuals import InNode, InTrainer
 from shoal.node.daemon.slow_members import Presence, SlowMembers
 from shoal.node.daemon.trainer import RoundResult, TrainerProcess
 from shoal.node.settings.node_settings import TrainSettings
+from shoal.node.telemetry.harm_text import CAUSES, SUSPENDED
 from shoal.node.telemetry.learning_state import AWAITING_MEMBERS
 from shoal.node.telemetry.run_events import RoundDone, Row, Stages, loss_or_none, other_metrics
 from shoal.recipe.next_round import MeshView, RoundOrder, Wait, next_round
@@ -86,13 +88,14 @@ class RoundLoop:
         dominant_labels: Callable[[], Collection[str] | None] = tuple,
         presence: Callable[[], Presence] = Presence,
         why_withheld: Callable[[], str] = str,
+        awaits_restore: Callable[[], bool] = bool,
     ) -> None:
         """Set up the loop.
 
         `remember` writes a named value durably. `span` returns the current stage of the run.
         `begun` is called before the first round, once the training process has the mesh's weights.
         `shards` returns the size of each member's data. For the labels, see MeshView.
-        `why_withheld` returns why the site policy allows no update at the moment, or "".
+        `why_withheld` returns why this node may send no update at the moment, or "".
         """
         self._publisher, self._sender = publisher, publisher.sender
         self._me = publisher.identity.node_id
@@ -109,6 +112,9 @@ class RoundLoop:
         self._spent = PrivacySpent(publisher, remember)
         self._span = span
         self._begun, self._why_withheld = begun, why_withheld
+        self._awaits_restore = awaits_restore
+        # The newest restore that the live anchor includes, and that the trainer's weights do.
+        self._restored = self._trains_from = model.terms.restored
         self._shards, self._dominant_labels = shards, dominant_labels
         # A round's number determines which data it reads, so a restarted node continues there.
         self._ordered = publisher.facts.sequence
@@ -141,7 +147,8 @@ class RoundLoop:
         self.facts.state = "waiting for membership"
         if self._exact:
             await self._exact.resume()
-        await self._model.wait_until_member(self._me)
+        while self._me not in self._model.terms.members and self._why_withheld() != SUSPENDED:
+            await self._publisher.wait_for_change()
         await self._wait_for_min_members()
         await self._wait_for_policy()
         self.facts.state = "training"
@@ -177,7 +184,7 @@ class RoundLoop:
             self._accounted = result.round
             if not self._exact:
                 await self._continue_after(result, stages)
-            elif not frame_bytes:
+            elif not (frame_bytes or self._is_outdated):
                 await self._exact.store_unsent()
             self._record_round(result, frame_bytes, stages)
         if self._exact and self._trainer.ready.get("is_program"):
@@ -191,6 +198,11 @@ class RoundLoop:
             with stages("rebase"):
                 await self._start_from_anchor(result.round)
         self._order_rounds()
+
+    @property
+    def _is_outdated(self) -> bool:
+        """Whether a restore has dropped the weights from which the rounds in progress started."""
+        return self._trains_from != self._model.terms.restored
 
     @property
     def _max_rounds(self) -> float:
@@ -223,12 +235,16 @@ class RoundLoop:
             if why != facts.state:
                 facts.state, facts.is_withheld = why, True
                 log.warning("training.waiting", why=why)
+                if why == SUSPENDED and self._trainer.ready.get("is_program"):
+                    self._trainer.warn(f"this node is suspended. {CAUSES}", is_fatal=True)
             await self._publisher.wait_for_change()
         facts.state, facts.is_withheld = before, False
 
     async def _publish(self, result: RoundResult, stages: Stages) -> int:
         """Add a round to the residual and publish the compressed update; returns its size."""
         facts, size = self.facts, self._model.schema.trainable.layout.total
+        if self._is_outdated:
+            return 0
         terms = None if self._is_held_back() else self._model.terms
         try:
             draft = await self._residual.next_delta(result, terms, stages)
@@ -243,7 +259,7 @@ class RoundLoop:
             # Peers would reject it too: a step is out of range, or the membership has ended.
             log.error("round.refused", round=facts.sequence, why=str(error))
             # An exact round's sender keeps the update, and sends it again.
-            if self._exact:
+            if self._exact or self._is_outdated:
                 return 0
             self._lost.refused(str(error))
         else:
@@ -274,6 +290,8 @@ class RoundLoop:
 
     def _on_change(self, change: Change) -> None:
         """Runs on the model's thread."""
+        if isinstance(change, Restored):
+            self._restored = change
         if isinstance(change, Expired):
             log.warning("round.expired", rounds=[change.header.sequence])
         if isinstance(change, Summed) and change.sign > 0:
@@ -339,7 +357,7 @@ class RoundLoop:
         """After a synchronous round, wait until the live anchor has the other members' deltas."""
         began_s = self._loop.time()
         while not self._in_flight and Wait.DELTAS in (order := self._next_order()).waits:
-            if order.is_over:
+            if order.is_over or self._is_outdated:
                 return
             shards, limit_s = self._shards(), self._model.mesh_now.round_wait_s
             pending = await self._model.pending_counts(filter(shards.get, shards))
@@ -350,7 +368,12 @@ class RoundLoop:
             await self._publisher.wait_for_change(wait_s)
 
     def _may_train(self, order: RoundOrder) -> bool:
-        if self._why_withheld():
+        if self._why_withheld() or self._awaits_restore():
+            return False
+        if self._is_outdated and (self._in_flight or self._restored != self._model.terms.restored):
+            return False
+        if self._me not in self._model.terms.members and self._me in self._shards():
+            # Its suspension has ended, but no checkpoint lists it yet.
             return False
         if self._exact:
             return not (self._in_flight or order.is_over) and self._exact.may_train()
@@ -386,6 +409,8 @@ class RoundLoop:
     @property
     def _run_is_complete(self) -> bool:
         """Whether the run has reached its end, counting the rounds that are in progress."""
+        if self._awaits_restore():
+            return False
         is_over = self._next_order().is_over
         if self._exact:
             is_over = is_over and self._model.tally.is_applied()
@@ -453,6 +478,11 @@ class RoundLoop:
         is_program = self._trainer.ready.get("is_program")
         with_frozen = self._is_first_start or self._local.needs_starts or is_program
         self._is_first_start = False
+        if self._trains_from != self._restored and not self._in_flight:
+            self._trains_from = self._restored
+            await self._residual.clear()
+            self._trainer.forget_training()
+            self._restart_speed_measurement()
         # The run's result, without any training that came too late for it.
         is_final = self._exact and self._next_order().is_over
 
@@ -498,7 +528,8 @@ class RoundLoop:
         while self._rounds_published + self._in_flight < self._max_rounds:
             order = self._next_order()
             # Only `_wait_for_turn` can tell whether a member is behind.
-            if Wait.BEHIND in order.waits or order.is_over or not self._may_train(order):
+            is_blocked = Wait.BEHIND in order.waits or order.is_over or self._is_outdated
+            if is_blocked or not self._may_train(order):
                 return
             self._send(order)
 

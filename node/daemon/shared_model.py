@@ -26,6 +26,7 @@ from shoal.gossip.relay.settled import SettledState
 from shoal.gossip.relay.topology import is_large
 from shoal.gossip.rule.mesh_parameters import MeshParameters, most_kept_per_chunk
 from shoal.gossip.rule.outer_step import STRATEGY_FAILED
+from shoal.gossip.rule.restoring import restored_outcome, restored_terms, source_of
 from shoal.gossip.rule.rule import Change, Cut, Earlier, Outcome, Roster, Rule
 from shoal.gossip.schema import ModelSchema
 from shoal.gossip.weighting.delta_terms import (
@@ -69,6 +70,17 @@ class Before(NamedTuple):
     after: Anchor
 
 
+def _not_stored(height: int) -> SettledState:
+    raise FileNotFoundError(height)
+
+
+def _from_disk(read: Callable[[int], T], height: int) -> T:
+    try:
+        return read(height)
+    except (OSError, PeerError) as error:
+        raise GossipError("unreadable", f"checkpoint {height} cannot be read: {error}") from None
+
+
 class SharedModel:
     """The anchors, aggregation parameters and deltas of one mesh."""
 
@@ -83,6 +95,7 @@ class SharedModel:
         settled: SettledState,
         database: Database,
         read_anchor: Callable[[int], Anchor],
+        read_settled: Callable[[int], SettledState] = _not_stored,
         run_plan: RunPlan = RunPlan(),  # noqa: B008 - it is immutable
         inline_bytes: int = 0,
         files: FrameFiles | None = None,
@@ -90,8 +103,9 @@ class SharedModel:
         """Take ownership of `committed`, which becomes the live anchor and is changed in place.
 
         `read_anchor` loads the anchor of a height from disk and raises OSError, GossipError or
-        PeerError. While frames cannot exceed `inline_bytes`, deltas are added on the event loop
-        whenever the model's thread is idle. `files` stores large deltas.
+        PeerError, and `read_settled` likewise its settled state. While frames cannot exceed
+        `inline_bytes`, deltas are added on the event loop whenever the model's thread is idle.
+        `files` stores large deltas.
         """
         self.mesh_id = mesh_id
         self.mesh = mesh
@@ -102,7 +116,7 @@ class SharedModel:
         self.index = DeltaIndex(mesh_id, settled)
         self.tally = rule.tally(me, self.index, committed)
         self._database = database
-        self._read_anchor = read_anchor
+        self._read_anchor, self._read_settled = read_anchor, read_settled
         # The committed anchor, kept until it is on disk.
         self._unwritten: Anchor | None = None
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="model")
@@ -125,6 +139,8 @@ class SharedModel:
         self._last_outcome: _CachedOutcome | None = None
         # The state before the newest cut; None if its anchor was fetched whole, or nobody needs it.
         self.before: Before | None = None
+        # The index before the newest cut that was applied here, without pending deltas.
+        self.base = DeltaIndex(mesh_id, settled)
         # Deltas added to the live anchor since the start, and those removed as no cut included
         # them.
         self.applied = self.late = 0
@@ -380,6 +396,8 @@ class SharedModel:
     async def _compute_outcome(
         self, base: DeltaIndex, cut: Cut, basis: Roster | DeltaTerms
     ) -> Outcome:
+        if (source := source_of(base.terms(base.height), basis)) is not None:
+            return await self._run_on_cut_thread(lambda: self._restored(base, source, cut, basis))
         rule, deltas = self.rule, await self._load_all(cut)
         for delta in deltas:
             base.examine(delta.header)
@@ -405,8 +423,17 @@ class SharedModel:
 
     def _terms_after(self, base: DeltaIndex, cut: Sequence[Delta], roster: Roster) -> DeltaTerms:
         shards = [size for _, size, _ in roster.members]
-        stage = self.run_plan.stage_after(roster.mesh, shards, base.terms(base.height))
-        return replace(self.rule.terms_after(base, cut, roster), stage=stage)
+        before = base.terms(base.height)
+        stage = self.run_plan.stage_after(roster.mesh, shards, before)
+        terms = self.rule.terms_after(base, cut, roster)
+        return replace(terms, stage=stage, restored=before.restored)
+
+    def _restored(
+        self, base: DeltaIndex, source: int, cut: Cut, basis: Roster | DeltaTerms
+    ) -> Outcome:
+        if isinstance(basis, Roster):
+            basis = restored_terms(self.rule, base, _from_disk(self._read_settled, source), basis)
+        return restored_outcome(base, _from_disk(self._read_anchor, source), cut, basis)
 
     async def _earlier(self, newest: int) -> Earlier:
         """Return the earlier cuts that the rule needs; raises MissingDeltas or DeltaError."""
@@ -449,18 +476,7 @@ class SharedModel:
 
     def _committed_reader(self) -> Callable[[], Anchor]:
         height, unwritten = self.height, self._unwritten
-
-        def read() -> Anchor:
-            if unwritten is not None:
-                return unwritten.copy()
-            try:
-                return self._read_anchor(height)
-            except (OSError, PeerError) as error:
-                raise GossipError(
-                    "unreadable", f"checkpoint {height} cannot be read: {error}"
-                ) from None
-
-        return read
+        return unwritten.copy if unwritten else lambda: _from_disk(self._read_anchor, height)
 
     def written(self, height: int) -> None:
         """Record that the checkpoint of this height is on disk."""
@@ -470,6 +486,9 @@ class SharedModel:
     async def commit(self, cut: Cut, outcome: Outcome) -> None:
         """Make `outcome` the committed state."""
         self._last_outcome = None
+        if outcome.terms.restored != self.terms.restored:
+            await self._jump(outcome.anchor, outcome.settled)
+            return
         if outcome.shrunk is not None:
             why = "the mesh has new data, and will train on the earlier data again"
             log.info("weights.shrunk", height=outcome.terms.height, why=why)
@@ -479,7 +498,7 @@ class SharedModel:
                 self.problems = outcome.problems
             elif self.mesh().evict_harmful:
                 self.before = Before(await self.committed(), self.index.settled, outcome.anchor)
-            base = DeltaIndex(self.mesh_id, self.index.settled)
+            self.base = base = DeltaIndex(self.mesh_id, self.index.settled)
             self._unwritten = outcome.anchor
             settled = self.index.commit(cut, outcome.terms)
             unknown = await self._load_all(settled.unknown)
@@ -496,7 +515,13 @@ class SharedModel:
 
     async def adopt(self, anchor: Anchor, settled: SettledState) -> None:
         """Jump to a later certified state that was downloaded in full."""
+        await self._jump(anchor, settled)
+        await self.after_commit()
+
+    async def _jump(self, anchor: Anchor, settled: SettledState) -> None:
         async with self._lock:
+            restored = settled.terms(settled.height).restored
+            news = [restored] if restored != self.terms.restored else []
             # The relay refers to the same index.
             gone = self.index.jump(settled)
             self.before = None
@@ -504,11 +529,13 @@ class SharedModel:
             earlier = await self._earlier_if_here()
             deltas = await self._load_all([header.reference for header in self.index.pending()])
             await self.compute(
-                lambda: self._emit_changes(self.tally.begin(anchor.copy(), deltas, earlier))
+                lambda: self._emit_changes(
+                    [*self.tally.begin(anchor.copy(), deltas, earlier), *news]
+                )
             )
-            done = [header.id for header in gone]
-            await self._settle(done)
-        await self.after_commit()
+            await self._settle([header.id for header in gone])
+        if news:
+            log.warning("checkpoint.restored", height=restored.height, source=restored.source)
 
     async def _settle(self, delta_ids: Sequence[bytes]) -> None:
         # Secure aggregation needs earlier cuts again.

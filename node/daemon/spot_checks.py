@@ -146,9 +146,10 @@ class SpotChecks:
             return None
 
         async def losses(make: Callable[[], Anchor]) -> list[float]:
-            slot = trainer.evaluation_slot()
-            await self._model.compute(lambda: make().write_weights(slot))
-            found = await trainer.batch_losses(f"spot check {cut.found.height}")
+            async with trainer.evaluating:
+                slot = trainer.evaluation_slot()
+                await self._model.compute(lambda: make().write_weights(slot))
+                found = await trainer.batch_losses(f"spot check {cut.found.height}")
             now = asyncio.get_running_loop().time()
             self._rest_until = max(self._rest_until, now) + SPOT_CHECK_REST * found.seconds
             return found.losses

@@ -21,9 +21,11 @@ from shoal.gossip.delta import COUNTER_MAX
 from shoal.gossip.liveness.messages import Opinion, State
 from shoal.gossip.rule.exact import ExactTally
 from shoal.gossip.rule.mesh_parameters import MeshParameters
+from shoal.gossip.weighting.screening import Finding
 from shoal.gossip.weighting.spot_check import Strikes
 from shoal.node.common.counters import LoopLag, Meters
 from shoal.node.common.signals import Signal, scaled
+from shoal.node.daemon import harm_status
 from shoal.node.daemon.best_checkpoint import BestCheckpoint
 from shoal.node.daemon.questions import Questions
 from shoal.node.daemon.round_facts import RoundFacts
@@ -45,6 +47,7 @@ from shoal.node.settings.parameters_in_force import ParametersInForce
 from shoal.node.settings.run_length import seconds_to_checkpoint
 from shoal.node.storage.certified_checkpoint import CertifiedCheckpoint
 from shoal.node.storage.genesis import Genesis
+from shoal.node.telemetry.harm_text import SUSPENDED
 from shoal.node.telemetry.learning_state import AWAITING_MEMBERS, BY_POLICY
 from shoal.node.telemetry.run_events import other_metrics
 from shoal.proto import inspect_pb2
@@ -110,6 +113,9 @@ class NodeState:
     questions: Questions
     # Returns the newcomers that await approval.
     applicants: Callable[[], list[Join]] = list
+    # What screening.py has found, and whether restores.py expects a restore.
+    findings: Callable[[], dict[bytes, Finding]] = dict
+    awaits_restore: Callable[[], bool] = bool
     facts: RoundFacts = field(default_factory=RoundFacts)
     strikes: Strikes = field(default_factory=Strikes)
     # Kept up to date by mesh_validation.py.
@@ -147,8 +153,16 @@ class NodeState:
             self._disclosed[shares] = Disclosed(self.genesis.privacy, share_metrics=shares)
         return self._disclosed[shares]
 
+    @property
+    def is_suspended(self) -> bool:
+        """Whether the other members have found this node's updates harmful."""
+        ledger = self.member.replica.ledger
+        return self.node_id in ledger.members and self.node_id not in ledger.contributors
+
     def why_withheld(self) -> str:
         """Return why this node may send no update at the moment, or ""."""
+        if self.is_suspended:
+            return SUSPENDED
         ledger, least = self.member.replica.ledger, self.settings.policy.min_members
         # A sum covers the members of the last checkpoint, which may lag behind the ledger.
         members = len(ledger.members.keys() & self.model.terms.members)
@@ -180,7 +194,7 @@ class NodeState:
 
     def shards(self) -> dict[bytes, int]:
         """Return the size of each member's training data, in the mesh's unit."""
-        members = self.member.replica.ledger.members
+        members = self.member.replica.ledger.contributors
         return {member: known.shard_tokens for member, known in members.items()}
 
     def presence(self) -> Presence:
@@ -221,7 +235,7 @@ class NodeState:
         """Return the dominant labels that the current members have reported; None if private."""
         if "status.training.dominant_label" not in self.disclosed:
             return None
-        members = self.member.replica.ledger.members
+        members = self.member.replica.ledger.contributors
         return [label for member, label in self.dominant_labels.items() if member in members]
 
     @property
@@ -322,6 +336,8 @@ def status_reply(state: NodeState, *, brief: bool = False) -> StatusReply:
             )
             for each in state.applicants()
         ],
+        harms=harm_status.harms(replica.ledger, state.findings(), state.names),
+        restore=harm_status.restore(replica.ledger, state.model.terms.restored),
         evicted=[
             inspect_pb2.Evicted(node_id=member.hex(), why=why_out(eviction))
             for member, eviction in sorted(replica.ledger.evictions().items())
@@ -445,7 +461,7 @@ def _run(state: NodeState) -> inspect_pb2.Run | None:
     return inspect_pb2.Run(
         tokens=min(tokens, length),
         length=length,
-        done=model.has_committed(length),
+        done=model.has_committed(length) and not state.awaits_restore(),
         rounds=rounds,
         seconds_left=left_s,
         checkpoint_seconds=soon_s,

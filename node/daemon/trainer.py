@@ -131,6 +131,8 @@ class TrainerProcess:
         self.awaits_program = False
         # Features that are switched off or replaced by slower ones, one sentence each.
         self.fallbacks: deque[str] = deque(maxlen=FALLBACKS_SHOWN)
+        # Held while the evaluation slot is in use.
+        self.evaluating = asyncio.Lock()
         self._child = child
         self._commands: asyncio.WriteTransport | None = None
         self._event_source: asyncio.ReadTransport | None = None
@@ -309,6 +311,10 @@ class TrainerProcess:
         """Have the child set its residual to zero."""
         self._send({"cmd": "clear"})
 
+    def forget_training(self) -> None:
+        """Have the child reset its optimiser, whose state depends on weights that were dropped."""
+        self._send({"cmd": "forget"})
+
     def rest(self) -> None:
         """Notify a user program that the run has reached its end for now."""
         if self.ready.get("is_program"):
@@ -349,6 +355,22 @@ class TrainerProcess:
         event = await self._answer("batch-losses", tag)
         losses = [math.nan if loss is None else loss for loss in event["losses"]]
         return BatchLosses(losses, event["seconds"])
+
+    async def screening_loss(
+        self, weights: Path, step: Array | None, *, seed: int
+    ) -> tuple[float | None, float]:
+        """Return the loss of a checkpoint plus a step, and the seconds that training was paused.
+
+        `seed` selects the validation sample. The loss is None if it cannot be measured.
+        """
+        size = 0 if step is None else len(step)
+        async with self.evaluating:
+            if step is not None:
+                self.evaluation_slot()[:size] = step
+            event = await self._answer(
+                "screen", "screening", path=str(weights), size=size, seed=seed
+            )
+        return event["loss"], event["seconds"]
 
     async def _answer(self, command: str, tag: str, **arguments: Any) -> dict[str, Any]:
         if self._failure:
@@ -410,7 +432,7 @@ class TrainerProcess:
                 self._rounds.put_nowait(None)
             elif kind == "rebased":
                 self._rebased.set()
-            elif kind in ("evaluated", "answered", "batch-losses", "sparsified"):
+            elif kind in ("evaluated", "answered", "batch-losses", "screened", "sparsified"):
                 future = self._answers.pop(event["tag"], None)
                 if future is not None and not future.done():
                     future.set_result(event)

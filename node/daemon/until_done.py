@@ -10,7 +10,8 @@ from shoal.node.common.terminal import printable
 from shoal.node.daemon.model_card import CARD
 from shoal.node.daemon.status import StatusReply
 from shoal.node.storage.checkpoint_dirs import BEST
-from shoal.node.telemetry.learning_state import overfitting, skipped_text
+from shoal.node.telemetry.harm_text import harm_lines
+from shoal.node.telemetry.learning_state import loss_warning, no_gain, skipped_text
 from shoal.node.telemetry.validation_text import (
     COLLECTING,
     EXCHANGED,
@@ -101,10 +102,12 @@ def run_summary(
 ) -> Iterator[str]:
     """Yield the lines to print at the end. `generates_text` is as in workloads.py."""
     best = f" The best checkpoint is {reply.best_height}." if reply.best_height else ""
-    yield f"Training finished.{best}"
+    failure = no_gain(reply)
+    yield f"Training finished, but {failure}." if failure else f"Training finished.{best}"
+    yield from map(printable, harm_lines(reply, directory))
     if _has_failed(reply):
         yield printable(f"Note: training on this node {reply.training.state}.")
-    if warning := overfitting(reply):
+    if warning := loss_warning(reply):
         yield f"Note: {warning}."
     if names := reply.training.continued_without:
         yield printable(f"Note: {skipped_text(names)}.")

@@ -18,6 +18,7 @@ from shoal.compression.frame import FrameError
 from shoal.consensus.ledger.records import CheckpointRecord, CutEntry
 from shoal.consensus.pbft.effects import CandidateReady, Checked, Propose
 from shoal.gossip.errors import GossipError
+from shoal.gossip.rule.restoring import source_of
 from shoal.gossip.rule.rule import Cut, Outcome, Roster
 from shoal.gossip.weighting.contribution_trust import FULL_PERMILLE
 from shoal.gossip.weighting.delta_terms import DeltaTerms
@@ -102,20 +103,26 @@ class Checkpointer:
     def check(self, record: CheckpointRecord) -> Procedure[None]:
         """Recompute a candidate, and report whether root, terms and settled state are equal."""
         try:
-            listed = terms_of(record).members
+            terms = terms_of(record)
+            listed, restores = terms.members, terms.restored.number
         except GossipError:
             # No terms that this node computes can be equal to these.
-            listed = frozenset()
-        yield from self._await_joins(listed)
+            listed, restores = frozenset(), 0
+        yield from self._await_decisions(listed, restores)
         work = partial(self._check, record)
         equal = yield from self._current(record.height, "check", work, listed | self._established)
         self._vote(Checked(record.digest, equal))
 
-    def _await_joins(self, listed: Set[bytes]) -> Procedure[None]:
-        """Wait for the joins that the proposer has executed before this node."""
+    def _await_decisions(self, listed: Set[bytes], restores: int) -> Procedure[None]:
+        """Wait for the joins and the restore that the proposer has executed before this node."""
         replica = self._replica
         unknown = listed - replica.ledger.members.keys() - replica.ledger.departed.keys()
-        yield from self._run.until(lambda: unknown <= replica.ledger.members.keys(), self._obtain_s)
+
+        def are_known() -> bool:
+            ledger = replica.ledger
+            return unknown <= ledger.members.keys() and restores <= ledger.last_restore.number
+
+        yield from self._run.until(are_known, self._obtain_s)
 
     def _current(
         self,
@@ -148,6 +155,7 @@ class Checkpointer:
         awaited = self._model.mesh_now.rounds_per_checkpoint
         rounds = CUT_ROUNDS * max(awaited, mesh.worked_out(members).rounds_per_checkpoint)
         cut = self._model.tally.cut(rounds * members) if cut is None else cut
+        cut = cut if source_of(self._model.terms, roster) is None else ()
         try:
             outcome = yield from AddUp(cut, roster)
             if outcome.out_of_range:
@@ -187,15 +195,16 @@ class Checkpointer:
         except (MissingDeltas, GossipError, FrameError) as error:
             log.warning("candidate.unchecked", height=record.height, why=str(error))
             return False
+        is_restore = outcome.terms.restored.height == record.height
         equal = (
             outcome.root == record.anchor_root
             and outcome.terms.to_bytes() + outcome.settled.digest == record.parameters
             and not outcome.out_of_range
-            and self._model.tally.is_fair(outcome)
+            and (is_restore or self._model.tally.is_fair(outcome))
         )
         if not equal:
             log.warning("candidate.wrong", height=record.height, proposer=short(record.proposer))
-        elif self._closing:
+        elif self._closing and not is_restore:
             listed = outcome.terms.members
             equal = yield from self._closing.accepts(record.height, cut_of(record), listed)
             if not equal and self._model.height < record.height:
@@ -213,13 +222,13 @@ class Checkpointer:
         return (yield from AddUp(cut, basis))
 
     def _roster(self, among: Set[bytes] | None) -> Roster:
-        """The ledger's members, or only those of them that are in `among`."""
+        """The ledger's contributors, or only those of them that are in `among`."""
         members = [
             (member, known.shard_tokens, known.share_permille)
-            for member, known in sorted(self._replica.ledger.members.items())
+            for member, known in sorted(self._replica.ledger.contributors.items())
             if among is None or member in among
         ]
-        return Roster(self._model.mesh(), members)
+        return Roster(self._model.mesh(), members, restore=self._replica.ledger.last_restore)
 
     # --- the anchor follows ---------------------------------------------------------------------
 

@@ -107,11 +107,11 @@ class Closing:
             wait_s = self._close_if_due(roll)
             # A checkpoint without the shares would lose a sum that is still masked.
             may_interrupt = model.tally.is_applied() or run.now > self._began_at + WAIT_S
-            if change.is_due(run.now, model, replica) and may_interrupt:
+            if (decided := change.why_due(run.now, model, replica)) and may_interrupt:
                 self._changes_members = roll.height
             if self._is_due(roll.height + 1) and roll.height == replica.ledger.height:
                 why = f"{len(roll.sent)} of {len(sent)} members had sent their update"
-                why = "the membership had changed" if wait_s else why
+                why = decided if wait_s and decided else why
                 self._history.due(run.now, roll.height + 1, why)
                 vote(CutDue(roll.height + 1, self._liveness.dead))
             has_news = partial(self._has_news, roll, sequence)

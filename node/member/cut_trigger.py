@@ -32,14 +32,14 @@ PAUSE_PER_MEMBER_S, PAUSE_MAX_S = 0.5, 60.0
 
 def run_span(model: Model, replica: Replica) -> Span:
     """Return where the current stage of the run begins, and where the run ends."""
-    shards = [each.shard_tokens for each in replica.ledger.members.values()]
+    shards = [each.shard_tokens for each in replica.ledger.contributors.values()]
     return model.run_plan.span(model.mesh(), shards, model.terms)
 
 
 def _pending_of_active(model: Model, replica: Replica, liveness: Liveness) -> Iterator[int]:
     """Yield the number of pending deltas of each member that has data and is online."""
     dead = liveness.dead
-    for member, known in replica.ledger.members.items():
+    for member, known in replica.ledger.contributors.items():
         if known.shard_tokens and member not in dead:
             yield model.index.pending_of(member)
 
@@ -55,23 +55,31 @@ def _pause(run: Procedures, me: bytes, model: Model, replica: Replica) -> Proced
         yield from run.sleep(LOOK_S)
 
 
+def is_restoring(model: Model, replica: Replica) -> bool:
+    """Whether a restore has been decided that no checkpoint has carried out yet."""
+    return replica.ledger.last_restore.number > model.terms.restored.number
+
+
 class MembershipChange:
-    """Tells when a checkpoint is due because it must list other members."""
+    """Tells when a checkpoint is due because it must list other members, or restore another."""
 
     def __init__(self, model: Model) -> None:
         self._members, self._until_height = set(model.terms.members), 0
         self._height, self._committed_at = -1, 0.0
 
-    def is_due(self, now: float, model: Model, replica: Replica) -> bool:
-        """Call this after each change of the ledger or of the model's height."""
-        if (members := set(replica.ledger.members)) != self._members:
+    def why_due(self, now: float, model: Model, replica: Replica) -> str:
+        """Return the reason, or "". Call this after each change of the ledger or of the height."""
+        if (members := set(replica.ledger.contributors)) != self._members:
             # The last checkpoint may have been in progress when the members changed.
             self._members, self._until_height = members, model.height + 1
         if model.height != self._height:
             self._height, self._committed_at = model.height, now
+        if is_restoring(model, replica):
+            return "the validators had decided to restore a checkpoint"
         is_outdated = members != set(model.terms.members) and model.height <= self._until_height
         pause_s = min(PAUSE_MAX_S, PAUSE_PER_MEMBER_S * (len(members) - 1))
-        return is_outdated and now - self._committed_at >= pause_s
+        is_due = is_outdated and now - self._committed_at >= pause_s
+        return "the membership had changed" if is_due else ""
 
 
 def watch_for_cuts(
@@ -124,8 +132,8 @@ def watch_for_cuts(
             )
             if resumption.is_due(span, height, _pending_of_active(model, replica, liveness)):
                 why = why or "the run had resumed"
-        if change.is_due(now, model, replica) and not why:
-            why = "the membership had changed"
+        decided = change.why_due(now, model, replica)
+        why = why or decided
         if why and model.height == replica.ledger.height:
             cut_history.due(now, coming, why)
             vote(CutDue(coming, liveness.dead))

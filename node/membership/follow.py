@@ -330,7 +330,7 @@ class Follower:
             return False
         if self._genesis.rule.cut_bytes(found.terms, count) > described.anchor_bytes:
             return False
-        if await asyncio.to_thread(self._writer.shrinks, found):
+        if await asyncio.to_thread(self._writer.needs_download, found):
             return False
         try:
             earlier = {

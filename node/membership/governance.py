@@ -58,7 +58,8 @@ async def offer(address: str, identity: Identity, operation: bytes) -> str:
     return "" if reply.accepted else str(reply.reason)
 
 
-async def _submit(address: str, identity: Identity, operation: bytes) -> None:
+async def submit(address: str, identity: Identity, operation: bytes) -> None:
+    """Like `offer`, but raises UserError."""
     if reason := await offer(address, identity, operation):
         refuse(reason)
 
@@ -88,6 +89,7 @@ _REASONS = {
     ),
     "no-approval-needed": "this mesh admits every invited node, so there is nothing to approve",
     "admitted-already": "that node is already admitted",
+    "wrong-restore": "another restore has been decided in the meantime; see `shoal status`",
     "evicted": "that node has been expelled permanently",
     "bad-parameters": "the node and this command run different versions of Shoal; update both",
 }
@@ -107,15 +109,23 @@ async def own_node(directory: Path) -> tuple[Identity, bytes, str, StatusReply]:
     return identity, genesis.mesh_id, address, status
 
 
-def _validators_after(status: StatusReply, change: int) -> str | None:
-    """Return a warning if the smaller validator set would tolerate no failure, else None."""
+def require_validators(status: StatusReply, *, force: bool) -> None:
+    """Raise UserError if the mesh would tolerate no failure with one validator less."""
     now = status.consensus.validators
-    if now >= FAULT_TOLERANT > now + change:
-        return (
-            f"this leaves {now + change} validators, too few to tolerate a failure (the current "
+    if now == FAULT_TOLERANT and not force:
+        raise UserError(
+            f"this leaves {now - 1} validators, too few to tolerate a failure (the current "
             f"{now} tolerate {(now - 1) // 3}); add --force to do it anyway"
         )
-    return None
+
+
+def approved_text(status: StatusReply) -> str:
+    """Return the answer to a vote."""
+    validators = status.consensus.validators
+    return (
+        f"approved; the change takes effect once {quorum(validators)} of {validators} validators "
+        "have approved it"
+    )
 
 
 def leave(
@@ -133,15 +143,13 @@ def leave(
 
     async def work() -> str:
         identity, mesh_id, address, status = await own_node(directory)
-        warning = _validators_after(status, -1) if status.role == "validator" else None
-        if warning and not force:
-            raise UserError(warning)
+        require_validators(status, force=force or status.role != "validator")
         if limit_s:
             await _hand_over(directory, identity, mesh_id, status, limit_s, report)
         unsigned = Leave(member=identity.node_id, time_ms=now_ms())
         signature = identity.sign(unsigned.signed_bytes(mesh_id))
         operation = operation_bytes(replace(unsigned, signature=signature))
-        await _submit(address, identity, operation)
+        await submit(address, identity, operation)
         return "leaving; the node stops by itself once the others no longer need it"
 
     return asyncio.run(work())
@@ -191,18 +199,12 @@ def approve(directory: Path, kind: ChangeKind, member: str, *, force: bool = Fal
     async def work() -> str:
         identity, mesh_id, address, status = await own_node(directory)
         adds = kind in (ChangeKind.PROMOTE, ChangeKind.ADMIT)
-        warning = None if adds else _validators_after(status, -1)
-        if warning and not force:
-            raise UserError(warning)
+        require_validators(status, force=force or adds)
         named = _newcomer_named if kind is ChangeKind.ADMIT else member_named
         change = Change(kind, named(member, status))
         operation = approval(identity, mesh_id, status.consensus.epoch, change)
-        await _submit(address, identity, operation)
-        needed = quorum(status.consensus.validators)
-        return (
-            f"approved; the change takes effect once {needed} of {status.consensus.validators} "
-            "validators have approved it"
-        )
+        await submit(address, identity, operation)
+        return approved_text(status)
 
     return asyncio.run(work())
 
@@ -254,7 +256,7 @@ def approve_parameters(directory: Path, settings: Mapping[str, str]) -> str:
         if after == answer.decided:
             return f"already decided: {what}; this takes effect in the next validator epoch"
         operation = approval(identity, mesh_id, answer.epoch, change_to(after))
-        await _submit(address, identity, operation)
+        await submit(address, identity, operation)
         validators = status.consensus.validators
         return (
             f"approved in validator epoch {answer.epoch}: {what}; this takes effect in the next "

@@ -10,7 +10,8 @@ somebody may be fetching it. A concurrent read never fails, it finds nothing.
 import asyncio
 import shutil
 import time
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import TypeVar
 
@@ -60,6 +61,9 @@ class Archive:
         self._clock = clock
         self._leases = Leases()
         self._going: set[Piece] = set()
+        # The heights that stay complete for a restore: the first in any case, and the second in
+        # order, as long as they fit into `restore_bytes`. Called on the event loop.
+        self.restorable: Callable[[], tuple[Iterable[int], Iterable[int]]] = lambda: ((), ())
 
     # --- reading --------------------------------------------------------------------------------
 
@@ -154,21 +158,33 @@ class Archive:
             log.warning("archive.damaged", path=str(path))
             path.unlink(missing_ok=True)
 
-    def demote(self, newest: int) -> None:
+    def _fitting(self, heights: Iterable[int]) -> Iterator[int]:
+        """Yield the first of these complete checkpoints that fit into the disk budget together."""
+        # Checkpoints share the files of unchanged chunks.
+        sizes: dict[int, int] = {}
+        for height in dict.fromkeys(heights):
+            with suppress(OSError):
+                files = map(Path.stat, (self._whole / str(height)).rglob("*"))
+                sizes |= {each.st_ino: each.st_size for each in files}
+            if sum(sizes.values()) > self._retention.restore_bytes:
+                return
+            yield height
+
+    def demote(self, newest: int, needed: Iterable[int] = (), useful: Iterable[int] = ()) -> None:
         """Move complete checkpoints that are no longer new to the archive, or delete them, unless
         somebody reads them.
 
         All pieces of a retained height stay in the archive until the members responsible for them
-        confirm that they hold them.
+        confirm that they hold them. `needed` and `useful` are as in `restorable`.
         """
         for folder in (self._whole, self._archive):
             for doomed in folder.glob(".*.gone"):
                 shutil.rmtree(doomed, ignore_errors=True)
         retained = set(self.retained(newest))
-        best = best_height(self._whole.parent)
+        kept = {best_height(self._whole.parent), *needed, *self._fitting(useful)}
         leased = []
         for height in self.whole_heights():
-            if height >= self._retention.whole_from(newest) or height == best:
+            if height >= self._retention.whole_from(newest) or height in kept:
                 continue
             place = self._whole / str(height)
             with unread(place) as free:
@@ -266,6 +282,7 @@ def retention_of(settings: Settings) -> Retention:
         keep_every=wanted.keep_every,
         archived_max=wanted.archived_max,
         pinned=frozenset(wanted.pinned),
+        restore_bytes=round(wanted.restore_gb * 1e9),
     )
 
 

@@ -74,10 +74,11 @@ class CheckpointWriter:
         described = _described(ChunkDirectory(place, height, self._anchor_bytes))
         return self.read_cut(described, place / "deltas.bin")
 
-    def shrinks(self, found: CertifiedCheckpoint) -> bool:
-        """Whether the next checkpoint shrinks the weights, so that its deltas do not suffice."""
+    def needs_download(self, found: CertifiedCheckpoint) -> bool:
+        """Whether the next checkpoint shrinks or restores weights, so its deltas do not suffice."""
         _, index = self._before(found)
-        return bool(removed_share(index.terms(index.height), found.terms))
+        before = index.terms(index.height)
+        return bool(removed_share(before, found.terms)) or before.restored != found.terms.restored
 
     def _before(self, found: CertifiedCheckpoint) -> tuple[ChunkDirectory, DeltaIndex]:
         height = found.height - 1

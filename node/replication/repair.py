@@ -177,7 +177,8 @@ class Repair:
     async def _demote(self, now: Situation) -> None:
         await self._database.forget_cuts(now.newest - CUTS_KEPT)
         async with self._archiving:
-            await asyncio.to_thread(self._holdings.demote, now.newest)
+            needed, useful = self._holdings.restorable()
+            await asyncio.to_thread(self._holdings.demote, now.newest, needed, useful)
 
     async def _mark(self, now: Situation) -> RetentionPlan:
         # Wait for a checkpoint that is being moved to the archive, since its files are not missing.

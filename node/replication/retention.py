@@ -34,13 +34,15 @@ class Retention:
 
     keep_whole: newest checkpoints kept complete; keep_every: older heights that are multiples of it
     are kept in pieces; archived_max: the maximum number of those; pinned: heights of which this
-    node keeps every piece, in addition to `archived_max`.
+    node keeps every piece, in addition to `archived_max`; restore_bytes: the disk space for the
+    complete checkpoints of a run with an end, which members may also choose differently.
     """
 
     keep_whole: int = 2
     keep_every: int = 10
     archived_max: int = 16
     pinned: frozenset[int] = frozenset()
+    restore_bytes: int = 0
 
     @property
     def common(self) -> str:

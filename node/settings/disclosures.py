@@ -6,6 +6,7 @@ Each entry names the fields that carry it, as `CHANNEL.PATH`:
     header    the signed header of a delta (gossip/delta.py)
     genesis   genesis.json
     config    the keys that Shoal adds to the model's configuration
+    ledger    the operations that it submits to consensus
     card      the model card, besides the status that it is built from
 
 The code that fills a channel leaves out or refuses a field that is not declared here, so a new
@@ -79,6 +80,8 @@ DISCLOSURES = (
             "status": "node node_id mesh_id version uptime_seconds address role rejected "
             "sent_bytes received_bytes resident_memory_bytes mesh_parameters decided_parameters "
             "archived_heights carried_connections reached_through retention",
+            "status.harms": "node_id name suspended objections needed restore_height is_undone",
+            "status.restore": "number source height",
             "status.event_loop": "lag_p50_ms lag_p99_ms lag_max_ms",
             "status.evicted": "node_id why",
             "status.gossip": "pending_deltas missing_deltas bits_per_kept_value "
@@ -196,6 +199,13 @@ DISCLOSURES = (
             "status.scores.metrics": _METRIC,
             "status.scores.other_labels": "correct predicted references",
         },
+        (SHARE_METRICS,),
+    ),
+    Disclosure(
+        "objections",
+        "which members' updates seem harmful on its data",
+        Mode.PLAIN,
+        {"ledger": "objections"},
         (SHARE_METRICS,),
     ),
     Disclosure(

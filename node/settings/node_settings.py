@@ -230,6 +230,8 @@ class RetentionSettings(_Section):
     """newest archived checkpoints to keep; must match on all nodes"""
     pinned: Annotated[list[Height], NoDecode, BeforeValidator(_comma_separated)] = []
     """heights of which this node keeps every chunk"""
+    restore_gb: Annotated[float, Field(ge=0, le=1e6)] = 2.0
+    """disk space for the earlier checkpoints of a run with an end, which `shoal restore` needs"""
     repair_bytes_per_s: Annotated[int, Field(ge=1024, le=1 << 40)] = 8 << 20
     """bandwidth limit for downloading missing archive chunks"""
 

@@ -60,7 +60,7 @@ def decode(data: bytes, genesis: MeshParameters) -> MeshParameters:
     # Such meshes may have members of an older release, which would ignore the whole record.
     if (mesh.ends or mesh.epochs) and not genesis.ends:
         problems.append("the mesh was created without a fixed run length, so none can be set")
-    for name in ("stage_shrink", "min_members", "rounds"):
+    for name in ("stage_shrink", "min_members", "rounds", "screening"):
         if getattr(mesh, name) and not getattr(genesis, name):
             problems.append(f"the mesh was created with {name} = 0, so it cannot be raised")
     if problems:

@@ -24,6 +24,7 @@ from shoal.gossip.errors import DeltaError, GossipError
 from shoal.gossip.relay.delta_index import DeltaIndex
 from shoal.gossip.relay.settled import SettledState
 from shoal.gossip.rule.mesh_parameters import MeshParameters
+from shoal.gossip.rule.restoring import restored_outcome, restored_terms, source_of
 from shoal.gossip.rule.rule import Deltas, Outcome, Roster, Rule
 from shoal.gossip.rule.shrinkage import removed_share
 from shoal.gossip.weighting.delta_terms import WHOLE_SHARE, DeltaTerms
@@ -31,7 +32,7 @@ from shoal.node.common.errors import DamagedError, PeerError, UserError
 from shoal.node.common.progress import report_progress
 from shoal.node.identity.identity import verify
 from shoal.node.settings.parameters_in_force import follow
-from shoal.node.storage.certified_checkpoint import DIGEST_BYTES, cut_of
+from shoal.node.storage.certified_checkpoint import DIGEST_BYTES, cut_of, terms_of
 from shoal.node.storage.checkpoint_dirs import checkpoint_directories
 from shoal.node.storage.checkpoints import read_blobs, read_checkpoint, read_list
 from shoal.node.storage.cut_deltas import read_delta_log
@@ -69,6 +70,7 @@ class Audit:
     """The replay of one checkpoint. root: the result of applying the deltas, in hex.
 
     shrinkage: the fraction by which it shrank the weights, because it started a stage.
+    restores: the earlier checkpoint whose weights it has, if it is a restore.
     """
 
     height: int
@@ -78,6 +80,7 @@ class Audit:
     shares: tuple[Share, ...]
     problems: tuple[Problem, ...]
     shrinkage: float = 0.0
+    restores: int | None = None
 
     @property
     def reproduced(self) -> bool:
@@ -110,6 +113,7 @@ class Audit:
                 for share in self.shares
             ),
             *([stage] if self.shrinkage else []),
+            *([] if self.restores is None else [f"it restores checkpoint {self.restores}"]),
             *(f"problem: {problem.reason}: {problem.detail}" for problem in self.problems),
         ]
 
@@ -137,6 +141,8 @@ def audit_checkpoint(directory: Path, previous: Path | None = None, strategy: st
     initial = directory.resolve().parent.parent / "genesis"
     rule, base = genesis.rule_with_weights(initial, strategy), DeltaIndex(record.mesh_id, settled)
     before = previous or directory.resolve().parent / str(base.height)
+    if (restore := _audit_restore(directory, genesis, rule, base, record)) is not None:
+        return restore
     problems: list[Problem] = []
     cut = list(_valid(directory, rule, base, record, problems))
     try:
@@ -157,7 +163,8 @@ def audit_checkpoint(directory: Path, previous: Path | None = None, strategy: st
         roster = Roster(_in_force(directory, genesis), members, certified.weights)
         # Like the weights, the stage depends on the sizes that members had declared at that time.
         try:
-            terms = replace(rule.terms_after(base, cut, roster), stage=certified.stage)
+            terms, restored = rule.terms_after(base, cut, roster), base.terms(base.height).restored
+            terms = replace(terms, stage=certified.stage, restored=restored)
             problems += _differences(record, outcome, terms)
         except GossipError as error:
             problems.append(Problem(error.reason, str(error)))
@@ -181,6 +188,33 @@ def audit_checkpoint(directory: Path, previous: Path | None = None, strategy: st
         problems=tuple(problems),
         shrinkage=shrinkage,
     )
+
+
+def _audit_restore(
+    directory: Path, genesis: Genesis, rule: Rule, base: DeltaIndex, record: CheckpointRecord
+) -> Audit | None:
+    """Compare a restore with the checkpoint that it names; None if it is no restore."""
+    try:
+        certified = terms_of(record)
+        if (source := source_of(base.terms(base.height), certified)) is None:
+            return None
+        around = directory.resolve().parent
+        if not source:
+            anchor, settled = _genesis_base(around.parent / "genesis", genesis)
+        elif (place := around / str(source)).is_dir():
+            verify_checkpoint(place, genesis.mesh_id, deltas=False)
+            anchor, settled = _state(place, genesis, source)
+        else:
+            raise UserError(f"{directory} restores checkpoint {source}, which is not at {place}")
+        members = [(member, 1, 1000) for member, _ in certified.weights]
+        decision = certified.restored.number, source
+        roster = Roster(_in_force(directory, genesis), members, certified.weights, decision)
+        outcome = restored_outcome(base, anchor, record.cut, certified)
+        problems = _differences(record, outcome, restored_terms(rule, base, settled, roster))
+    except GossipError as error:
+        raise DamagedError(f"{directory} cannot be replayed: {error}") from None
+    roots = record.anchor_root.hex(), outcome.root.hex()
+    return Audit(record.height, genesis.mesh_id.hex(), *roots, (), (*problems,), restores=source)
 
 
 def audit_all(
@@ -250,10 +284,14 @@ def _base(
             f"the checkpoint before {directory} was not found at {before}; pass its path with "
             "--previous"
         )
-    files = read_checkpoint(before, record.height - 1)
-    parent = _record(before)
-    if parent.digest != record.parent:
+    if _record(before).digest != record.parent:
         raise DamagedError(f"{before} is not the checkpoint directly before {directory}")
+    return _state(before, genesis, record.height - 1)
+
+
+def _state(before: Path, genesis: Genesis, height: int) -> tuple[Anchor, SettledState]:
+    """The state in a checkpoint directory, checked against its own record."""
+    files, parent = read_checkpoint(before, height), _record(before)
     try:
         settled = SettledState.from_bytes(files.settled)
         anchor = anchor_from_bytes(genesis.schema, files.anchor)
@@ -281,8 +319,7 @@ def _genesis_base(directory: Path, genesis: Genesis) -> tuple[Anchor, SettledSta
         anchor = genesis.read_anchor(path.read_bytes())
     except PeerError as error:
         raise DamagedError(f"{path} is damaged: {error}") from None
-    state = SettledState.genesis(genesis.first_terms(), staleness=genesis.parameters.staleness)
-    return anchor, state
+    return anchor, genesis.first_settled()
 
 
 def _earlier(place: Path, record: CheckpointRecord, rule: Rule) -> Iterator[tuple[int, Deltas]]:

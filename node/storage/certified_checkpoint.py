@@ -206,6 +206,14 @@ def read_anchor(directory: Path, schema: ModelSchema, height: int) -> Anchor:
     return anchor_from_bytes(schema, read_chunks(directory / "checkpoints" / str(height)))
 
 
+def read_settled(directory: Path, genesis: Genesis, height: int) -> SettledState:
+    """Read the settled state of a height, like `read_anchor`."""
+    if height == 0:
+        return genesis.first_settled()
+    path = directory / "checkpoints" / str(height) / "settled.bin"
+    return SettledState.from_bytes(path.read_bytes())
+
+
 def write_checkpoint(
     store: CheckpointStore,
     found: CertifiedCheckpoint,
@@ -220,6 +228,7 @@ def write_checkpoint(
     checkpoint.json records whether they are.
     """
     keys = epochs.validators(found.certificate.epoch).keys
+    restored = found.terms.restored
     whole = [blob for blob in deltas or () if blob is not None]
     complete = deltas is not None and len(whole) == len(found.record.cut)
     store.write(
@@ -252,6 +261,7 @@ def write_checkpoint(
             "deltas_kept": complete,
             "tokens": found.terms.tokens,
             "alpha": found.terms.alpha,
+            **({"restored_at": restored.height} if restored.number else {}),
             **({} if found.terms.rounds is None else {"exact_rounds": found.terms.rounds}),
         },
     )

@@ -8,6 +8,7 @@ the node takes an exclusive one first.
 """
 
 import fcntl
+import json
 import os
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
@@ -18,7 +19,7 @@ from shoal.node.common.errors import UserError
 # The weights file of a model that `shoal compress` has quantised.
 GGUF_WEIGHTS = "model.gguf"
 _WEIGHTS = ("model.safetensors", "adapter_model.safetensors", GGUF_WEIGHTS)
-BEST = "best"
+BEST, UNPACKED = "best", "unpacked"
 CERTIFICATE = "certificate.bin"
 
 
@@ -32,6 +33,33 @@ def checkpoint_directories(node: Path) -> dict[int, Path]:
     return dict(sorted(found.items()))
 
 
+def current_checkpoints(node: Path) -> dict[int, Path]:
+    """Like `checkpoint_directories`, but without those before the mesh's newest restore."""
+    found, first = checkpoint_directories(node), 0
+    with suppress(OSError, ValueError, LookupError, TypeError):
+        first = int(json.loads((found[max(found)] / "checkpoint.json").read_bytes())["restored_at"])
+    return {height: path for height, path in found.items() if height >= first}
+
+
+def complete_checkpoint(directory: Path) -> Path:
+    """Return a path unchanged, unless it names a checkpoint that its node has archived.
+
+    That one is written to DIR/unpacked/HEIGHT, which the user may delete. Raises UserError.
+    """
+    place = directory.absolute()
+    node, name = place.parent.parent, place.name
+    if place.parent.name not in ("checkpoints", "archive") or _has_weights(directory):
+        return directory
+    if not (name.isascii() and name.isdigit() and (node / "archive" / name).is_dir()):
+        return directory
+    if _has_weights(node / UNPACKED / name):
+        return node / UNPACKED / name
+    # This is slow to import, and rarely needed.
+    from shoal.node.storage.unpacking import unpack
+
+    return unpack(node, int(name), node / UNPACKED)
+
+
 def is_certified(directory: Path) -> bool:
     """Whether this is a node or checkpoint directory, rather than a model without a certificate."""
     return (directory / CERTIFICATE).is_file() or not (directory / "config.json").is_file()
@@ -42,7 +70,7 @@ def newest_checkpoint(directory: Path) -> Path:
 
     Raises UserError if there is none.
     """
-    if _has_weights(directory):
+    if _has_weights(directory := complete_checkpoint(directory)):
         # A running node may move the link `best` while the checkpoint is being read.
         return directory.resolve() if directory.is_symlink() else directory
     found = checkpoint_directories(directory)

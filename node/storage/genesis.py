@@ -20,6 +20,7 @@ from shoal.consensus.ledger.epochs import EpochRecord, first_epoch
 from shoal.gossip.anchor import STATE_PREFIX, Anchor
 from shoal.gossip.delta import BLOB_OVERHEAD_BYTES
 from shoal.gossip.errors import GossipError
+from shoal.gossip.relay.settled import SettledState
 from shoal.gossip.rule.clear import ClearRule
 from shoal.gossip.rule.exact import ExactRule
 from shoal.gossip.rule.exact_masked import ExactMaskedRule
@@ -150,6 +151,10 @@ class Genesis:
             return self.rule_with_weights(Path())
         except UserError as error:
             raise PeerError("genesis-strategy", str(error)) from None
+
+    def first_settled(self) -> SettledState:
+        """Return the settled state before the first checkpoint."""
+        return SettledState.genesis(self.first_terms(), staleness=self.parameters.staleness)
 
     def rule_with_weights(self, directory: Path, allowed: str = "") -> Rule:
         """Return the rule for all checkpoints, given a genesis directory with `anchor.bin`.

@@ -1,6 +1,7 @@
 """Describes training progress, the loss trend and the best checkpoint. Pure."""
 
 import math
+from collections.abc import Mapping
 
 from shoal.node.telemetry.status_client import CheckpointReply, StatusReply
 from shoal.node.telemetry.validation_text import (
@@ -12,6 +13,8 @@ from shoal.node.telemetry.validation_text import (
 
 # A newer checkpoint whose validation loss is this much higher than the best one's is overfitting.
 WORSE = 0.1
+# A checkpoint has collapsed if its loss is this many times an earlier one's, and higher by this.
+COLLAPSE_FACTOR, COLLAPSE_RISE = 2.0, 0.5
 # A training loss that changes by less than this share counts as steady.
 STEADY = 0.01
 # The prefix of validation metrics in a status.
@@ -66,12 +69,58 @@ def best_state(reply: StatusReply) -> str:
     if not reply.best_height:
         return ""
     best = f"checkpoint {reply.best_height} is the best so far"
-    return "; ".join(filter(None, [best, overfitting(reply)]))
+    return "; ".join(filter(None, [best, loss_warning(reply)]))
+
+
+def collapsed(losses: Mapping[int, float]) -> dict[int, int]:
+    """Return the heights whose loss is much worse than an earlier one's, each with that height."""
+    found, lowest = {}, None
+    for height, loss in sorted(losses.items()):
+        if lowest is None or loss < losses[lowest]:
+            lowest = height
+        elif loss > max(COLLAPSE_FACTOR * losses[lowest], losses[lowest] + COLLAPSE_RISE):
+            found[height] = lowest
+    return found
+
+
+def _own_losses(reply: StatusReply) -> dict[int, float]:
+    """This node's validation losses since the newest restore."""
+    current = (each for each in reply.checkpoints if each.height >= reply.restore.height)
+    return {each.height: each.held_out_loss for each in current if each.held_out_loss}
+
+
+def no_gain(reply: StatusReply) -> str:
+    """Return a warning if the checkpoint in use is no better than the initial model, or ""."""
+    losses, before = _own_losses(reply), reply.run.loss_before
+    loss = losses.get(reply.best_height or max(losses, default=0), 0.0)
+    if not (before and loss >= before):
+        return ""
+    return (
+        f"the model is no better than the initial one: this node's validation loss was "
+        f"{before:.3f} before training, and is {loss:.3f} now"
+    )
+
+
+def loss_warning(reply: StatusReply) -> str:
+    """Return a warning if the model has become worse, or ""."""
+    losses, tokens = _own_losses(reply), {each.height: each.tokens for each in reply.checkpoints}
+    stage = {height: it for height, it in losses.items() if tokens[height] > reply.run.stage_start}
+    newest, warning = max(stage, default=0), overfitting(reply)
+    if warning or (earlier := collapsed(stage).get(newest)) is None:
+        return warning
+    return _diverging(losses[earlier], losses[newest], newest)
+
+
+def _diverging(before: float, now: float, height: int) -> str:
+    return (
+        "training is diverging, from a harmful member or too high a learning rate: this node's "
+        f"validation loss rose from {before:.3f} to {now:.3f} at checkpoint {height}"
+    )
 
 
 def overfitting(reply: StatusReply) -> str:
     """Return a warning if the newest checkpoint is clearly worse than the best one, or ""."""
-    losses = {each.height: each.held_out_loss for each in reply.checkpoints if each.held_out_loss}
+    losses = _own_losses(reply)
     best, newest = reply.best_height, max(losses, default=0)
     # A smaller difference may be chance, or be outweighed by the other members' data.
     if best not in losses or losses[newest] < losses[best] + WORSE:
@@ -82,6 +131,9 @@ def overfitting(reply: StatusReply) -> str:
     ends_warmup = is_first and reply.mesh_parameters.warmup_local_steps
     if (ends_warmup or 0 < tokens[best] <= run.stage_start) and not run.done:
         return ""
+    # A model that overfits is still good on its training data.
+    if reply.training.loss > losses[best] or any(not each.is_undone for each in reply.harms):
+        return _diverging(losses[best], losses[newest], newest)
     return (
         f"the model is overfitting: this node's validation loss rose from {losses[best]:.3f} to "
         f"{losses[newest]:.3f} at checkpoint {newest}"

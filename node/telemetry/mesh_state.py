@@ -9,12 +9,14 @@ from typing import Any, Literal, NamedTuple
 from shoal.gossip.relay.due import is_due
 from shoal.node.common.clock import CHECKPOINT_S
 from shoal.node.common.terminal import duration
+from shoal.node.telemetry.harm_text import harm_summary
 from shoal.node.telemetry.learning_state import (
     AWAITING_MEMBERS,
     best_state,
     is_untrained,
     learning_state,
     loss_state,
+    no_gain,
 )
 from shoal.node.telemetry.status_client import CheckpointReply, StatusReply, as_plain
 from shoal.node.telemetry.voters import voters
@@ -46,6 +48,14 @@ class MeshState(NamedTuple):
 
 def mesh_state(reply: StatusReply, names: Mapping[str, str] | None = None) -> MeshState:
     """Assess the mesh from a node's status. `names` gives further member names by id."""
+    state = _progress(reply, names)
+    if not (harms := harm_summary(reply)):
+        return state
+    tone: Literal["warn", "bad"] = "bad" if state.tone == "bad" else "warn"
+    return MeshState(state.committing, _joined(state.sentence, harms), tone)
+
+
+def _progress(reply: StatusReply, names: Mapping[str, str] | None) -> MeshState:
     consensus, training = reply.consensus, reply.training
     if reply.role == "joining":
         joining = f"joining for {duration(reply.uptime_seconds)}: not a member yet"
@@ -54,7 +64,8 @@ def mesh_state(reply: StatusReply, names: Mapping[str, str] | None = None) -> Me
         return MeshState(False, training.state, "plain")
     learning, best = learning_state(reply), best_state(reply)
     if reply.run.done and not reply.gossip.pending_deltas:
-        return MeshState(True, _joined(learning, best), "good")
+        failure = no_gain(reply)
+        return MeshState(True, _joined(learning, failure or best), "warn" if failure else "good")
     committed = consensus.commit_seconds >= 0
     silent_s = consensus.commit_seconds if committed else reply.uptime_seconds
     last = f"no checkpoint for {duration(silent_s)}"

@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 StatusReply = inspect_pb2.StatusReply
 CheckpointReply = inspect_pb2.Checkpoint
 PeerReply = inspect_pb2.Peer
+HarmReply = inspect_pb2.Harm
 MetricReply = inspect_pb2.Metric
 ExampleReply = inspect_pb2.Example
 ExplainReply = inspect_pb2.ExplainReply
@@ -52,6 +53,8 @@ STATUSES = Screen(
         "StatusReply.archived_heights": 256,
         "StatusReply.evicted": 1024,
         "StatusReply.applicants": 64,
+        "StatusReply.harms": 64,
+        "Restore.clean_heights": 1088,
         "StatusReply.reached_through": 16,
         "Training.metrics": 16,
         "Training.fallbacks": 16,

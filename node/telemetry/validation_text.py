@@ -113,7 +113,7 @@ def advice_to_continue(reply: StatusReply, directory: object = "DIR") -> str:
             f"The run ended with {validation.absent_members} of {validation.mesh_members} members "
             "offline, so the model may not have learned their data, or may have forgotten it."
         )
-    elif validation.loss_drop > 0:
+    elif validation.loss_drop > 0 and all(each.is_undone for each in reply.harms):
         whose = "This node's" if validation.is_private or validation.secure_sum else "The"
         why = (
             f"{whose} validation loss was still falling fast at the end of the run (by "

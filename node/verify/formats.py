@@ -263,6 +263,16 @@ class Record:
         ends = (34 + 42 * place for place in range(1, self.members + 1))
         return frozenset(int.from_bytes(self.parameters[end - 2 : end], "big") for end in ends)
 
+    @property
+    def restored(self) -> tuple[int, int] | None:
+        """The height that the mesh's newest restore returned to, and that restore's own height."""
+        tensors = int.from_bytes(self.parameters[28:30], "big")
+        # The digest of the settled state follows the optional fields.
+        rest = self.parameters[34 + 42 * self.members + 8 * tensors : -32]
+        if len(rest) % 34 not in (24, 32):
+            return None
+        return int.from_bytes(rest[-16:-8], "big"), int.from_bytes(rest[-8:], "big")
+
 
 def parse_operation(data: bytes) -> tuple[Record, Certificate]:
     """Parse a checkpoint operation: its record and attestation; raises Refused."""

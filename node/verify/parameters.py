@@ -29,15 +29,16 @@ _FIELDS: tuple[tuple[str, float, float, float], ...] = (
     ("rounds", 0, 0, 10**9),
     ("min_updates", 0, 0, 1024),
     ("round_deadline_s", 0.0, 0.0, 1e6),
+    ("screening", False, False, True),
 )
-_SWITCHES = ("normalise_steps", "trust", "evict_harmful", "ends")
+_SWITCHES = ("normalise_steps", "trust", "evict_harmful", "ends", "screening")
 # By version. The first has the fields up to evict_harmful.
 _FORMS = {
     3: Struct(">BIHdddddQQBBB"),
     4: Struct(">BIHdddddQQBBBBd"),
     5: Struct(">BIHdddddQQBBBBdd"),
     6: Struct(">BIHdddddQQBBBBddH"),
-    7: Struct(">BIHdddddQQBBBBddHIHd"),
+    7: Struct(">BIHdddddQQBBBBddHIHdB"),
 }
 # Values kept of each 4096, and the bytes per parameter that such a delta takes.
 _LEVELS = (
@@ -95,12 +96,13 @@ def parameters_after(before: Parameters, record: bytes, genesis: Parameters) -> 
         # Also refuses NaN.
         if not least <= value <= most:
             return before
-    *_, ends, epochs, shrink, members, rounds, _, _ = values
+    *_, ends, epochs, shrink, members, rounds, _, _, screening = values
     used = {
         "ends": ends or epochs,
         "stage_shrink": shrink,
         "min_members": members,
         "rounds": rounds,
+        "screening": screening,
     }
     if any(value and not genesis[name] for name, value in used.items()):
         return before

@@ -94,6 +94,7 @@ class Proof:
 
     def to_json(self) -> dict[str, Any]:
         """The proof as JSON."""
+        restored = self.record.restored
         return {
             "proved": True,
             "mesh": self.mesh_id.hex(),
@@ -113,6 +114,7 @@ class Proof:
             "chunks": self.chunks,
             "deltas": len(self.record.cut),
             "deltas_here": self.deltas_here,
+            "restore": restored and dict(zip(("source", "height"), restored, strict=True)),
             "base": self._base(),
             "privacy": self._privacy(),
             "not_trusted": [UNTRUSTED],
@@ -148,10 +150,18 @@ class Proof:
             f"{self.weights_name} matches them exactly",
             *(f"base       {name} has SHA-256 {digest}" for name, digest in self._base().items()),
             f"deltas     {len(self.record.cut)} in the cut: {deltas}",
+            *self._restore_lines(),
             *self._privacy_lines(),
             *(f"not proved {what}" for what in NOT_PROVED),
             f"not read   {UNTRUSTED}: it is not certified, so do not rely on it",
         ]
+
+    def _restore_lines(self) -> list[str]:
+        if self.record.restored is None:
+            return []
+        source, height = self.record.restored
+        what = f"checkpoint {source}" if source else "the initial model"
+        return [f"restored   checkpoint {height} returned to {what}, and dropped the updates since"]
 
     def _base(self) -> dict[str, str]:
         """SHA-256 of the files of the adapters' base model, which is not stored here."""
@@ -393,6 +403,8 @@ def _check_record(directory: Path, genesis: Genesis, epoch: Epoch, record: Recor
             "record-parent",
             "the first checkpoint does not name this mesh's genesis as its starting point",
         )
+    if record.restored and record.restored[1] == record.height and record.cut:
+        raise Refused("record-restore", "a checkpoint that restores another cannot have deltas")
     turn = (record.height + record.attempt) % len(epoch.validators)
     if record.proposer != epoch.validators[turn]:
         raise Refused("record-proposer", "a validator proposed the checkpoint out of turn")

@@ -99,6 +99,11 @@ class LocalTrainer:
         self._steps_done += 1
         return loss
 
+    def forget(self) -> None:
+        """Continue as if no step had been taken."""
+        self.optimiser.reset()
+        self._steps_done = 0
+
     def _add_gradient(self, *, round: int, step: int) -> torch.Tensor:
         """Accumulate one step's gradient in the model and return the batch's loss."""
         batch, parts = self.sampler.draw(Cursor(self._seed, round, step)), self.sampler.parts

@@ -52,6 +52,11 @@ class Muon:
             for stack in _stacks(matrices)
         ]
 
+    def reset(self) -> None:
+        """Clear the momentum."""
+        for _, momentum in self._stacks:
+            momentum.zero_()
+
     @torch.no_grad()
     def step(self, learning_rate: float) -> None:
         """Update the matrices by their gradients."""

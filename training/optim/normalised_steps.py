@@ -33,6 +33,10 @@ class NormalisedSteps:
         ]
         self._centred = [each for each in (*self._parameters, *filters) if each.dim() > 1]
 
+    def reset(self) -> None:
+        """Forget the earlier gradients."""
+        self._squares, self._steps = torch.zeros_like(self._squares), 0
+
     @torch.no_grad()
     def step(self, learning_rate: float) -> None:
         """Update the layer and clear its gradients, so that another optimiser does not use them."""

@@ -45,6 +45,14 @@ class Optimiser:
         if self.adamw is not None:
             self.adamw.param_groups[0]["betas"] = (beta, BETAS[1])
 
+    def reset(self) -> None:
+        """Clear the moments."""
+        if self.adamw is not None:
+            self.adamw.state.clear()
+        for each in (self._whitening, self.output, self.muon):
+            if each is not None:
+                each.reset()
+
     def step(self, learning_rate: float, *, whiten: bool = False) -> None:
         """Update the parameters by their gradients. For `whiten`, see whitening.py."""
         if self.output is not None:

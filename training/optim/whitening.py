@@ -60,6 +60,10 @@ class Whitening:
                 self._groups[each.shape].append(each)
         self._sketches: dict[torch.Size, Sketch] = {}
 
+    def reset(self) -> None:
+        """Forget the earlier gradients."""
+        self._sketches.clear()
+
     @torch.no_grad()
     def step(self, optimiser: torch.optim.Optimizer) -> None:
         """Whiten the gradients, let the optimiser take its step, and whiten that too."""

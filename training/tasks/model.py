@@ -79,6 +79,12 @@ class BuiltinModel(FlatModel):
         with self._forward([*own, *self.task.extra_rows(own, random)]) as (output, tensors):
             return self.task.training_loss(output, tensors, own)
 
+    def logits(self, batch: Sequence[Example]) -> torch.Tensor:
+        """Return a classifier's output."""
+        with self._forward(batch) as (output, _):
+            logits: torch.Tensor = output.logits.float().cpu()
+            return logits
+
     def score(self, batches: Iterable[Sequence[Example]], predicted: int | None = None) -> Score:
         """If `predicted` is set, metrics other than the loss cover only that many examples."""
         total, weights, count, pairs = 0.0, 0, 0, list[tuple[Any, Any]]()

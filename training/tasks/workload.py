@@ -4,6 +4,7 @@ import math
 from collections.abc import Iterator, Sequence
 from itertools import chain
 from pathlib import Path
+from statistics import fmean
 from typing import Any
 
 import numpy as np
@@ -33,7 +34,7 @@ from shoal.training.settings import Defaults, Machine, SessionConfig, WorkloadSe
 from shoal.training.task import Cursor
 from shoal.training.tasks import fixed_head, linear_probe, plan, pretrained_head
 from shoal.training.tasks.base import BuiltinTask
-from shoal.training.tasks.classification import Classifier, TextClassifier
+from shoal.training.tasks.classification import Classifier, TextClassifier, loss_among_own_labels
 from shoal.training.tasks.dataset import (
     Dataset,
     count_records,
@@ -46,7 +47,15 @@ from shoal.training.tasks.model import BuiltinModel
 from shoal.training.tasks.modules import UNTIED, head_of, is_tied, module_of
 from shoal.training.tasks.records import ExampleGradients
 from shoal.training.tasks.registry import task_of
-from shoal.training.workload import Evaluation, Feed, ModelRequest, Preview, Proposal, Workload
+from shoal.training.workload import (
+    SCREENED_BATCHES,
+    Evaluation,
+    Feed,
+    ModelRequest,
+    Preview,
+    Proposal,
+    Workload,
+)
 
 # Generation is slow, so a full evaluation generates only this many times the usual number of texts.
 FULL_PREDICTED_TIMES = 4
@@ -271,6 +280,19 @@ class BuiltinWorkload(Workload):
 
     def evaluate(self, model: BuiltinModel, data: Dataset, *, full: bool = False) -> Score:
         return model.score(self.validation_batches(data, full=full), self._predicted(full))
+
+    def screening_loss(
+        self, model: BuiltinModel, data: Dataset, random: np.random.Generator
+    ) -> float | None:
+        task, held_out = self.task, data.held_out
+        chosen = random.permutation(len(held_out))[: SCREENED_BATCHES * task.batch]
+        examples = sorted((held_out[index] for index in chosen), key=_length)
+        batches = [*batched(examples, task.batch)]
+        if not (isinstance(task, Classifier) and task.function == "softmax"):
+            return fmean(float(model.loss(each, random)) for each in batches)
+        targets = [task.label_numbers[each.target] for each in examples]
+        counts = [data.labels[each] for each in task.labels]
+        return loss_among_own_labels(torch.cat([*map(model.logits, batches)]), targets, counts)
 
     def _predicted(self, full: bool) -> int | None:
         limit = self.task.predicted_max

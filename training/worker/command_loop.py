@@ -54,6 +54,12 @@ class Session(Protocol):
     def batch_losses(self, weights: Any) -> list[float]:
         """Return the loss of these weights on each held-out batch."""
 
+    def screening_loss(self, path: Path | None, step: Any, seed: int) -> float | None:
+        """Return the loss of a checkpoint plus a step, or None if it cannot be measured."""
+
+    def forget_training(self) -> None:
+        """Reset the optimiser."""
+
 
 COMMAND_BYTES_MAX = 1 << 20
 # Seconds between progress events during a long round.
@@ -272,6 +278,18 @@ class CommandLoop:
         # JSON has no NaN and no infinity.
         finite = [loss if math.isfinite(loss) else None for loss in losses]
         self._outbox.send("batch-losses", tag=tag, losses=finite, seconds=took_s)
+
+    def _screen(self, tag: str, path: str, size: int, seed: int) -> None:
+        step = self._vectors[EVALUATE_IN][:size]
+        measure = partial(self._session.screening_loss, step=step, seed=seed)
+        loss, took_s = self._of_file(measure, path, None)
+        self._vectors.forget(EVALUATE_IN)
+        # JSON has no NaN and no infinity.
+        loss = loss if loss is None or math.isfinite(loss) else sys.float_info.max
+        self._outbox.send("screened", tag=tag, loss=loss, seconds=took_s)
+
+    def _forget(self) -> None:
+        self._session.forget_training()
 
     def _pause(self, compute: Callable[[], T]) -> tuple[T, float]:
         """Run an evaluation and return its result and duration in seconds."""

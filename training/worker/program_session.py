@@ -197,12 +197,25 @@ class ProgramSession:
         FileNotFoundError.
         """
         del full  # The program chooses its own validation data.
+        return self._measure(path, np.empty(0, np.float32))
+
+    def screening_loss(self, path: Path | None, step: Array, seed: int) -> float | None:
+        """Have the program evaluate a checkpoint plus a step; None if it does not evaluate."""
+        del seed
+        return self._measure(path, step).means.get("loss")
+
+    def forget_training(self) -> None:
+        """Tell the program that the mesh has restored a checkpoint. It owns its optimiser."""
+        self.warn("the mesh has restored an earlier checkpoint, and trains again", is_fatal=False)
+
+    def _measure(self, path: Path | None, step: Array) -> Score:
         if (program := self._server.program()) is None:
             return Score()
         if path is None:
             self._shared[:] = self._weights
         else:
             read_checkpoint(path, self._shared)
+        self._shared[: len(step)] += step
         program.send("measure")
         metrics = (self._server.reply(program) or {}).get("values", {})
         return Score({str(name): float(value) for name, value in metrics.items()})

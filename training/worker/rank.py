@@ -52,6 +52,8 @@ def _follow(inbox: Inbox) -> NoReturn:
             case "step":
                 session.trainer.schedule = Schedule(**command.pop("schedule"))
                 total += session.trainer.step(**command)
+            case "forget":
+                session.forget_training()
             case "share":
                 session.share_data(**command)
             case "evaluate" | "batch-losses" as what:

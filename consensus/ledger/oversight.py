@@ -1,0 +1,127 @@
+"""The ledger's record of harmful members, and of decisions to return to an earlier checkpoint.
+
+A member that measures harm in another's updates *objects* to it. That is an opinion, which may be
+wrong about unfamiliar data, so it takes more than two thirds of the other members to *suspend* one.
+A suspended member keeps its seat and its vote, but its updates do not count until a quorum of the
+validators admits it again. A *restore* is always decided by such a quorum (docs/adr/0048).
+"""
+
+from collections.abc import Collection, Container, Iterable
+from dataclasses import dataclass, field
+from statistics import median_low
+from typing import NamedTuple
+
+from shoal.consensus.ledger.changes import TERM_HEIGHTS, Change
+from shoal.consensus.ledger.fields import ID_BYTES, Reader, u16, u64
+
+# With fewer other members, there is no majority to compare with.
+JUDGES_MIN = 3
+OBJECTIONS_MAX, OBJECTIONS_PER_MEMBER = 768, 8
+# Former members whose clean height is remembered, and the limit of all entries.
+FORMER_MAX, MEMBERS_MAX = 64, 1024
+
+
+class Restore(NamedTuple):
+    """The newest decision to continue from an earlier height. Decisions are numbered from 1."""
+
+    number: int = 0
+    height: int = 0
+
+
+class Suspension(NamedTuple):
+    """height: the checkpoint that its objectors would restore; restores: those decided before."""
+
+    objections: int
+    height: int
+    restores: int
+
+
+def objections_needed(judges: int) -> int:
+    """How many of the other members with data must object. They include an honest majority."""
+    return max(JUDGES_MIN, 2 * judges // 3 + 1)
+
+
+@dataclass(slots=True)
+class Oversight:
+    """Part of the ledger of a mesh with genesis format 8 or later."""
+
+    restore: Restore = Restore()  # noqa: RUF009 - it is immutable
+    # Objections count only in the term that they name, so that they expire and cannot be replayed.
+    term: int = 0
+    # For each member, the last checkpoint before its first delta.
+    clean: dict[bytes, int] = field(default_factory=dict)
+    # The height that each objector would restore, by (accused, objector).
+    objections: dict[tuple[bytes, bytes], int] = field(default_factory=dict)
+    suspended: dict[bytes, Suspension] = field(default_factory=dict)
+
+    def objectors(self, member: bytes) -> list[bytes]:
+        """The members that currently object to this one."""
+        return [objector for accused, objector in self.objections if accused == member]
+
+    def refusal(self, change: Change, objector: bytes, judges: Collection[bytes]) -> str | None:
+        """Why an objection does not count. `judges` excludes the accused."""
+        if change.term != self.term:
+            return "wrong-term"
+        if change.member in self.suspended:
+            return "suspended-already"
+        if objector not in judges or len(judges) < JUDGES_MIN:
+            return "not-a-judge"
+        if (change.member, objector) in self.objections:
+            return "already-approved"
+        own = sum(each == objector for _, each in self.objections)
+        is_full = own >= OBJECTIONS_PER_MEMBER or len(self.objections) >= OBJECTIONS_MAX
+        return "too-many-objections" if is_full else None
+
+    def object_to(self, change: Change, objector: bytes, judges: Collection[bytes]) -> None:
+        """Count an objection that `refusal` has accepted."""
+        member = change.member
+        self.objections[member, objector] = change.height
+        heights = [self.objections[member, it] for it in self.objectors(member) if it in judges]
+        if len(heights) >= objections_needed(len(judges)):
+            height = median_low(heights)
+            self.suspended[member] = Suspension(len(heights), height, self.restore.number)
+            self._next_term()
+
+    def reinstate(self, member: bytes) -> None:
+        """End a suspension."""
+        del self.suspended[member]
+        self._next_term()
+
+    def committed(self, height: int, senders: Iterable[bytes], members: Container[bytes]) -> None:
+        """Record a checkpoint with the deltas of these senders."""
+        for sender in senders:
+            self.clean.setdefault(sender, height - 1)
+        for former in [each for each in self.clean if each not in members][:-FORMER_MAX]:
+            del self.clean[former]
+        if height % TERM_HEIGHTS == 0:
+            self._next_term()
+
+    def _next_term(self) -> None:
+        self.term += 1
+        self.objections = {}
+
+    def to_bytes(self) -> bytes:
+        """Encode the record; `read_oversight` is the inverse."""
+        objections, suspended = self.objections.items(), self.suspended.items()
+        lists = (
+            [member + u64(height) for member, height in self.clean.items()],
+            [accused + objector + u64(height) for (accused, objector), height in objections],
+            [member + b"".join(map(u64, each)) for member, each in suspended],
+        )
+        head = b"".join(map(u64, (*self.restore, self.term)))
+        return head + b"".join(u16(len(each)) + b"".join(each) for each in lists)
+
+
+def read_oversight(reader: Reader) -> Oversight:
+    """Read the record from a snapshot; raises ConsensusError."""
+    record = Oversight(Restore(reader.u64(), reader.u64()), reader.u64())
+    for _ in range(reader.count(MEMBERS_MAX + FORMER_MAX)):
+        member = reader.take(ID_BYTES)
+        record.clean[member] = reader.u64()
+    for _ in range(reader.count(OBJECTIONS_MAX)):
+        pair = reader.take(ID_BYTES), reader.take(ID_BYTES)
+        record.objections[pair] = reader.u64()
+    for _ in range(reader.count(MEMBERS_MAX)):
+        member = reader.take(ID_BYTES)
+        record.suspended[member] = Suspension(reader.u64(), reader.u64(), reader.u64())
+    return record

@@ -1,0 +1,45 @@
+"""The parts of a status about harmful members and restores."""
+
+from collections.abc import Mapping
+
+from shoal.consensus.ledger.ledger import Ledger
+from shoal.consensus.ledger.oversight import objections_needed
+from shoal.gossip.weighting.delta_terms import Restored
+from shoal.gossip.weighting.screening import STRIKES, Finding
+from shoal.proto import inspect_pb2
+
+HARMS_SHOWN = 64
+
+
+def harms(
+    ledger: Ledger, findings: Mapping[bytes, Finding], names: Mapping[bytes, str]
+) -> list[inspect_pb2.Harm]:
+    """Return the suspended members, and then those to which a member objects."""
+    if (record := ledger.oversight) is None:
+        return []
+    own = (member for member, each in findings.items() if each.strikes >= STRIKES)
+    accused = sorted({*own, *(member for member, _ in record.objections)} & ledger.members.keys())
+    found = []
+    for member in [*dict.fromkeys([*record.suspended, *accused])][:HARMS_SHOWN]:
+        harm = inspect_pb2.Harm(
+            node_id=member.hex(),
+            name=names.get(member, ""),
+            objections=len(record.objectors(member)),
+            needed=objections_needed(len(ledger.judges(member))),
+            evidence=findings[member].evidence if member in findings else "",
+        )
+        if suspension := record.suspended.get(member):
+            harm.suspended, harm.is_undone = True, suspension.restores < record.restore.number
+            harm.objections, harm.restore_height = suspension.objections, suspension.height
+        found.append(harm)
+    return found
+
+
+def restore(ledger: Ledger, restored: Restored) -> inspect_pb2.Restore | None:
+    """Return the newest decision. `restored` is the newest that a checkpoint has carried out."""
+    if (record := ledger.oversight) is None:
+        return None
+    is_pending = record.restore.number > restored.number
+    number, source, height = (*record.restore, 0) if is_pending else restored
+    clean = {member.hex(): each for member, each in record.clean.items()}
+    return inspect_pb2.Restore(number=number, source=source, height=height, clean_heights=clean)

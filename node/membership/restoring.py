@@ -1,0 +1,88 @@
+"""`shoal restore` and `shoal expel --restore`: a validator's vote to return to a checkpoint."""
+
+import asyncio
+from pathlib import Path
+
+from shoal.consensus.ledger.changes import NOBODY, Change, ChangeKind
+from shoal.node.common.errors import UserError
+from shoal.node.membership.governance import (
+    approved_text,
+    member_named,
+    own_node,
+    require_validators,
+    submit,
+)
+from shoal.node.membership.membership import approval
+from shoal.node.storage.checkpoint_dirs import checkpoint_directories, complete_checkpoint
+from shoal.node.telemetry.harm_text import checkpoint_name
+from shoal.node.telemetry.status_client import StatusReply
+
+
+def restore(directory: Path, height: int) -> str:
+    """Vote to continue from this checkpoint; raises UserError."""
+
+    async def work() -> str:
+        *_, status = await own_node(directory)
+        return await _vote(directory, status, height, NOBODY)
+
+    return asyncio.run(work())
+
+
+def expel(directory: Path, member: str, *, force: bool, restores: bool) -> str:
+    """Vote to expel a member, and with `restores` to drop its updates; raises UserError."""
+
+    async def work() -> str:
+        identity, mesh_id, address, status = await own_node(directory)
+        require_validators(status, force=force)
+        expelled = member_named(member, status)
+        clean = dict(status.restore.clean_heights).get(expelled.hex())
+        if restores and (clean is not None or not status.HasField("restore")):
+            return await _vote(directory, status, clean or 0, expelled)
+        change = Change(ChangeKind.EXPEL, expelled)
+        await submit(address, identity, approval(identity, mesh_id, status.consensus.epoch, change))
+        if clean is None:
+            return approved_text(status)
+        return (
+            f"{approved_text(status)}. Its updates stay in the model. To return to "
+            f"{checkpoint_name(clean)}, the last without them, and train again, run: shoal restore "
+            f"{directory} {clean}"
+        )
+
+    return asyncio.run(work())
+
+
+async def _vote(directory: Path, status: StatusReply, height: int, expelled: bytes) -> str:
+    identity, mesh_id, address, _ = await own_node(directory)
+    if not status.HasField("restore"):
+        raise UserError(
+            "this mesh was created by an earlier release, whose members cannot restore a "
+            "checkpoint; create a new mesh from one instead: shoal init NEW --model "
+            f"{directory}/checkpoints/HEIGHT"
+        )
+    newest, last = max((each.height for each in status.checkpoints), default=0), status.restore
+    if expelled == NOBODY and last.number and last.source == height and not last.height:
+        return f"already decided: the mesh returns to {checkpoint_name(height)}"
+    if height >= newest and expelled == NOBODY:
+        raise UserError(f"the newest checkpoint is {newest}; choose an earlier one")
+    _require_stored(directory, height)
+    change = Change(ChangeKind.RESTORE, expelled, term=last.number + 1, height=height)
+    await submit(address, identity, approval(identity, mesh_id, status.consensus.epoch, change))
+    text = f"{approved_text(status)}. The mesh then returns to {checkpoint_name(height)}"
+    if status.HasField("privacy"):
+        return f"{text}. The privacy budget that members have spent stays spent"
+    if expelled == NOBODY and last.number and last.source == height:
+        return f"{text}, as it already did at checkpoint {last.height}"
+    return f"{text}, and trains again from there"
+
+
+def _require_stored(directory: Path, height: int) -> None:
+    stored = checkpoint_directories(directory)
+    if not height or height in stored:
+        return
+    if not (directory / "archive" / str(height)).is_dir():
+        heights = ", ".join(map(str, [0, *stored][-16:]))
+        raise UserError(
+            f"this node no longer has checkpoint {height}; it has {heights}, and 0 is the initial "
+            "model"
+        )
+    complete_checkpoint(directory / "archive" / str(height))
