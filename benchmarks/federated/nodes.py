@@ -14,7 +14,7 @@ import numpy as np
 from benchmarks.federated.datasets import Example
 from benchmarks.federated.experiment import Experiment
 from benchmarks.federated.pretrained import Encoder, Pretrained
-from benchmarks.federated.processes import Process
+from benchmarks.federated.processes import SHOAL, Process
 from benchmarks.federated.results import RECIPES, Result
 from benchmarks.federated.rows import FOUNDER, LATE, MEMBERS, TOGETHER, Row
 from benchmarks.federated.text_tasks import Regression
@@ -61,9 +61,9 @@ class Mesh:
         self.finish([process])
         return process.log.read_text()
 
-    def node(self, directory: Path, *words: object) -> Process:
+    def node(self, directory: Path, *words: object, program: Sequence[str] = SHOAL) -> Process:
         """Start a command that runs the node, or the nodes, in `directory`."""
-        process = self._start(self.folder / f"{directory.name}.log", *words)
+        process = self._start(self.folder / f"{directory.name}.log", *words, program=program)
         self._started += [Node(process, n) for n in node_directories(directory) or [directory]]
         return process
 
@@ -96,8 +96,8 @@ class Mesh:
         """Delete the node directories and checkpoints, which take gigabytes. The logs stay."""
         shutil.rmtree(self.folder / "mesh", ignore_errors=True)
 
-    def _start(self, log: Path, *words: object) -> Process:
-        self._processes.append(process := Process(log, *words))
+    def _start(self, log: Path, *words: object, program: Sequence[str] = SHOAL) -> Process:
+        self._processes.append(process := Process(log, *words, program=program))
         self.stack.callback(process.stop)
         return process
 

@@ -5,6 +5,7 @@ import signal
 import subprocess
 import sys
 import time
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -26,11 +27,11 @@ def exit_on_signals() -> None:
 class Process:
     """A `shoal` command that writes its output to `log`."""
 
-    def __init__(self, log: Path, *words: object) -> None:
+    def __init__(self, log: Path, *words: object, program: Sequence[str] = SHOAL) -> None:
         self.log, self.cpu_s, self.peak_bytes = log, 0.0, 0
         with log.open("ab") as file:
             self._process = subprocess.Popen(
-                [*SHOAL, *map(str, words)],
+                [*program, *map(str, words)],
                 stdout=file,
                 stderr=file,
                 cwd=ROOT,

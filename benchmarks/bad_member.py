@@ -1,0 +1,203 @@
+"""Four honest members and a fifth with a fault, on real nodes with default settings.
+
+    python -m benchmarks.bad_member                       # everything that has no result yet
+    python -m benchmarks.bad_member --rows classifier --faults hostile --splits labels
+    python -m benchmarks.bad_member --rows classifier --faults hostile --set mesh.screening=false
+
+Nobody intervenes, except that after a run with the backdoor the validators expel its member with
+`--restore`. faults/members.py describes the faults. The data is that of benchmarks/public.py.
+"""
+
+import argparse
+import os
+import shutil
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from functools import partial
+from itertools import product
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from safetensors.numpy import load_file
+
+import shoal
+from benchmarks.faults import members as faults
+from benchmarks.faults.words import FEATURES, Table
+from benchmarks.federated import datasets
+from benchmarks.federated.experiment import Experiment
+from benchmarks.federated.nodes import Mesh
+from benchmarks.federated.processes import ROOT, SHOAL, Process, exit_on_signals
+from benchmarks.federated.results import Result, Results, origin
+from benchmarks.federated.rows import BANKING77, MTS_DIALOG
+from benchmarks.federated.sources import fetch
+from shoal.node.common.free_ports import free_ports
+from shoal.node.identity.identity import Identity
+from shoal.node.storage.checkpoint_dirs import chosen_checkpoint
+
+_BANKING77 = BANKING77._replace(read=partial(datasets.banking77, size=4000))
+# The program has a `measure` function, and the blind one does not.
+WORKLOADS = {
+    "classifier": _BANKING77,
+    "chat": MTS_DIALOG,
+    "program": _BANKING77,
+    "blind": _BANKING77,
+}
+PROGRAM_ROUNDS, PROGRAM_STEPS = 30, 25
+MODIFIED = (SHOAL[0], "-m", "benchmarks.faults.modified_node")
+
+
+class Trial:
+    """One run."""
+
+    def __init__(self, experiment: Experiment, folder: Path, key: Result) -> None:
+        self._experiment, self._fault, self._key = experiment, key["fault"], key
+        self._labels = sorted({each.target for each in experiment.data.owned})
+        *honest, fifth = faults.divide(experiment.data.owned, key["split"], key["seed"])
+        fifth = faults.with_fault(fifth, self._fault, self._labels)
+        self._parts = honest if self._fault == faults.ABSENT else [*honest, fifth]
+        shutil.rmtree(folder, ignore_errors=True)
+        folder.mkdir(parents=True)
+        self.mesh = Mesh(folder, len(self._parts))
+
+    def fine_tune(self) -> Result:
+        """Train a built-in workload."""
+        mesh, learner = self.mesh, self._experiment.learner
+        data = f"{mesh.folder}/member{{index}}.jsonl"
+        for index, rows in enumerate(self._parts):
+            learner.write(rows, Path(data.format(index=index)))
+        mesh.command(
+            "init", mesh.nodes[0].parent, "--nodes", len(self._parts), "--host", "127.0.0.1",
+            "--port", free_ports(len(self._parts))[0], "--data", data, *learner.init_options(),
+            f"--seed={self._key['seed']}", "--set=train.threads=1", *self._key["options"],
+        )  # fmt: skip
+        if (factor := faults.FACTORS.get(self._fault)) is not None:
+            mesh.nodes[-1] = mesh.nodes[-1].rename(mesh.folder / mesh.nodes[-1].name)
+            mesh.node(mesh.nodes[-1], factor, "run", mesh.nodes[-1], program=MODIFIED)
+        self._train_to_end()
+        result = self._scores() | self._verdicts()
+        if self._fault == faults.BACKDOOR:
+            self._expel_and_restore()
+            result["after_restore"] = self._scores()
+        return result
+
+    def _run(self, *options: str) -> Process:
+        parent = self.mesh.nodes[0].parent
+        return self.mesh.node(parent, "run", parent, *options)
+
+    def _train_to_end(self) -> None:
+        self.mesh.finish([self._run("--until-done")])
+
+    def _expel_and_restore(self) -> None:
+        mesh, nodes = self.mesh, self.mesh.nodes
+        # The member has left, as after withdrawing its data.
+        fifth = Identity.load(nodes[-1].rename(mesh.folder / "left") / "identity.key").node_id
+        running = self._run("--set=train.enabled=false")
+        mesh.wait(lambda: sum(node.process is running for node in mesh.statuses) == len(nodes) - 1)
+        for node in nodes[:-1]:
+            mesh.command("expel", node, fifth.hex(), "--restore")
+        mesh.wait(lambda: bool((mesh.status(running) or {})["restore"]["height"]))
+        running.stop()
+        self._train_to_end()
+
+    def _scores(self) -> Result:
+        experiment, best = self._experiment, chosen_checkpoint(self.mesh.nodes[0])
+        learner, test = experiment.learner, experiment.data.test
+        result = experiment.figures(learner.score_checkpoint(best, test))
+        if self._fault in (faults.BACKDOOR, faults.ABSENT) and self._key["row"] == "classifier":
+            label = self._labels[0]
+            marked = [faults.with_phrase(each, label) for each in test[::6] if each.target != label]
+            result["forced"] = round(learner.value(learner.score_checkpoint(best, marked)), 4)
+        return result
+
+    def _verdicts(self) -> Result:
+        first = (
+            each for node, each in self.mesh.statuses.items() if node.directory.name == "node0"
+        )
+        status = [*first][-1]
+        names = {each["node_id"]: each["name"] for each in status["peers"]}
+        names[status["node_id"]] = status["node"]
+        harms = [(names[each["node_id"]], each["suspended"]) for each in status["harms"]]
+        return {
+            "suspended": [name for name, is_suspended in harms if is_suspended],
+            "suspected": [name for name, is_suspended in harms if not is_suspended],
+            "restored_at": int(status["restore"]["height"]),
+        }
+
+    def run_programs(self) -> Result:
+        """Train a user program in each member, with the defaults of `create_mesh`."""
+        mesh, weights = self.mesh, np.zeros((FEATURES, len(self._labels)), np.float32)
+        shoal.create_mesh(
+            mesh.nodes[0].parent, {"w": weights}, nodes=len(self._parts), host="127.0.0.1",
+            port=free_ports(len(self._parts))[0], rounds=PROGRAM_ROUNDS,
+            screening="--set=mesh.screening=false" not in self._key["options"],
+        )  # fmt: skip
+        running = self._run()
+        with ThreadPoolExecutor(len(self._parts)) as pool:
+            programs = [*map(partial(pool.submit, self._program), range(len(self._parts)))]
+            mesh.wait(lambda: bool((mesh.status(running) or {}).get("run", {}).get("done")))
+            for each in programs[:4]:
+                each.result()
+            running.stop()
+        weights = load_file(chosen_checkpoint(mesh.nodes[0]) / "model.safetensors")["w"]
+        test = Table.of(self._experiment.data.test, self._labels)
+        return {"value": round(test.accuracy(weights), 4)} | self._verdicts()
+
+    def _program(self, index: int) -> None:
+        train, validation = Table.of(self._parts[index], self._labels).split()
+        factor = faults.FACTORS.get(self._fault, 1.0) if index == 4 else 1.0
+        random = np.random.default_rng([self._key["seed"], index])
+        measure: Any = self._key["row"] == "program" and (lambda it: validation.loss(it["w"]))
+        options = {"measure": measure or None, "dataset_size": len(train.targets)}
+        # A suspended program gets an error.
+        with (
+            suppress(*[ValueError] * (index == 4)),
+            shoal.join_training(self.mesh.nodes[index], **options) as mesh,
+        ):
+            while (start := mesh.receive()["w"]) is not None and not mesh.done:
+                trained = train.trained(start, PROGRAM_STEPS, random)
+                mesh.send({"w": start + factor * (trained - start)}, steps=PROGRAM_STEPS)
+
+
+def measure(experiment: Experiment, key: Result, work: Path, *, keep: bool) -> Result:
+    """Run one trial."""
+    trial = Trial(experiment, work / "-".join(map(str, [*key.values()][:4])), key)
+    with trial.mesh.stack:
+        result = trial.fine_tune() if key["row"] in ("classifier", "chat") else trial.run_programs()
+    for each in () if keep else (trial.mesh.folder / name for name in ("mesh", "node4", "left")):
+        shutil.rmtree(each, ignore_errors=True)
+    return key | origin() | result | {"cpu_s": trial.mesh.cpu_s}
+
+
+def main(words: Sequence[str] | None = None) -> None:
+    """Add the missing results."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.formatter_class = argparse.RawDescriptionHelpFormatter
+    parser.add_argument("--rows", nargs="+", choices=WORKLOADS, default=[*WORKLOADS])
+    parser.add_argument("--faults", nargs="+", choices=faults.FAULTS, default=faults.FAULTS)
+    parser.add_argument("--splits", nargs="+", choices=faults.SPLITS, default=faults.SPLITS)
+    parser.add_argument("--seeds", nargs="+", type=int, default=[0])
+    parser.add_argument("--set", action="append", default=[], help="a setting of `shoal init`")
+    parser.add_argument("--data", type=Path, help="a folder that has the datasets")
+    parser.add_argument("--work", type=Path, default=ROOT / "runs" / "bad-member")
+    parser.add_argument("--results", type=Path, default=ROOT / "benchmarks/data/bad_member.jsonl")
+    parser.add_argument("--keep", action="store_true", help="keep the node directories")
+    arguments = parser.parse_args(words)
+    exit_on_signals()
+    torch.set_num_threads(1)
+    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+    results, options = Results(arguments.results), [f"--set={each}" for each in arguments.set]
+    for row in arguments.rows:
+        workload = WORKLOADS[row]
+        data = workload.read(fetch(workload.source, arguments.data, arguments.work / "data"))
+        experiment = Experiment(workload, data, arguments.work)
+        for split, fault, seed in product(arguments.splits, arguments.faults, arguments.seeds):
+            key = {"row": row, "split": split, "fault": fault, "seed": seed, "options": options}
+            if not results.find(**key):
+                results.add(measure(experiment, key, arguments.work, keep=arguments.keep))
+
+
+if __name__ == "__main__":
+    main()
