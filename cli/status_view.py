@@ -10,7 +10,6 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from shoal.gossip.strategies.built_in import DELTA_LOG
 from shoal.node.common.terminal import duration, loss, new_table, printable, size
 from shoal.node.telemetry.harm_text import harm_lines
 from shoal.node.telemetry.learning_state import is_untrained, metrics_state, skipped_text
@@ -28,6 +27,7 @@ from shoal.node.telemetry.validation_text import (
     validation_state,
 )
 from shoal.node.telemetry.voters import voters
+from shoal.recipe.recipe import DELTA_LOG
 
 _LAG_WARNING_MS = 100.0
 _STYLES = {"good": "green", "plain": "", "warn": "bold yellow", "bad": "bold red"}

@@ -9,10 +9,12 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, fields
 from typing import Any, Self
 
-from shoal.gossip.strategies.built_in import BUILT_IN, DELTA_LOG
-
 DEFAULT, PLAIN = "default", "plain"
 NAMES = (DEFAULT, PLAIN)
+# The asynchronous rule, and the built-in strategies with exact rounds. Commands that need only the
+# names should not have to import NumPy.
+DELTA_LOG, FEDAVG = "delta-log", "fedavg"
+EXACT_STRATEGIES = (FEDAVG, "fedprox", "fedadam", "diloco", "trimmed-mean", "median")
 # A classifier's output layer: as transformers builds it, fixed at orthogonal rows, fixed at rows
 # that are aligned with the labels' names, trained by an optimiser of its own, or trained alone.
 STOCK, FIXED, ALIGNED, SEPARATE, PROBE = HEADS = ("stock", "fixed", "aligned", "separate", "probe")
@@ -112,10 +114,12 @@ class Recipe:
         return recipe
 
     def _check_strategy(self) -> None:
-        if self.strategy not in (DELTA_LOG, *BUILT_IN) and not CLASS_NAME.fullmatch(self.strategy):
+        if self.strategy not in (DELTA_LOG, *EXACT_STRATEGIES) and not CLASS_NAME.fullmatch(
+            self.strategy
+        ):
             raise RecipeError(
                 f"there is no strategy {self.strategy!r:.60}; choose one of "
-                f"{', '.join([*BUILT_IN, DELTA_LOG])}, or name your own as module:Class"
+                f"{', '.join([*EXACT_STRATEGIES, DELTA_LOG])}, or name your own as module:Class"
             )
         if self.update_bits not in UPDATE_BITS:
             raise RecipeError("recipe.update_bits must be 32, 16 or 8")

@@ -5,9 +5,9 @@ from dataclasses import replace
 from typing import Any
 
 from shoal.gossip.rule.mesh_parameters import OF_DELTA_LOG, OF_EXACT_ROUNDS, USUAL_STEPS
-from shoal.gossip.strategies.built_in import BUILT_IN, DELTA_LOG
+from shoal.gossip.strategies.built_in import BUILT_IN
 from shoal.recipe.choose import BY_USER, USUAL_MOMENTUM, Choices
-from shoal.recipe.recipe import Recipe, RecipeError
+from shoal.recipe.recipe import DELTA_LOG, Recipe, RecipeError
 
 # The fields of a recipe that `with_strategy` sets.
 FIELDS = ("strategy", "strategy_options", "update_bits")

@@ -125,7 +125,9 @@ class MadeUpTraining:
         self.shares_text = False
         self.steps_done = 0
         self.in_last_step = False
-        self.awaits_program = False
+        self.awaits_program = self.has_failed = False
+        self.program_size = 0
+        self.evaluating = asyncio.Lock()
         self._slots = [torch.zeros(parameters) for _ in range(4)]
         self._start_in = self._slots[0]
         self._random = torch.Generator().manual_seed(seed)
@@ -152,6 +154,18 @@ class MadeUpTraining:
 
     def rest(self) -> None:
         """Do nothing."""
+
+    def warn(self, text: str, *, is_fatal: bool = False) -> None:
+        del is_fatal
+        self.fallbacks.append(text)
+
+    def forget_training(self) -> None:
+        """Do nothing, because there is no optimiser."""
+
+    async def screening_loss(self, *arguments: object, seed: int) -> tuple[None, float]:
+        """Give no opinion, because the updates are random."""
+        del arguments, seed
+        return None, 0.0
 
     async def started(self) -> None:
         return None

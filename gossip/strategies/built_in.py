@@ -1,4 +1,4 @@
-"""The names of the built-in strategies."""
+"""The built-in strategies, by the names in recipe/recipe.py."""
 
 from shoal.gossip.strategies.diloco import DiLoCo
 from shoal.gossip.strategies.fedadam import FedAdam
@@ -8,11 +8,8 @@ from shoal.gossip.strategies.median import Median
 from shoal.gossip.strategies.strategy import Strategy
 from shoal.gossip.strategies.trimmed_mean import TrimmedMean
 
-# The asynchronous rule of rule/clear.py and rule/masked.py. All other strategies have exact rounds.
-DELTA_LOG = "delta-log"
-FEDAVG = "fedavg"
 BUILT_IN: dict[str, type[Strategy]] = {
-    FEDAVG: FedAvg,
+    "fedavg": FedAvg,
     "fedprox": FedProx,
     "fedadam": FedAdam,
     "diloco": DiLoCo,

@@ -15,7 +15,6 @@ from shoal.gossip.anchor import Anchor
 from shoal.gossip.errors import GossipError
 from shoal.gossip.rule.mesh_parameters import OF_DELTA_LOG, USUAL_STEPS, MeshParameters
 from shoal.gossip.schema import FRACTION_BITS_BELOW, TensorSchema
-from shoal.gossip.strategies.built_in import DELTA_LOG, FEDAVG
 from shoal.node.common.errors import UserError
 from shoal.node.common.own_address import own_address
 from shoal.node.creation.create import require_new, with_strategy_class, write_mesh
@@ -25,7 +24,7 @@ from shoal.node.creation.request import PORT, MeshRequest
 from shoal.node.creation.user_weights import Model, Saves, UserWeights, user_weights
 from shoal.node.settings.presets import Preset
 from shoal.recipe.choose import Choices
-from shoal.recipe.recipe import Recipe
+from shoal.recipe.recipe import DELTA_LOG, FEDAVG, Recipe
 from shoal.training.client.local import Local
 from shoal.training.errors import TrainingError
 from shoal.training.models.config import is_statistic

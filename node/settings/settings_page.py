@@ -13,12 +13,13 @@ from dataclasses import fields
 from typing import Any
 
 from shoal.gossip.rule.mesh_parameters import FIXED, RANGES, MeshParameters
-from shoal.gossip.strategies.built_in import BUILT_IN, DELTA_LOG
+from shoal.gossip.strategies.built_in import BUILT_IN
 from shoal.node.settings.access import Access
 from shoal.node.settings.node_settings import SECTIONS, Settings
 from shoal.node.settings.presets import SECURE_AGGREGATION
 from shoal.node.settings.toml_file import toml_value
 from shoal.recipe import recipe
+from shoal.recipe.recipe import DELTA_LOG
 from shoal.training.privacy.settings import CHOICES, Privacy
 from shoal.training.privacy.settings import RANGES as PRIVACY_RANGES
 

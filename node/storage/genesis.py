@@ -31,7 +31,7 @@ from shoal.gossip.rule.mesh_parameters import (
 from shoal.gossip.rule.rule import Roster, Rule
 from shoal.gossip.rule.shrinkage import Initial, ReadInitial, no_initial_weights
 from shoal.gossip.schema import FLOAT32, ModelSchema
-from shoal.gossip.strategies.built_in import BUILT_IN, DELTA_LOG
+from shoal.gossip.strategies.built_in import BUILT_IN
 from shoal.gossip.strategies.strategy import Strategy, needs_only_sum
 from shoal.gossip.weighting import sample
 from shoal.gossip.weighting.delta_terms import DeltaTerms
@@ -43,7 +43,7 @@ from shoal.node.settings.strategies import NEEDS_UPDATES, STATES_MAX, NotAllowed
 from shoal.node.storage.checkpoints import OWN_NAMES
 from shoal.node.storage.recovery_advice import new_mesh
 from shoal.recipe import older_formats
-from shoal.recipe.recipe import Recipe
+from shoal.recipe.recipe import DELTA_LOG, Recipe
 from shoal.recipe.run_plan import RunPlan, run_plan
 from shoal.training.lora import Lora
 from shoal.training.models.config import ADAPTER_MATRICES, MODULE_FILE, PARAMETERS_MAX, is_statistic

@@ -42,7 +42,8 @@ given=" $* " more=""
 unless_given() { case "$given" in *" $1 "*) ;; *) more="$more $*" ;; esac; }
 case "$1" in
     init) unless_given --port "$FIRST_PORT"; unless_given --host 127.0.0.1
-          unless_given --model small/config.json; unless_given --preset small/mesh.toml
+          unless_given --model small/config.json
+          case "$given" in *" --strategy "*) ;; *) unless_given --preset small/mesh.toml ;; esac
           case "$given" in *" runs/chat "*) unless_given --epochs 0.2 ;; esac ;;
     join) unless_given --listen "$FREE_ADDRESS" ;;
     serve|follow) unless_given --listen "127.0.0.1:$SERVE_PORT" ;;

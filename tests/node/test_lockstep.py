@@ -68,7 +68,7 @@ def test_members_whose_updates_were_refused_do_not_wait_for_each_other(tmp_path,
 
     training = asyncio.run(story()).training
     assert training.round == STEPS and not training.continued_without
-    assert "an update was discarded" in training.fallbacks[0]
+    assert "an update was refused and discarded" in training.fallbacks[0]
 
 
 def test_members_wait_for_one_that_starts_late_and_is_slow(tmp_path):

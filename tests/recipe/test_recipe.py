@@ -6,7 +6,15 @@ from dataclasses import fields
 
 import pytest
 
-from shoal.recipe.recipe import RANGES, REASON_CHARACTERS_MAX, REASONS_MAX, Recipe, RecipeError
+from shoal.gossip.strategies.built_in import BUILT_IN
+from shoal.recipe.recipe import (
+    EXACT_STRATEGIES,
+    RANGES,
+    REASON_CHARACTERS_MAX,
+    REASONS_MAX,
+    Recipe,
+    RecipeError,
+)
 
 UNUSUAL = Recipe(
     name="default",
@@ -39,8 +47,8 @@ def test_each_field_is_optional():
 
 
 def test_an_unknown_field_is_refused():
-    with pytest.raises(RecipeError, match="unknown field 'strategy'; update Shoal"):
-        Recipe.from_json({**UNUSUAL.to_json(), "strategy": "fedprox"})
+    with pytest.raises(RecipeError, match="unknown field 'optimiser'; update Shoal"):
+        Recipe.from_json({**UNUSUAL.to_json(), "optimiser": "lion"})
 
 
 @pytest.mark.parametrize(
@@ -74,7 +82,12 @@ def test_a_number_must_be_within_its_range(name):
 
 
 def test_every_number_has_a_range():
-    assert {each.name for each in fields(Recipe) if each.type in (int, float)} == RANGES.keys()
+    numbers = {each.name for each in fields(Recipe) if each.type in (int, float)}
+    assert numbers == {*RANGES, "update_bits"}
+
+
+def test_the_names_of_strategies_are_those_of_the_classes():
+    assert (*BUILT_IN,) == EXACT_STRATEGIES
 
 
 @pytest.mark.parametrize(("name", "listed"), [("name", "default, plain"), ("head", "stock, fixed")])

@@ -19,8 +19,8 @@ from tests.training.worker_process import TINY_MODEL
 def founded(place, model, **more):
     (node,) = shoal.create_mesh(place, model, **more)
     genesis, anchor, _ = load_genesis(node / "genesis")
-    values = anchor.to_weights().split(genesis.schema.layout.sizes)
-    tensors = zip(genesis.schema.tensors, values, strict=True)
+    values = anchor.to_weights().split(genesis.schema.weights.layout.sizes)
+    tensors = zip(genesis.schema.weights.tensors, values, strict=True)
     return genesis, {each.name: part.view(each.shape) for each, part in tensors}
 
 
@@ -47,10 +47,11 @@ def test_a_saved_model_brings_its_tokenizer(tmp_path):
     assert {"tokenizer.json", "generation_config.json"} <= genesis.tokenizer_hashes.keys()
 
 
-def test_running_statistics_need_a_choice(tmp_path):
+def test_running_statistics_need_a_choice_with_delta_log(tmp_path):
     module = torch.nn.BatchNorm1d(2)
     with pytest.raises(ValueError, match=r'running_mean cannot be .* Pass statistics="frozen"'):
-        founded(tmp_path / "a", module)
+        founded(tmp_path / "a", module, strategy="delta-log")
+    assert "running_var" in founded(tmp_path / "c", module)[1]
     assert [*founded(tmp_path / "a", module, statistics="local")[1]] == ["weight", "bias"]
     assert "running_var" in founded(tmp_path / "b", module, statistics="frozen")[1]
 

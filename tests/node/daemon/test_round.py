@@ -13,6 +13,7 @@ from shoal.gossip.anchor import Anchor
 from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.gossip.rule.senders import ClearSender
 from shoal.gossip.schema import ModelSchema, TensorSchema
+from shoal.gossip.weighting.delta_terms import Restored
 from shoal.node.daemon.publisher import Publisher
 from shoal.node.daemon.round import RoundLoop
 from shoal.node.daemon.round_facts import RoundFacts
@@ -56,9 +57,6 @@ class Trainer:
 class Model(SimpleNamespace):
     """A shared model that others add to."""
 
-    async def wait_until_member(self, member: bytes) -> None:
-        """At once."""
-
     async def compute(self, work: Callable[[], Any]) -> Any:
         """At once."""
         return work()
@@ -69,6 +67,7 @@ def make_loop(place: Path, model: Any, trainer: Any, **options: Any) -> RoundLoo
     certain, identity = asyncio.Event(), Identity.create(place / "key")
     certain.set()
     sender = ClearSender(model, identity.node_id)
+    model.terms.members = (identity.node_id, *model.terms.members[1:])
     return RoundLoop(
         publisher=Publisher(identity, model, sender, RoundFacts(), certain),
         trainer=trainer,
@@ -91,7 +90,7 @@ def make_model() -> Model:
         is_warming_up=False,
         run_plan=RunPlan(),
         mesh_now=MeshParameters().worked_out(2),
-        terms=SimpleNamespace(members=(), tokens=0, alpha=1.0),
+        terms=SimpleNamespace(members=(), tokens=0, alpha=1.0, rounds=None, restored=Restored()),
         tokens=0,
         on_pending=[],
         on_anchor_change=[],

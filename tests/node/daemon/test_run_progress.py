@@ -36,9 +36,9 @@ def run_in_first_round(waited_s=None, stage_start=0, is_secure=False, warms_up=F
         state.model = Mock(tokens=20, has_committed=lambda _: False, run_plan=RunPlan())
         state.model.is_warming_up = warms_up
         state.model.mesh = lambda: MeshParameters(local_steps=10)
-        state.model.terms = Mock(tokens=15, members=[b"me"])
+        state.model.terms = Mock(tokens=15, members=[b"me"], rounds=None)
         state.model.mesh_now = Mock(local_steps=5, epochs=10)
-        state.model.tally.cuts_freely = not is_secure
+        state.model.tally.cuts_freely, state.genesis.is_secure = not is_secure, is_secure
         return status._run(state)
 
     return asyncio.run(estimate())

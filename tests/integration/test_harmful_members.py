@@ -1,0 +1,132 @@
+"""Real nodes on which a program does harm, and operators who undo it."""
+
+import subprocess
+from concurrent.futures import ThreadPoolExecutor
+
+import numpy as np
+import pytest
+from safetensors.numpy import load_file
+
+import shoal
+from shoal.node.daemon.until_done import run_summary
+from shoal.node.storage.audit import audit_all
+from shoal.node.verify.verify import verify_checkpoint
+from testing.processes import command, wait_until
+from tests.integration.test_exact_rounds import add, lab  # noqa: F401 - a fixture
+
+# ruff: noqa: F811
+pytestmark = [pytest.mark.timeout(300), pytest.mark.xdist_group("processes")]
+
+TARGET = np.array([3.0, -2.0, 1.0, 5.0])
+
+
+def shoal_command(*words):
+    return subprocess.run(command(*words), capture_output=True, text=True, check=False)
+
+
+def descend(node, change, measure=None):
+    """Move a tenth of the way to TARGET in each round; returns the last weights or the error."""
+    try:
+        with shoal.join_training(node, measure=measure) as mesh:
+            for number in range(1000):
+                weights = mesh.receive()["w"]
+                if mesh.done:
+                    return weights.copy()
+                assert np.abs(weights).max() < 1e3, "no program trains from a ruined model"
+                mesh.send({"w": weights + change(number, 0.1 * (TARGET - weights))})
+    except ValueError as error:
+        return str(error)
+
+
+def loss(weights):
+    return float(np.square(weights["w"] - TARGET).mean())
+
+
+FAULTS = {
+    "opposes": (lambda _, step: -3 * step, None),
+    "explodes later": (lambda number, step: step * (1e9 if number == 6 else 1), None),
+    "pulls away later": (lambda number, step: step + 2 * (number > 5), loss),
+}
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_a_harmful_program_is_suspended_and_leaves_no_trace(lab, fault):
+    harmful, measure = FAULTS[fault]
+    lab.create(4, rounds=40)
+    lab.start()
+    changes = [*[lambda _, step: step] * 3, harmful]
+    with ThreadPoolExecutor(4) as pool:
+        *honest, told = pool.map(descend, lab.nodes, changes, [measure] * 4)
+    assert all(np.allclose(each, TARGET * (1 - 0.9**40), atol=1e-4) for each in honest)
+    assert "this node is suspended" in told
+    lab.until(lambda it: it.run.done)
+    status = lab.status()
+    (harm,) = status.harms
+    assert harm.node_id == lab.status(3).node_id and harm.suspended and harm.is_undone
+    assert harm.evidence and status.restore.height and status.restore.source == 0
+    assert "is suspended, because 3 members" in "\n".join(run_summary(status, lab.nodes[0]))
+    assert "labels in another order" in shoal_command("status", lab.nodes[3]).stdout
+    if fault != "opposes":
+        return
+    for node in lab.nodes[:3]:
+        assert shoal_command("admit", node, harm.node_id).returncode == 0
+    lab.until(lambda it: not it.harms and it.gossip.weight > 0, 3)
+    lab.running[0].stop()
+    assert "returned to the initial model" in (lab.nodes[0] / "model_card/README.md").read_text()
+
+
+@pytest.mark.parametrize("strategy", ["fedavg", "delta-log"])
+def test_a_restore_survives_a_crash_and_can_be_audited(lab, strategy):
+    options = {"rounds_per_checkpoint": 1} if strategy == "delta-log" else {}
+    lab.create(1, strategy=strategy, examples=10**6, **options)
+    lab.start()
+    (node,) = lab.nodes
+    with shoal.join_training(node) as mesh:
+        while not (node / "checkpoints/5").exists():
+            add(mesh, 1e-3)
+    assert "choose an earlier one" in shoal_command("restore", node, 10**6).stderr
+    assert "returns to checkpoint 2" in shoal_command("restore", node, 2).stdout
+    lab.until(lambda it: it.restore.number)
+    lab.running[0].kill()
+    lab.start()
+    lab.until(lambda it: it.restore.height)
+    restored, source = (node / f"checkpoints/{each}" for each in (lab.status().restore.height, 2))
+    wait_until(restored.exists, [lab.running[0]])
+    proof = verify_checkpoint(restored)
+    assert proof.record.anchor_root == verify_checkpoint(source).record.anchor_root
+    assert "returned to checkpoint 2" in "\n".join(proof.lines())
+    audits, _ = audit_all(node)
+    assert all(each.reproduced for each in audits) and 2 in [each.restores for each in audits]
+    with shoal.join_training(node) as mesh:
+        assert np.array_equal(mesh.receive()["w"], load_file(source / "model.safetensors")["w"])
+
+
+def test_expelling_a_member_can_drop_its_updates(lab):
+    lab.create(3, rounds=3)
+    lab.start()
+    steps = [lambda _, step, size=size: size for size in (1, 1, 4)]
+    with ThreadPoolExecutor(3) as pool:
+        assert [each[0] for each in pool.map(descend, lab.nodes, steps)] == [6] * 3
+    third = lab.status(2).node_id
+    for node in lab.nodes:
+        shoal_command("expel", node, third, "--restore")
+    lab.until(lambda it: it.restore.height and it.evicted and not it.run.done)
+    lab.until(lambda it: it.restore.height, 1)
+    with ThreadPoolExecutor(2) as pool:
+        assert [each[0] for each in pool.map(descend, lab.nodes[:2], steps)] == [3] * 2
+
+
+def test_an_archived_checkpoint_is_used_like_any_other(lab, tmp_path):
+    lab.create(1)
+    lab.start()
+    (node,) = lab.nodes
+    with shoal.join_training(node) as mesh:
+        for _ in range(14):
+            add(mesh, 1)
+    wait_until(lambda: not (node / "checkpoints/10").exists(), [lab.running[0]])
+    assert shoal_command("verify", node / "archive/10").returncode == 0
+    shoal.create_mesh(tmp_path / "new", node / "checkpoints/10")
+    assert "no longer has checkpoint 9" in shoal_command("restore", node, 9).stderr
+    assert shoal_command("restore", node, 10).returncode == 0
+    lab.until(lambda it: it.restore.height)
+    assert load_file(lab.last_checkpoint() / "model.safetensors")["w"][0] == 10
