@@ -114,12 +114,11 @@ class Recipe:
         return recipe
 
     def _check_strategy(self) -> None:
-        if self.strategy not in (DELTA_LOG, *EXACT_STRATEGIES) and not CLASS_NAME.fullmatch(
-            self.strategy
-        ):
+        names = (*EXACT_STRATEGIES, DELTA_LOG)
+        if self.strategy not in names and not CLASS_NAME.fullmatch(self.strategy):
             raise RecipeError(
                 f"there is no strategy {self.strategy!r:.60}; choose one of "
-                f"{', '.join([*EXACT_STRATEGIES, DELTA_LOG])}, or name your own as module:Class"
+                f"{', '.join(names)}, or name your own as module:Class"
             )
         if self.update_bits not in UPDATE_BITS:
             raise RecipeError("recipe.update_bits must be 32, 16 or 8")

@@ -147,8 +147,8 @@ class RoundLoop:
         self.facts.state = "waiting for membership"
         if self._exact:
             await self._exact.resume()
-        while self._me not in self._model.terms.members and self._why_withheld() != SUSPENDED:
-            await self._publisher.wait_for_change()
+        if self._why_withheld() != SUSPENDED:
+            await self._model.wait_until_member(self._me)
         await self._wait_for_min_members()
         await self._wait_for_policy()
         self.facts.state = "training"
@@ -371,9 +371,6 @@ class RoundLoop:
         if self._why_withheld() or self._awaits_restore():
             return False
         if self._is_outdated and (self._in_flight or self._restored != self._model.terms.restored):
-            return False
-        if self._me not in self._model.terms.members and self._me in self._shards():
-            # Its suspension has ended, but no checkpoint lists it yet.
             return False
         if self._exact:
             return not (self._in_flight or order.is_over) and self._exact.may_train()

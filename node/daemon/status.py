@@ -163,6 +163,9 @@ class NodeState:
         """Return why this node may send no update at the moment, or ""."""
         if self.is_suspended:
             return SUSPENDED
+        is_listed = self.node_id in self.model.terms.members
+        if self.facts.is_withheld and not is_listed and self.node_id in self.shards():
+            return "waiting for membership"
         ledger, least = self.member.replica.ledger, self.settings.policy.min_members
         # A sum covers the members of the last checkpoint, which may lag behind the ledger.
         members = len(ledger.members.keys() & self.model.terms.members)

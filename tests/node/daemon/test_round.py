@@ -57,6 +57,9 @@ class Trainer:
 class Model(SimpleNamespace):
     """A shared model that others add to."""
 
+    async def wait_until_member(self, member: bytes) -> None:
+        """At once."""
+
     async def compute(self, work: Callable[[], Any]) -> Any:
         """At once."""
         return work()
@@ -67,7 +70,6 @@ def make_loop(place: Path, model: Any, trainer: Any, **options: Any) -> RoundLoo
     certain, identity = asyncio.Event(), Identity.create(place / "key")
     certain.set()
     sender = ClearSender(model, identity.node_id)
-    model.terms.members = (identity.node_id, *model.terms.members[1:])
     return RoundLoop(
         publisher=Publisher(identity, model, sender, RoundFacts(), certain),
         trainer=trainer,
