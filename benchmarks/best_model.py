@@ -170,7 +170,9 @@ def main() -> None:
         with tempfile.TemporaryDirectory() as directory:
             torch.manual_seed(arguments.seed)
             where: Any = {"nodes": 2, "host": "127.0.0.1", "port": free_ports(2)[0]}
-            nodes = shoal.create_mesh(directory, Top(), **where, local_steps=LOCAL_STEPS)
+            nodes = shoal.create_mesh(
+                directory, Top(), **where, strategy="delta-log", local_steps=LOCAL_STEPS
+            )
             run_members(sys.modules[__name__], nodes, run=run, seed=arguments.seed)
             print(json.dumps({"run": run, "accuracy": accuracy(newest_checkpoint(nodes[0]))}))
 

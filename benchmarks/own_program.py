@@ -136,6 +136,7 @@ def _start_nodes(directory: Path, star: Star) -> "list[subprocess.Popen[bytes]]"
         nodes=MEMBERS,
         host="10.88.{index}.1",
         port=MESH_PORT,
+        strategy="delta-log",
         local_steps=settings["local_steps"],
     )
     command = [sys.executable, "-m", "shoal.node", "run"]

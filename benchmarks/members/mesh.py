@@ -78,6 +78,7 @@ class Mesh:
             nodes=VALIDATORS,
             host="127.0.0.1",
             port=free_ports(VALIDATORS)[0],
+            strategy="delta-log",
             local_steps=5,
             rounds_per_checkpoint=ROUNDS_PER_CHECKPOINT,
         )
