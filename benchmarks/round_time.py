@@ -167,17 +167,26 @@ def peak_bytes(pid: int) -> int:
     return 0
 
 
-def per_round(marks: Sequence[Path]) -> tuple[float, float]:
-    """Return the seconds and bytes of a round, which begins when its first member does."""
-    starts = np.min([np.loadtxt(each) for each in marks], axis=0)[WARM_UP:]
-    seconds, sent = np.diff(starts, axis=0).mean(axis=0)
-    return float(seconds), float(sent)
+def cpu_seconds() -> float:
+    """Return the CPU time of all other processes in this namespace, including ended ones."""
+    times = (each.info["cpu_times"] for each in psutil.process_iter(["cpu_times"]))
+    return float(sum(sum(each[:4]) for each in times if each)) - time.process_time()
+
+
+def per_round(marks: Sequence[Path], cpu: Sequence[tuple[float, float]]) -> list[float]:
+    """Return the seconds, bytes and CPU seconds of a round, which begins with its first member.
+
+    cpu: samples of the clock and of `cpu_seconds`.
+    """
+    starts, sent = np.min([np.loadtxt(each) for each in marks], axis=0)[WARM_UP:].T
+    used = np.interp(starts, *np.transpose(cpu))
+    return [float(np.diff(each).mean()) for each in (starts, sent, used)]
 
 
 def measure(
     system: str, members: int, parameters: int, rounds: int, dataset: Path | None
-) -> tuple[float, float, int]:
-    """Run a system once; returns the seconds and bytes of a round, and the peak memory."""
+) -> list[float]:
+    """Run a system once; returns the figures of `per_round`, and the peak memory."""
     # The start of one more round is the end of the last measured one.
     rounds += WARM_UP + 1
     with new_run() as run:
@@ -187,23 +196,25 @@ def measure(
             write_shards(run.directory, members, dataset)
         marks, peak = [run.directory / f"marks{index}" for index in range(members)], 0
         servers = SYSTEMS[system](run, members, parameters, rounds)
+        cpu = []
 
         def is_done() -> bool:
             nonlocal peak
+            cpu.append((time.monotonic(), cpu_seconds()))
             peak = max(peak, *map(peak_bytes, servers))
             return all(it.exists() and it.read_text().count("\n") == rounds for it in marks)
 
         run.wait(is_done)
-        return *per_round(marks), peak
+        return [*per_round(marks, cpu), peak]
 
 
 def compare(args: argparse.Namespace, members: int, parameters: int, dataset: Path | None) -> None:
     """Print one line for each system."""
-    runs: dict[str, list[tuple[float, float, int]]] = {system: [] for system in args.systems}
+    runs: dict[str, list[list[float]]] = {system: [] for system in args.systems}
     for _, system in product(range(args.repeats), runs):
         runs[system].append(measure(system, members, parameters, args.rounds, dataset))
     for system, results in runs.items():
-        seconds, sent, peaks = zip(*results, strict=True)
+        seconds, sent, cpu_s, peaks = zip(*results, strict=True)
         line: dict[str, Any] = {
             "benchmark": "round_time",
             "system": system,
@@ -213,8 +224,9 @@ def compare(args: argparse.Namespace, members: int, parameters: int, dataset: Pa
             "rounds": args.rounds,
             "seconds": round(median(seconds), 4),
             "all_seconds": [round(each, 4) for each in seconds],
+            "cpu_seconds": round(median(cpu_s), 4),
             "sent_mb": round(median(sent) / 1e6, 3),
-            "peak_mib": max(peaks) >> 20,
+            "peak_mib": round(max(peaks) / 2**20),
             "cpu": cpu_name(),
             "load": round(os.getloadavg()[0], 1),
         }
