@@ -35,7 +35,6 @@ from shoal.node.storage.certified_checkpoint import (
 )
 from shoal.node.storage.checkpoints import CheckpointStore
 from shoal.node.storage.database import Database
-from shoal.node.storage.frame_files import lazy_file
 from shoal.node.storage.recovery_advice import new_key
 from shoal.node.storage.vote_memory import FORGOTTEN
 from shoal.node.telemetry.run_events import CheckpointDone, Row
@@ -45,8 +44,6 @@ log = structlog.get_logger()
 ASK_TIMEOUT_S = 5.0
 # A checkpoint is fetched from at most this many peers. Another attempt picks new ones.
 HOLDERS_MAX = 16
-# A larger update of an exact round is downloaded into a file.
-IN_MEMORY_BYTES_MAX = 16 << 20
 
 
 async def perform_here(job: jobs.Job[Any], model: SharedModel, database: Database) -> object:
@@ -155,12 +152,12 @@ class NodeWorker:
             on_data=lambda received: feed(Arriving(peer, item.key, received)),
         )
         blob: Blob
-        if files is None or limit_bytes <= IN_MEMORY_BYTES_MAX:
+        if files is None:
             blob = await fetch()
         else:
-            with files.temporary() as file:
-                await fetch(write=file.write)
-                blob = lazy_file(file)
+            with files.download() as download:
+                await fetch(write=download.write)
+            blob = download.blob()
         self._links.record(peer).received_bytes += len(blob)
         self._state.meters.received_bytes["bulk"] += len(blob)
         return await self._model.compute(lambda: self._model.parse(blob))

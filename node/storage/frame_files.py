@@ -1,10 +1,9 @@
 """Large deltas as files, which are read a piece at a time instead of being held in memory."""
 
 import os
-import tempfile
 import weakref
-from collections.abc import Iterable
-from contextlib import suppress
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import BinaryIO
@@ -15,6 +14,7 @@ from shoal.node.common.atomic_files import sync, sync_directory
 
 # A smaller delta is stored in the database.
 FILE_BYTES_MIN = 192 << 10
+_DOWNLOAD = ".part"
 
 
 class _Reader:
@@ -30,6 +30,20 @@ class _Reader:
         return data + self(offset + len(data), count - len(data)) if 0 < len(data) < count else data
 
 
+class Download(_Reader):
+    """A delta that is arriving. Its file is deleted with this object, unless it has been stored."""
+
+    def __init__(self, path: Path, file: BinaryIO) -> None:
+        super().__init__(file.fileno())
+        self.path, self.write = path, file.write
+        weakref.finalize(self, path.unlink, missing_ok=True)
+
+    def blob(self) -> Blob:
+        """Return what has arrived. A small delta is read, so that it keeps no file open."""
+        blob = LazyBytes(self, 0, os.fstat(self._descriptor).st_size)
+        return blob if len(blob) >= BLOB_OVERHEAD_BYTES + FILE_BYTES_MIN else blob[:]
+
+
 def lazy_file(file: BinaryIO) -> LazyBytes:
     """Return the content of an open file, which may then be closed."""
     file.flush()
@@ -42,17 +56,25 @@ class FrameFiles:
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         directory.mkdir(exist_ok=True)
+        remove(directory.glob(f"*{_DOWNLOAD}"))
 
-    def temporary(self) -> BinaryIO:
-        """Open a file without a name on the same disk, for a download."""
-        return tempfile.TemporaryFile(dir=self._directory)
+    @contextmanager
+    def download(self) -> Iterator[Download]:
+        """Open a file that `write` can store without copying it."""
+        path = self._directory / f"{os.urandom(16).hex()}{_DOWNLOAD}"
+        with path.open("x+b") as file:
+            yield Download(path, file)
 
     def write(self, delta: Delta) -> Delta:
         """Store a delta, and return it with a lazy frame. It is durable after `sync`."""
-        path = self._directory / delta.header.id.hex()
+        path, frame = self._directory / delta.header.id.hex(), delta.frame
+        if isinstance(frame, LazyBytes) and isinstance(frame.read, Download):
+            # It is gone if it has been stored before.
+            with suppress(FileNotFoundError):
+                frame.read.path.replace(path)
+                return delta
         with path.with_suffix(".new").open("w+b") as file:
             file.write(delta.header.to_bytes() + delta.signature)
-            frame = delta.frame
             file.writelines(pieces_of(frame) if isinstance(frame, LazyBytes) else (frame,))
             blob = lazy_file(file)
         path.with_suffix(".new").replace(path)
@@ -74,9 +96,10 @@ class FrameFiles:
             return None
 
     def others(self, delta_ids: Iterable[bytes]) -> list[Path]:
-        """Return all files except those of these deltas."""
+        """Return all files except downloads and those of these deltas."""
         names = {each.hex() for each in delta_ids}
-        return [path for path in self._directory.iterdir() if path.name not in names]
+        paths = self._directory.iterdir()
+        return [each for each in paths if each.name not in names and each.suffix != _DOWNLOAD]
 
 
 def remove(paths: Iterable[Path]) -> None:
