@@ -8,6 +8,7 @@ decides when a round closes, and rule.py documents the methods.
 """
 
 import math
+import operator
 from collections.abc import Callable, Collection, Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
@@ -200,6 +201,7 @@ class ExactTally:
         self._missed = frozenset[bytes]()
         # The members' shares of the last round.
         self.shares: Mapping[bytes, float] = {}
+        self._last_roll: tuple[tuple[object, ...], RollCall] | None = None
         self.begin(committed, (), None)
 
     def begin(self, committed: Anchor, pending: Deltas, earlier: Earlier | None) -> list[Change]:
@@ -218,9 +220,8 @@ class ExactTally:
         return self.settled.recent_terms[-1]
 
     def _pending(self) -> list[tuple[DeltaHeader, Any]]:
-        # A copy, since another thread may add to them.
-        held = sorted([*self._held.values()], key=lambda each: each[0].key)
-        return [each for each in held if each[0].sender in self.terms.members]
+        held, members = sorted(self._held.values(), key=lambda it: it[0].key), self.terms.members
+        return [each for each in held if each[0].sender in members]
 
     def _for_cut(self) -> list[DeltaHeader]:
         """Each member's oldest pending update."""
@@ -233,7 +234,8 @@ class ExactTally:
         return self.settled is self.index.settled
 
     def add(self, opened: tuple[DeltaHeader, Any]) -> list[Change]:
-        self._held[opened[0].id] = opened
+        # A new dictionary, since another thread may be reading the old one.
+        self._held = self._held | {opened[0].id: opened}
         return [opened[0]]
 
     def commit(
@@ -255,6 +257,13 @@ class ExactTally:
         return trainers(self.terms)
 
     def roll_call(self, mesh: MeshParameters) -> RollCall:
+        # A member asks after every event, and few events change the answer.
+        basis, last = (self._held, self.settled, mesh), self._last_roll
+        if last is None or not all(map(operator.is_, basis, last[0])):
+            last = self._last_roll = basis, self._count(mesh)
+        return last[1]
+
+    def _count(self, mesh: MeshParameters) -> RollCall:
         height, sent = self.terms.height, frozenset(each.sender for each in self._for_cut())
         least = updates_min(mesh, self.terms)
         return RollCall(height, sent, self._expected(), self._missed, least, len(sent) >= least)

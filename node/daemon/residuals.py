@@ -36,7 +36,7 @@ class InNode:
             self.norm = norm(sender.residual.error)
             return draft
 
-        return await self._model.compute(work)
+        return await self._model.compute_briefly(work)
 
     def write_start(self, slot: Array) -> None:
         """Write the next starting weights to `slot`. Runs on the model's thread."""

@@ -464,7 +464,7 @@ class RoundLoop:
                 self._residual.write_start(slot)
             return time.perf_counter() - began
 
-        took_s = await self._model.compute(fill)
+        took_s = await self._model.compute_briefly(fill)
         self._trainer.rebase(self._accounted, keep=self._local.needs_starts)
         return took_s
 

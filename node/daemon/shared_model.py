@@ -10,6 +10,7 @@ import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
 import structlog
@@ -19,7 +20,7 @@ from shoal.compression.codec import SparseDelta
 from shoal.compression.frame import FrameError
 from shoal.consensus.ledger.records import Checkpoint, parse_operation
 from shoal.gossip.anchor import Anchor
-from shoal.gossip.delta import Delta, DeltaHeader, DeltaReference
+from shoal.gossip.delta import COUNTER_MAX, Delta, DeltaHeader, DeltaReference
 from shoal.gossip.errors import DeltaError, GossipError
 from shoal.gossip.relay.delta_index import DeltaIndex
 from shoal.gossip.relay.settled import SettledState
@@ -107,6 +108,9 @@ class SharedModel:
         self._unwritten: Anchor | None = None
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="model")
         self._inline_bytes = inline_bytes if rule.is_sparse else 0
+        # Secure aggregation has its cryptography to do, however small the model is.
+        is_plain = rule.is_exact and not rule.looks_back_to(COUNTER_MAX)
+        self._is_tiny = is_plain and 4 * committed.schema.layout.total <= inline_bytes
         # The newest work that was queued on that thread.
         self._queued: asyncio.Future[Any] | None = None
         self._cut_thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="cuts")
@@ -199,6 +203,10 @@ class SharedModel:
             self._queued = None
         return result
 
+    async def compute_briefly(self, work: Callable[[], T]) -> T:
+        """Like `compute`, for work in memory that a tiny model does faster than a thread starts."""
+        return await (self._compute_inline if self._is_tiny else self.compute)(work)
+
     def _is_small(self, header: DeltaHeader) -> bool:
         # The density bounds the work, whereas a small frame may expand to many values.
         return header.frame_bytes <= self._inline_bytes and (
@@ -255,7 +263,7 @@ class SharedModel:
             await self._keep_waiting(delta)
             return False
         is_small = self._is_small(header)
-        compute = self._compute_inline if is_small else self.compute
+        compute = self._compute_inline if is_small else self.compute_briefly
         # Small deltas arrive in batches, and decoding one evicts everything else from the CPU
         # cache. So each yields between stages: all are checked, then added, then reported.
         is_staged = is_small and sparse is None
@@ -385,15 +393,16 @@ class SharedModel:
             base.examine(delta.header)
         earlier = await self._earlier(base.height)
         # Computed first, because this needs the memory of several anchors.
-        terms = (
-            basis
-            if isinstance(basis, DeltaTerms)
-            else await self._run_on_cut_thread(lambda: self._terms_after(base, deltas, basis))
-        )
+        if isinstance(basis, DeltaTerms):
+            terms = basis
+        elif self._is_tiny:
+            terms = self._terms_after(base, deltas, basis)
+        else:
+            terms = await self._run_on_cut_thread(partial(self._terms_after, base, deltas, basis))
         async with self._lock:
             self._require_current(base)
             committed = self._committed_reader()
-            shortcut = await self.compute(lambda: self.tally.shortcut(cut))
+            shortcut = await self.compute_briefly(lambda: self.tally.shortcut(cut))
         if shortcut is not None:
             surplus = await self._load_all(shortcut.surplus)
             return await self._run_on_cut_thread(
@@ -486,7 +495,7 @@ class SharedModel:
             expired = await self._load_all([header.reference for header in settled.expired])
             self.late += len(expired)
             earlier = await self._earlier_if_here()
-            await self.compute(
+            await self.compute_briefly(
                 lambda: self._emit_changes(
                     self.tally.commit(base, outcome, unknown, expired, earlier)
                 )
