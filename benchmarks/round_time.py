@@ -12,7 +12,7 @@ and stores nothing, whereas Shoal signs, encrypts and stores as usual.
 The systems take turns. A run's time is the mean over its rounds after the first two, and a line has
 the median of the runs. Bytes are those of all packets on the loopback interface, which for
 `superlink` includes the traffic between each SuperNode and its client process. Memory is the
-highest peak of a Shoal daemon or of Flower's server, including shared memory.
+highest sample of a Shoal daemon or of Flower's server, without what it shares with a program.
 """
 
 import argparse
@@ -160,10 +160,10 @@ def write_shards(directory: Path, members: int, dataset: Path) -> None:
         np.savez(directory / f"shard{index}.npz", inputs=inputs[share], labels=labels[share])
 
 
-def peak_bytes(pid: int) -> int:
-    """Return the peak resident memory of a process, or 0 if it has ended."""
+def private_bytes(pid: int) -> int:
+    """Return a process's resident memory without files and shared memory, or 0 if it has ended."""
     with suppress(OSError, IndexError):
-        return int(Path(f"/proc/{pid}/status").read_text().split("VmHWM:")[1].split()[0]) << 10
+        return int(Path(f"/proc/{pid}/status").read_text().split("RssAnon:")[1].split()[0]) << 10
     return 0
 
 
@@ -201,7 +201,7 @@ def measure(
         def is_done() -> bool:
             nonlocal peak
             cpu.append((time.monotonic(), cpu_seconds()))
-            peak = max(peak, *map(peak_bytes, servers))
+            peak = max(peak, *map(private_bytes, servers))
             return all(it.exists() and it.read_text().count("\n") == rounds for it in marks)
 
         run.wait(is_done)
