@@ -63,6 +63,8 @@ class Model(SimpleNamespace):
         """At once."""
         return work()
 
+    compute_briefly = compute
+
 
 def make_loop(place: Path, model: Any, trainer: Any, **options: Any) -> RoundLoop:
     """The rounds of a node that has nothing else."""
