@@ -11,7 +11,8 @@ and stores nothing, whereas Shoal signs, encrypts and stores as usual.
 
 The systems take turns. A run's time is the mean over its rounds after the first two, and a line has
 the median of the runs. Bytes are those of all packets on the loopback interface, which for
-`superlink` includes the traffic between each SuperNode and its client process. Memory is the
+`superlink` includes the traffic between each SuperNode and its client process. Transfers overlap
+the start of a round, so a run of few rounds gives only a rough count. Memory is the
 highest sample of a Shoal daemon or of Flower's server, without what it shares with a program.
 """
 
@@ -156,8 +157,8 @@ def write_shards(directory: Path, members: int, dataset: Path) -> None:
             row[zlib.crc32(word.encode()) % FEATURES] += 1
     labels = np.unique([each.target for each in examples], return_inverse=True)[1]
     for index in range(members):
-        share = slice(index, None, members)
-        np.savez(directory / f"shard{index}.npz", inputs=inputs[share], labels=labels[share])
+        inputs[index::members].tofile(directory / f"inputs{index}")
+        labels[index::members].astype(np.int64).tofile(directory / f"labels{index}")
 
 
 def private_bytes(pid: int) -> int:

@@ -34,7 +34,7 @@ class Work:
         self.rounds: int = settings["rounds"]
         self.parameters: int = settings["parameters"]
         self._trains, self._marks = settings["trains"], directory / f"marks{index}"
-        self._shard = directory / f"shard{index}.npz"
+        self._inputs, self._labels = directory / f"inputs{index}", directory / f"labels{index}"
         self._data: tuple[NDArray[np.float32], NDArray[np.int64]] | None = None
 
     def train(self, weights: Weights) -> int:
@@ -46,8 +46,8 @@ class Work:
                 each += NUDGE
             return 1
         if self._data is None:
-            with np.load(self._shard) as shard:
-                self._data = shard["inputs"], shard["labels"]
+            inputs = np.fromfile(self._inputs, np.float32).reshape(-1, FEATURES)
+            self._data = inputs, np.fromfile(self._labels, np.int64)
         epoch(weights, *self._data)
         return len(self._data[1])
 
