@@ -93,7 +93,7 @@ def make_model() -> Model:
         is_warming_up=False,
         run_plan=RunPlan(),
         mesh_now=MeshParameters().worked_out(2),
-        terms=SimpleNamespace(members=(), tokens=0, alpha=1.0),
+        terms=SimpleNamespace(members=(), tokens=0, alpha=1.0, rounds=None),
         tokens=0,
         on_pending=[],
         on_anchor_change=[],
