@@ -108,5 +108,5 @@ def test_the_expected_rounds_count_the_keys_of_secure_aggregation(tmp_path, monk
 @pytest.mark.parametrize(("privacy", "expected"), [(None, ["a", "b"]), (Privacy(), None)])
 def test_the_labels_of_current_members_are_known_only_without_privacy(privacy, expected):
     state = Mock(dominant_labels={b"1": "a", b"2": "b", b"3": "c"}, disclosed=Disclosed(privacy))
-    state.member.replica.ledger.members = dict.fromkeys([b"1", b"2"])
+    state.member.replica.ledger.contributors = dict.fromkeys([b"1", b"2"])
     assert status.NodeState.labels_of_members(state) == expected

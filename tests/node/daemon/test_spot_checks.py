@@ -139,7 +139,7 @@ def test_a_verdict_needs_harm_in_both_tests_and_progress_by_the_others(
 ):
     before = 1.0
     measured = [BatchLosses([loss] * BATCHES, 0.0) for loss in (others, together, before, alone)]
-    trainer = Mock(batch_losses=AsyncMock(side_effect=measured))
+    trainer = Mock(batch_losses=AsyncMock(side_effect=measured), evaluating=asyncio.Lock())
     model = Mock(compute=AsyncMock(), deltas=Mock(load=AsyncMock(return_value=[Mock()])))
     spot_checks = SpotChecks(Mock(), model, Mock(), Mock(), Mock())
     assert asyncio.run(spot_checks._compare(trainer, Mock(), [Mock()])).is_harmful == is_harmful
