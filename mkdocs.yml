@@ -80,6 +80,7 @@ nav:
       - Train other tasks: tasks.md
       - Read and change the recipe: recipe.md
       - Choose a strategy: strategies.md
+      - Deal with a harmful member: harm.md
       - Use your own training loop: your-program.md
       - Use a GPU or a Mac: hardware.md
       - Evaluate a model: evaluate.md

@@ -10,11 +10,13 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import combinations
 from math import isfinite
+from itertools import islice
 from statistics import fmean
 from typing import Any
 
 from shoal.node.common.terminal import printable
 from shoal.node.telemetry.learning_state import metrics_state
+from shoal.node.telemetry.harm_text import harm_lines
 from shoal.node.telemetry.mesh_state import mesh_state
 from shoal.node.telemetry.status_client import CheckpointReply, PeerReply, StatusReply
 from shoal.node.telemetry.validation_text import (
@@ -36,6 +38,7 @@ WORD_MAX = 64
 SENTENCE_MAX = 200
 # The maximum length of the mesh's state and of the model's answers.
 TEXT_MAX = 400
+HARMS_MAX, HARM_TEXT_MAX = 4, 800
 
 EXAMPLE = ("question", "before", "now", "wanted")
 
@@ -89,6 +92,7 @@ def snapshot(ids: Sequence[str], answers: Mapping[str, Answer], home: str = "") 
         "quorum": source.consensus.quorum,
         "height": height,
         "state": state._replace(sentence=clean(state.sentence, TEXT_MAX))._asdict(),
+        "harms": [clean(line, HARM_TEXT_MAX) for line in islice(harm_lines(source), HARMS_MAX)],
         "tokens": _tokens(source),
         "length": source.run.length,
         "done": source.run.done,

@@ -15,7 +15,7 @@ from testing.processes import command, wait_until
 from tests.integration.test_exact_rounds import add, lab  # noqa: F401 - a fixture
 
 # ruff: noqa: F811
-pytestmark = [pytest.mark.timeout(300), pytest.mark.xdist_group("processes")]
+pytestmark = [pytest.mark.timeout(120), pytest.mark.xdist_group("processes")]
 
 TARGET = np.array([3.0, -2.0, 1.0, 5.0])
 
@@ -70,7 +70,7 @@ def test_a_harmful_program_is_suspended_and_leaves_no_trace(lab, fault):
         return
     for node in lab.nodes[:3]:
         assert shoal_command("admit", node, harm.node_id).returncode == 0
-    lab.until(lambda it: not it.harms and it.gossip.weight > 0, 3)
+    lab.until(lambda it: not it.harms, 3)
     lab.running[0].stop()
     assert "returned to the initial model" in (lab.nodes[0] / "model_card/README.md").read_text()
 

@@ -56,7 +56,8 @@ function show({ mesh, entries, has_model: hasModel }) {
   }
   latest = mesh;
   const { tone, sentence } = mesh.state;
-  line(tone, mesh.done && tone === "good" ? "done" : TONES[tone], sentence);
+  const harms = mesh.harms?.length ? `. ${mesh.harms.join(" ")}` : "";
+  line(tone, mesh.done && tone === "good" ? "done" : TONES[tone], sentence + harms);
   const { id, version, parameters } = mesh;
   say(byId("mesh"), `mesh ${id.slice(0, 12)}, ${parameters.toLocaleString("en")} parameters, Shoal ${version}`);
   draw(mesh);
