@@ -2,6 +2,7 @@
 
 Runs schedules of whole members, and prints those that fail and what happened in all of them.
 Half as many again have exact rounds, unless --exact gives their number.
+Another half have restores and suspensions, unless --restores gives their number.
 --replay runs one, and shows its log and the traceback if it fails.
 """
 
@@ -14,7 +15,7 @@ from multiprocessing import get_context
 
 import torch
 
-from tests.simulation.members.plan import EXACT_SEEDS, draw_plan
+from tests.simulation.members.plan import EXACT_SEEDS, RESTORE_SEEDS, draw_plan
 from tests.simulation.members.schedule import simulate
 
 
@@ -23,6 +24,7 @@ def main():
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--schedules", type=int, default=100)
     parser.add_argument("--exact", type=int)
+    parser.add_argument("--restores", type=int)
     parser.add_argument("--jobs", type=int, default=1)
     parser.add_argument("--replay", type=int, metavar="SEED")
     given = parser.parse_args()
@@ -33,6 +35,8 @@ def main():
     exact = given.schedules // 2 if given.exact is None else given.exact
     seeds = [given.seed + each for each in range(given.schedules)]
     seeds += [EXACT_SEEDS + given.seed + each for each in range(exact)]
+    restores = given.schedules // 2 if given.restores is None else given.restores
+    seeds += [RESTORE_SEEDS + given.seed + each for each in range(restores)]
     with ProcessPoolExecutor(given.jobs, get_context("spawn"), torch.set_num_threads, (1,)) as pool:
         for seed, result in zip(seeds, pool.map(simulate, map(draw_plan, seeds)), strict=True):
             counts += result.counts

@@ -1,6 +1,7 @@
 """What must hold in a simulated mesh, checked by somebody who sees everything."""
 
 import hashlib
+from collections import defaultdict
 
 import numpy as np
 
@@ -13,6 +14,7 @@ from shoal.gossip.masking.messages import is_update, parse_message
 from shoal.gossip.masking.ring import QuantizedUpdate
 from shoal.gossip.masking.round import Sum, print_of
 from shoal.gossip.relay.delta_index import DeltaIndex
+from shoal.gossip.rule.rule import Outcome
 from shoal.node.member.voting import checkpoint_of
 from shoal.node.network.link_messages import ConsensusMessages
 from shoal.node.storage.certified_checkpoint import CertifiedCheckpoint
@@ -31,10 +33,18 @@ class Auditor:
         # For secure aggregation: each member's update in each round; by the print of a share, the
         # mask key of its deal and which secret it is of; the secret that is told of each deal.
         self._said, self._shares, self._told = {}, {}, {}
+        # The source of each restore that a ledger has decided, by its number.
+        self.decided_restores = {}
+        # By member: the heights at which a ledger had it suspended.
+        self.suspended_at = defaultdict(set)
 
     @property
     def height(self):
         return len(self.outcomes) - 1
+
+    @property
+    def restored(self):
+        return self.outcomes[self.height].terms.restored
 
     def require(self, condition, what):
         """Not an assertion, which the member's own handlers could swallow."""
@@ -44,11 +54,20 @@ class Auditor:
 
     def stepped(self, process, event, effects):
         self.trace.update(f"{self._mesh.time.now} {type(event).__name__} {len(effects)}".encode())
+        self._observe(process.replica.ledger)
         for effect in effects:
             if isinstance(effect, Decided) and (record := checkpoint_of(effect)):
                 self._decided(CertifiedCheckpoint(record, b"", effect.certificate))
             elif isinstance(effect, Persist):
                 self._attesting(process, effect.rows)
+
+    def _observe(self, ledger):
+        if ledger.oversight:
+            number, source = ledger.last_restore
+            first = self.decided_restores.setdefault(number, source)
+            self.require(first == source, "two restores with one number")
+            for member in ledger.oversight.suspended:
+                self.suspended_at[member].add(ledger.height)
 
     def _attesting(self, process, rows):
         for key, row in rows:
@@ -57,7 +76,7 @@ class Auditor:
                 and row
                 and (found := self._candidates.get(row[:32]))
             ):
-                members, listed = set(process.replica.ledger.members), found.terms.members
+                members, listed = set(process.replica.ledger.contributors), found.terms.members
                 before = self.outcomes[max(0, found.height - 3)].terms.members
                 self.require(
                     members & before <= listed <= members,
@@ -122,12 +141,43 @@ class Auditor:
         self.included |= keys
         self._cuts[height] = cut = [self._deltas[each.delta_id] for each in found.cut]
         before = self.outcomes[height - 1]
+        is_new = all(each.header.height >= found.terms.restored.height for each in cut)
+        self.require(is_new, "a delta from before a restore counts")
+        if found.terms.restored != before.terms.restored:
+            self._restore(found)
+            return
         earlier = {each: self._cuts[each] for each in self._rule.looks_back_to(height - 1)}
         base = DeltaIndex(self._mesh.id, before.settled)
         outcome = self._rule.apply_cut(base, before.anchor.copy(), cut, found.terms, earlier)
         self.outcomes[height] = outcome
         self.require(outcome.root == found.record.anchor_root, "a wrong root is certified")
         self._applied(height, base)
+
+    def _restore(self, found):
+        self._mesh.counts["restores"] += 1
+        terms, before = found.terms, self.outcomes[found.height - 1]
+        number, height, own_height = terms.restored
+        is_decided = self.decided_restores.get(number) == height and own_height == found.height
+        self.require(is_decided, "a restore that was not decided")
+        self.require(number > before.terms.restored.number, "a restore is undone")
+        source = self.outcomes[height]
+        self._mesh.counts["restores of trained weights"] += source.root != self.outcomes[0].root
+        self.require(found.record.anchor_root == source.root, "a restore has another root")
+        is_rewound = (terms.tokens, terms.rounds) == (source.terms.tokens, source.terms.rounds)
+        self.require(is_rewound, "a restore does not rewind the run")
+        settled = before.settled.after((), terms)
+        self.outcomes[found.height] = Outcome(source.anchor, source.manifest, terms, settled, False)
+
+    def account_for_suspensions(self):
+        for member, heights in self.suspended_at.items():
+            self._mesh.counts["suspensions"] += 1
+            # The very next checkpoint may have been attested before the suspension.
+            barred = range(min(heights) + 2, max(heights) + 1)
+            for height, cut in self._cuts.items():
+                is_listed = member in self.outcomes[height].terms.members
+                assert not (is_listed and height in barred), "a suspended member is listed"
+                own = (each.header.height for each in cut if each.header.sender == member)
+                assert not any(each in barred for each in own), "a suspended member's delta counts"
 
     def _applied(self, height, base):
         if step := self.outcomes[height].step:

@@ -28,6 +28,8 @@ class ExactAuditor(Auditor):
         super().__init__(mesh, first)
         # By member: the trainings that must not be lost, and those that are in the model.
         self._owed, self.counted = defaultdict(set), defaultdict(set)
+        # By member and training: the number of the restore from whose model it began.
+        self.began_under = {}
         # By process and height: when it first held an update, what it held when it entered the
         # height, and what it held when the round was due.
         self._first_held_at, self._carried, self._held_when_due = {}, {}, {}
@@ -64,7 +66,7 @@ class ExactAuditor(Auditor):
 
     def _vouches(self, process, found):
         """Any two quorums share an honest validator, so it is enough to check each of those."""
-        if process.machine.odd in PROPOSERS:
+        if process.machine.odd in PROPOSERS or found.terms.restored.height == found.height:
             return
         key, included = (process, found.height - 1), {each.member for each in found.cut}
         members = self.outcomes[found.height - 1].terms.members
@@ -132,7 +134,15 @@ class ExactAuditor(Auditor):
         for member, values in updates.items():
             for mark in marks_of(values) if self._is_accountable(member) else ():
                 self.require(mark not in self.counted[member], "a training counts twice")
+                self.require(self._is_current(member, mark), "a training outlives a restore")
                 self.counted[member].add(mark)
+
+    def _restore(self, found):
+        super()._restore(found)
+        self.counted.clear()
+
+    def _is_current(self, member, mark):
+        return self.began_under[member, mark] == self.restored.number
 
     def _take_step(self, words, updates):
         rows, strategy = -np.float64([*updates.values()]), self._mesh.plan.strategy
@@ -165,4 +175,6 @@ class ExactAuditor(Auditor):
         held = marks_of(process.model.live.array.view(np.float32)[:SIZE] - start)
         known = [*self.counted[process.me], *held]
         assert len(known) == len({*known}), "a training would count twice"
-        assert self._owed[process.me] <= {*known}, "a training is lost"
+        owed = {each for each in self._owed[process.me] if self._is_current(process.me, each)}
+        assert all(self._is_current(process.me, each) for each in held), "old training is kept"
+        assert owed <= {*known}, "a training is lost"

@@ -80,11 +80,12 @@ class ExactProcess(Process):
                 await self.publisher.wait_for_change()
             seconds = self.round_s * mesh.chance.uniform(0.7, 1.3)
             seconds *= SLOW if mesh.happens(SLOW_SHARE) else 1
-            self._is_training = True
+            self._is_training, start = True, self._restored
             await asyncio.sleep(seconds)
             self._is_training, self.last_round_s = False, seconds
             mark, machine.trainings = machine.trainings, machine.trainings + 1
-            if not await self._publish(mark):
+            mesh.auditor.began_under[self.me, mark] = start.number
+            if not await self._publish(mark, start) and start == self._restored:
                 mesh.counts["stored residuals"] += 1
                 await exact.store_unsent()
             mesh.auditor.trained(self.me, mark)
@@ -93,7 +94,7 @@ class ExactProcess(Process):
         has_rounds = self.machine.trainings < min(self.machine.rounds, MARKS)
         return self.mesh.trains and has_rounds and self.me in self.model.terms.members
 
-    async def _publish(self, mark):
+    async def _publish(self, mark, start):
         sender, terms = self.publisher.sender, self.model.terms
         may_sign = self.publisher.certain.is_set()
         trained = np.zeros(SCHEMA.layout.total, np.float32)
@@ -101,6 +102,9 @@ class ExactProcess(Process):
         trained[MARKS:] = [self.mesh.chance.gauss(0, 1e-3) for _ in trained[MARKS:]]
 
         def work():
+            # As in daemon/round.py, a round that began before a restore is dropped.
+            if start != self._restored:
+                return None
             sender.absorb(trained, 1, 10)
             return sender.next_delta(terms) if may_sign else None
 

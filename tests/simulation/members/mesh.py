@@ -79,6 +79,8 @@ class Mesh:
         self.plan, self.chance, self.time = plan, random.Random(plan.seed), Time()
         self.settings = _settings(*(settings or {}).items())
         self.counts, self.is_calm, self.trains = Counter(), False, True
+        # The height that each restore returns to, once it has been proposed.
+        self.sources = []
         self.parameters = MeshParameters(
             local_steps=1,
             rounds_per_checkpoint=plan.rounds_per_checkpoint,
@@ -135,7 +137,7 @@ class Mesh:
     def first_ledger(self):
         members = [(each.id, each.record) for each in self.initial_members]
         validators = [each.id for each in self.initial_members[: self.plan.validators]]
-        return Ledger.genesis(self.id, members, validators)
+        return Ledger.genesis(self.id, members, validators, has_oversight=self.plan.has_oversight)
 
     def processes(self):
         running = (each.process for each in self.machines.values())
@@ -195,9 +197,11 @@ class Mesh:
         self.network.hang_up(machine.process)
         machine.process.kill()
         machine.process, machine.back_at = None, self.later()
-        if self.plan.torn and machine.disk.checkpoints and self.happens(0.5):
+        newest = max(machine.disk.checkpoints, default=0)
+        # A validator votes to restore only a checkpoint that it has completely written.
+        if self.plan.torn and newest and newest not in self.sources and self.happens(0.5):
             self.counts["torn checkpoints"] += 1
-            del machine.disk.checkpoints[max(machine.disk.checkpoints)]
+            del machine.disk.checkpoints[newest]
 
     def kill(self, machine):
         """A crash after which nobody starts it again."""

@@ -14,7 +14,7 @@ from multiprocessing import get_context
 from pathlib import Path
 from typing import NamedTuple
 
-from tests.simulation.members.plan import EXACT_SEEDS, draw_plan
+from tests.simulation.members.plan import EXACT_SEEDS, RESTORE_SEEDS, draw_plan
 
 ROOT = Path(__file__).parents[3]
 SCHEDULES = 100
@@ -32,6 +32,7 @@ FAR_BEHIND = {
 }
 EXACT = {"strategy": "fedavg", "min_updates": 0, "deadline_s": 2.0}
 SECURE = EXACT | {"masked": True}
+RESTORES = {"restores": 1, "strategy": ""}
 RESTARTS = {"chaos_s": 25, "power_cuts": 0.2, "away_s": 4}
 
 
@@ -138,14 +139,14 @@ OF_EXACT_ROUNDS = (
     Mutant(
         "exact: forgets its residual",
         SENDERS,
-        "if unsent is not None:",
+        "if unsent is not None and unsent.height >= restored:",
         "if False:",
         EXACT | RESTARTS,
     ),
     Mutant(
         "exact: forgets its last update",
         SENDERS,
-        "if newest is not None:",
+        "if newest is not None and newest.header.height >= restored:",
         "if False:",
         EXACT | RESTARTS,
     ),
@@ -283,6 +284,27 @@ MUTANTS = (
         "if True:",
         test="test_control_messages_do_not_grow_with_the_mesh",
     ),
+    Mutant(
+        "restore: keeps its residual",
+        "gossip/rule/senders",
+        "self.residual.clear()\n        return isinstance",
+        "pass\n        return isinstance",
+        RESTORES,
+    ),
+    Mutant(
+        "restore: earlier deltas stay valid",
+        "gossip/relay/settled",
+        "self.recent_terms[-1].restored.height)",
+        "0)",
+        RESTORES,
+    ),
+    Mutant(
+        "restore: lists a suspended member",
+        CHECKPOINTER,
+        "ledger.contributors.items()",
+        "ledger.members.items()",
+        RESTORES | {"suspends": True},
+    ),
 )
 
 
@@ -297,7 +319,10 @@ def first_failure(mutant, seeds):
         except AssertionError as error:
             return 1, traceback.extract_tb(error.__traceback__)[-1].line
     for seed in seeds:
-        plan = draw_plan(seed + EXACT_SEEDS * ("strategy" in mutant.aim))
+        first = (
+            RESTORE_SEEDS if "restores" in mutant.aim else EXACT_SEEDS * ("strategy" in mutant.aim)
+        )
+        plan = draw_plan(first + seed)
         if failure := simulate(replace(plan, **USUAL | mutant.aim)).failure:
             return seed, failure
     return None

@@ -14,6 +14,8 @@ ODD = ("forgets", "equivocates", "miscounts", "dies", "slanders")
 PROPOSERS = ("omits", "hurries", "empties")
 # The seeds from this one on have exact rounds.
 EXACT_SEEDS = 1_000_000
+# The seeds from this one on have restores and suspensions, under each of the four rules in turn.
+RESTORE_SEEDS = 2_000_000
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -59,11 +61,36 @@ class Plan:
     min_updates: int = 0
     deadline_s: float = 0.0
     rounds: int = 0
+    # The number of restores. The first one expels the member that would otherwise leave.
+    restores: int = 0
+    # Whether the last initial member is suspended, and whether it is then admitted again.
+    suspends: bool = False
+    readmits: bool = False
+
+    @property
+    def has_oversight(self):
+        return bool(self.restores or self.suspends)
 
 
 def draw_plan(seed):
+    if seed >= RESTORE_SEEDS:
+        plan = _with_restores(_draw_faults(seed, masked=bool(seed & 1)))
+        return _with_exact_rounds(plan) if seed & 2 else plan
     plan = _draw_faults(seed)
     return _with_exact_rounds(plan) if seed >= EXACT_SEEDS else plan
+
+
+def _with_restores(plan):
+    chance = random.Random(f"restores {plan.seed}")
+    suspends = plan.initial_members > 3 and not plan.leaves and chance.random() < 0.6
+    return replace(
+        plan,
+        restores=chance.choice((1, 1, 2)),
+        suspends=suspends,
+        readmits=suspends and chance.random() < 0.4,
+        # A shorter chaos would rarely have a checkpoint to return to.
+        chaos_s=max(10, plan.chaos_s),
+    )
 
 
 def _with_exact_rounds(plan):
@@ -81,13 +108,13 @@ def _with_exact_rounds(plan):
     )
 
 
-def _draw_faults(seed):
+def _draw_faults(seed, masked=None):
     chance = random.Random(f"members {seed}")
 
     def sometimes(most):
         return chance.uniform(0, most) if chance.random() < 0.5 else 0.0
 
-    masked = chance.random() < 0.25
+    masked = chance.random() < 0.25 if masked is None else masked
     initial_members = chance.choice((3, 4, 4, 5) if masked else (1, 2, 3, 4, 4, 4, 4, 5))
     odd = chance.choice(("", "", *(ODD[-2:] if masked else ODD))) if initial_members > 3 else ""
     return Plan(

@@ -8,6 +8,7 @@ import asyncio
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
+from itertools import product
 from types import SimpleNamespace
 
 import numpy as np
@@ -21,6 +22,7 @@ from shoal.gossip.masking import member as masking
 from shoal.gossip.relay.relay_events import Held, Tick
 from shoal.gossip.rule.rule import Expired
 from shoal.gossip.rule.senders import sender_of
+from shoal.gossip.weighting.delta_terms import Restored
 from shoal.node.common.counters import Meters
 from shoal.node.common.errors import DamagedError
 from shoal.node.daemon.driver import Driver
@@ -96,7 +98,10 @@ class Process:
             settled=newest.settled,
             database=self.database,
             read_anchor=lambda height: self._on_disk(height).anchor.copy(),
+            read_settled=lambda height: self._on_disk(height).settled,
         )
+        # The newest restore that the sender knows of, and that under which its residual last grew.
+        self._restored = self._residual_of = self.model.terms.restored
         self.member = Member(
             mesh.settings,
             identity,
@@ -124,6 +129,7 @@ class Process:
             self.driver.run(),
             self._train(),
             self.publisher.send_keys(trains=True, length=lambda: 0),
+            *([self._obtain_sources()] if mesh.plan.restores else []),
         )
 
     def _ended(self, task):
@@ -175,12 +181,13 @@ class Process:
         await self.publisher.certain.wait()
         await self.model.wait_until_member(self.me)
         while True:
+            start = self._restored
             await asyncio.sleep(self.round_s * self.mesh.chance.uniform(0.7, 1.3))
             terms = self.model.terms
             trains = self.mesh.trains and self.sequence < self.machine.rounds
             if not trains or self.me not in terms.members:
                 continue
-            if draft := await self.model.compute(lambda terms=terms: self._speak(terms)):
+            if draft := await self.model.compute(partial(self._speak, terms, start)):
                 key = (self.me, self.sequence + 1)
                 with suppress(DeltaError):
                     await self.publisher.publish(draft, Stages())
@@ -188,12 +195,21 @@ class Process:
                     if self.machine.odd == "equivocates" and self.mesh.happens(0.5):
                         await self._equivocate(draft)
 
-    def _speak(self, terms):
+    def _speak(self, terms, start):
+        # As in daemon/round.py, a round that began before a restore is dropped.
+        if not start == self._restored == terms.restored:
+            return None
+        self._residual_grows(start)
         sender, size = self.publisher.sender, self.model.schema.layout.total
         sender.absorb(np.float32([self.mesh.chance.gauss(0, 1e-3) for _ in range(size)]), 1, 10)
         if draft := sender.next_delta(terms):
             self.mesh.auditor.said(self.me, draft.height, sender.residual.error)
         return draft
+
+    def _residual_grows(self, restored):
+        is_clean = self._residual_of == restored or not self.publisher.sender.residual.error.any()
+        self.mesh.auditor.require(is_clean, "a residual outlives a restore")
+        self._residual_of = restored
 
     async def _equivocate(self, draft):
         rival = make_delta(
@@ -211,14 +227,38 @@ class Process:
         self.send_all(self.mesh.machines, Announced((rival.header.reference,)))
 
     def _on_change(self, change):
+        if isinstance(change, Expired):
+            is_new = change.header.height >= self._restored.height
+            self.mesh.auditor.require(is_new, "a delta from before a restore returns to a residual")
+            self._residual_grows(self._restored)
         self.publisher.sender.on_change(change)
+        if isinstance(change, Restored):
+            self._restored = change
+            self.published.clear()
         if isinstance(change, Expired):
             self.returned.add(change.header.key)
             self.mesh.counts["expired deltas"] += 1
 
     # --- the disk ---------------------------------------------------------------------------------
 
+    def has(self, height):
+        return not height or height in self.disk.checkpoints
+
+    async def _obtain_sources(self):
+        """Download the checkpoints that are to be restored, as daemon/restores.py does."""
+        while True:
+            await asyncio.sleep(1)
+            for height, peer in product([*self.mesh.sources], self.mesh.machines):
+                if height <= self.model.height and not self.has(height) and peer != self.me:
+                    held = await self.mesh.network.ask(self, peer, lambda it: it.disk.checkpoints)
+                    if held and height in held:
+                        await self._transact(
+                            partial(self.disk.checkpoints.setdefault, height, held[height])
+                        )
+
     def _on_disk(self, height):
+        if not self.has(height):
+            raise FileNotFoundError(height)
         return self.disk.checkpoints[height][1] if height else self.mesh.auditor.outcomes[0]
 
     def _transact(self, work, *, reads=False):

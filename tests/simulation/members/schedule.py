@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import NamedTuple
 from unittest.mock import patch
 
-from shoal.consensus.ledger.changes import Change, ChangeKind
+from shoal.consensus.ledger.changes import NOBODY, Change, ChangeKind
 from shoal.consensus.ledger.records import Join, Leave, operation_bytes
 from shoal.node.membership.membership import approval
 from shoal.node.storage import delta_store
@@ -40,6 +40,8 @@ class Schedule(Mesh):
         super().__init__(plan, IMPATIENT)
         self.leaver = self.initial_members[-1] if plan.leaves else None
         self._healed_at = 0.0
+        self.accused = self.initial_members[-1] if plan.suspends else None
+        self._objects = self._readmits = False
 
     # --- faults -----------------------------------------------------------------------------------
 
@@ -90,7 +92,9 @@ class Schedule(Mesh):
     def _wishes(self, process):
         """The operations that this member's ledger still lacks."""
         ledger, epoch = process.replica.ledger, process.replica.validators.epoch
-        if self.leaver and self.leaver.id in ledger.members:
+        for change in self._oversight_wishes(process):
+            yield approval(process.machine.identity, self.id, epoch, change)
+        if self.leaver and self.leaver.id in ledger.members and not self.plan.restores:
             yield self._signed(self.leaver, Leave(member=self.leaver.id, time_ms=1))
         if (new := self.newcomer) is None:
             return
@@ -111,12 +115,72 @@ class Schedule(Mesh):
                 process.machine.identity, self.id, epoch, Change(ChangeKind.PROMOTE, new.id)
             )
 
+    def _oversight_wishes(self, process):
+        ledger = process.replica.ledger
+        number = ledger.last_restore.number + 1
+        if number <= len(self.sources) and process.has(source := self.sources[number - 1]):
+            expelled = self.leaver.id if self.leaver and number == 1 else NOBODY
+            yield Change(ChangeKind.RESTORE, expelled, term=number, height=source)
+        if not self.accused or (accused := self.accused.id) not in ledger.members:
+            return
+        if self._readmits and accused in ledger.oversight.suspended:
+            yield Change(ChangeKind.ADMIT, accused)
+        if self._objects and accused not in self.auditor.suspended_at:
+            yield Change(ChangeKind.SUSPEND, accused, term=ledger.oversight.term)
+
+    async def _restore(self):
+        plan, auditor = self.plan, self.auditor
+        keeper = self.initial_members[0]
+
+        def trained():
+            stored = sorted(keeper.disk.checkpoints)
+            return [at for at in stored if auditor.outcomes[at].root != auditor.outcomes[0].root]
+
+        for number in range(1, plan.restores + 1):
+            await asyncio.sleep(self.chance.uniform(0.3, 0.8) * plan.chaos_s / plan.restores)
+            # Otherwise most restores would return to the initial weights.
+            if self.chance.random() < 0.8:
+                await self._watch(lambda: len(trained()) > 1 or self.is_calm)
+            self.sources.append(self.chance.choice(trained()[-3:] or [0]))
+            await self._watch(lambda number=number: number in auditor.decided_restores)
+            self.start(self._disturb_restore())
+
+    async def _watch(self, holds):
+        while not holds():  # noqa: ASYNC110 - nothing signals these conditions
+            await asyncio.sleep(LOOK_S / 10)
+
+    def _is_chaotic(self):
+        """The chaos lasts up to twice as long while a restore has yet to be carried out."""
+        is_restored = self.auditor.restored.number == self.plan.restores
+        return self.time.now < self.plan.chaos_s * (1 if is_restored else 2)
+
+    async def _disturb_restore(self):
+        """Random faults would rarely hit the short time between a decision and its checkpoint."""
+        for _ in range(3):
+            await asyncio.sleep(self.chance.uniform(0, 2 * LOOK_S))
+            machine = self.chance.choice([*self.machines.values()])
+            if self.happens(0.4):
+                self.counts["crashes in a restore"] += 1
+                self.crash(machine)
+            elif self.happens(0.3):
+                self.counts["partitions in a restore"] += 1
+                self.network.cut_off([machine])
+                self._healed_at = self.later()
+
+    async def _suspend(self):
+        await asyncio.sleep(self.chance.uniform(0, self.plan.chaos_s / 2))
+        self._objects = True
+        await asyncio.sleep(self.chance.uniform(0, self.plan.chaos_s / 2))
+        self._readmits = self.plan.readmits
+
     def _signed(self, machine, unsigned):
         signature = machine.identity.sign(unsigned.signed_bytes(self.id))
         return operation_bytes(replace(unsigned, signature=signature))
 
     async def _change_members(self):
-        await asyncio.sleep(self.chance.uniform(0, self.plan.chaos_s))
+        # Restores and suspensions choose their own times.
+        latest_s = self.plan.chaos_s / (3 if self.plan.has_oversight else 1)
+        await asyncio.sleep(self.chance.uniform(0, latest_s))
         while True:
             for process in self.processes():
                 for operation in self._wishes(process):
@@ -144,7 +208,11 @@ class Schedule(Mesh):
     async def story(self):
         auditor, odd = self.auditor, self.initial_members[-1]
         self.start(self._change_members())
-        while self.time.now < self.plan.chaos_s:
+        if self.plan.restores:
+            self.start(self._restore())
+        if self.plan.suspends:
+            self.start(self._suspend())
+        while self._is_chaotic():
             self._disturb()
             await asyncio.sleep(LOOK_S)
         self.is_calm = True
@@ -152,10 +220,14 @@ class Schedule(Mesh):
         if len(self.machines) == len(self.initial_members) == 4 and not self.leaver:
             await self._without_quorum()
         staying = await self._until_all("members change", self._has_changed)
+        if self.plan.has_oversight:
+            staying = await self._until_all("decisions are carried out", self._is_carried_out)
         made, height = {each: each.sequence for each in staying}, auditor.height
         trainings = {each: each.machine.trainings for each in staying}
 
         def is_heard(each):
+            if each.me not in each.replica.ledger.contributors:
+                return True
             if self.plan.strategy:
                 return max(auditor.counted[each.me], default=-1) >= trainings[each]
             if self.plan.masked:
@@ -181,9 +253,12 @@ class Schedule(Mesh):
             ),
         )
         for each in await self._until_all("all hold the same", self._is_settled):
-            assert odd.odd or not each.replica.ledger.evictions(), "an honest member is evicted"
+            expelled = {self.leaver.id} if self.leaver and self.plan.restores else set()
+            evicted = each.replica.ledger.evictions().keys()
+            assert odd.odd or evicted == expelled, "an honest member is evicted"
             if self.plan.strategy or not self.plan.masked:
                 auditor.account_for_deltas(each)
+        auditor.account_for_suspensions()
 
     async def _without_quorum(self):
         """Two members exchange all their deltas even while no cut can name them."""
@@ -205,6 +280,14 @@ class Schedule(Mesh):
         replica = process.replica
         return not any(self._wishes(process)) and set(replica.validators.keys) == set(
             replica.ledger.coming_validators()
+        )
+
+    def _is_carried_out(self, process):
+        terms, ledger = process.model.terms, process.replica.ledger
+        return (
+            terms.restored.number == self.plan.restores
+            and terms.members == ledger.contributors.keys()
+            and self._has_changed(process)
         )
 
     def _is_settled(self, process):
