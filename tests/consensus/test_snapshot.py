@@ -21,11 +21,13 @@ from shoal.consensus.ledger.ledger import (
     split_snapshot,
 )
 from shoal.consensus.ledger.members import MemberRecord
+from shoal.consensus.ledger.oversight import FORMER_MAX, OBJECTIONS_MAX, Oversight, Suspension
 from shoal.consensus.ledger.records import ADDRESS_BYTES_MAX
 from shoal.consensus.ledger.validators import INTERVAL_MAX
 from shoal.consensus.ledger.votes import VoteKind
 from shoal.consensus.pbft.messages import MESSAGE_BYTES_MAX, Stability, encode
 from shoal.consensus.quorum import VALIDATORS_MAX
+from shoal.node.network.link_messages import CONSENSUS_BYTES_MAX
 from tests.consensus.mesh import MESH_ID, Mesh
 
 MESH = Mesh(4)
@@ -137,6 +139,11 @@ def test_a_full_ledger_fits_where_it_has_to() -> None:
     ledger.next_parameters = bytes(EPOCH_PARAMETERS_BYTES_MAX)
     ledger.approvals = dict.fromkeys(names(VALIDATORS_MAX), tuple(names(OPEN_CHANGES_MAX)))
     ledger.admissions = Admissions(Approval.LIMITED, {}, dict.fromkeys(names(APPROVED_MAX)))
+    ledger.oversight = Oversight(
+        clean=dict.fromkeys(names(MEMBERS_MAX + FORMER_MAX), 1),
+        objections={(each, each): 1 for each in names(OBJECTIONS_MAX)},
+        suspended=dict.fromkeys(names(MEMBERS_MAX), Suspension(3, 1, 1)),
+    )
     snapshot = ledger.snapshot()
     assert len(snapshot) <= LEDGER_BYTES_MAX
     assert Ledger.restore(snapshot).snapshot() == snapshot
@@ -144,4 +151,4 @@ def test_a_full_ledger_fits_where_it_has_to() -> None:
     stable = Certificate(
         VoteKind.STABLE, 0, 0, 4, bytes(32), tuple(range(VALIDATORS_MAX)), signatures
     )
-    assert len(encode(Stability(stable, snapshot))) <= MESSAGE_BYTES_MAX
+    assert len(encode(Stability(stable, snapshot))) <= MESSAGE_BYTES_MAX <= CONSENSUS_BYTES_MAX

@@ -25,6 +25,7 @@ from shoal.gossip.weighting.delta_terms import (
     MEMBERS_MAX,
     TERMS_BYTES_MAX,
     DeltaTerms,
+    Restored,
     Stage,
     clip_scales,
     contribution_of,
@@ -262,6 +263,7 @@ def test_the_largest_parameters_fit_a_checkpoint_record() -> None:
     largest = DeltaTerms(
         1, 1.0, weights, (1.0,) * TENSORS_MAX, 4096, 0, trust, 0, Stage(1, 2, 3, 4), rounds=5
     )
+    largest = replace(largest, restored=Restored(1, 0, 1))
     assert len(largest.to_bytes()) == TERMS_BYTES_MAX <= 64 * 1024
     assert DeltaTerms.from_bytes(largest.to_bytes()) == largest
     with pytest.raises(GossipError):
@@ -310,3 +312,22 @@ def test_whatever_is_accepted_has_one_encoding(position: int, value: int) -> Non
     except GossipError:
         return
     assert parameters.to_bytes() == data
+
+
+@pytest.mark.parametrize("stage", [None, Stage(0, 0, 0, 0), Stage(1, 2, 3, 4, 5)])
+@pytest.mark.parametrize("rounds", [None, 0, 7])
+@pytest.mark.parametrize("restored", [Restored(), Restored(1, 0, 1), Restored(2, 3, 9)])
+def test_each_combination_of_optional_parts_is_decoded(stage, rounds, restored) -> None:
+    terms = replace(epoch(9, 4), stage=stage, rounds=rounds, restored=restored)
+    data = terms.to_bytes()
+    assert DeltaTerms.from_bytes(data) == terms
+    for damaged in (data[:-1], data + b"\0"):
+        with pytest.raises(GossipError):
+            DeltaTerms.from_bytes(damaged)
+
+
+@pytest.mark.parametrize("restored", [(0, 1, 2), (1, 2, 2), (1, 2, 10), (1, 0, 0), (0, 0, 0)])
+def test_an_impossible_or_needlessly_encoded_restore_is_refused(restored) -> None:
+    with pytest.raises(GossipError) as refusal:
+        DeltaTerms.from_bytes(epoch(9, 4).to_bytes() + pack(">QQQ", *restored))
+    assert refusal.value.reason == "bad-parameters"
