@@ -102,7 +102,7 @@ class Simulation:
 
     def _judge(
         self, judge: int, weights: Matrix, others: dict[bytes, Matrix], height: int
-    ) -> screening.Evidence:
+    ) -> screening.Results:
         train, (features, targets) = self._parts[judge]
         counts = np.bincount([*train.targets, *targets], minlength=self._labels).tolist()
 

@@ -1,6 +1,6 @@
 """How one member judges the updates that the others contributed to a checkpoint. Pure.
 
-There are three tests, each of which returns the harmful members with a sentence of evidence:
+There are three tests, each of which returns a result for the members that it does not clear:
 
     by_loss        the member's validation loss with and without a part of each contribution
     by_size        in exact rounds, an update that is larger than any before by orders of magnitude
@@ -10,6 +10,7 @@ Members with different data always work against each other a little. So each tes
 with the others, of which fewer than a third may be harmful too (docs/adr/0048).
 """
 
+import math
 from collections.abc import Iterable, Mapping
 from statistics import median
 from typing import NamedTuple
@@ -20,15 +21,25 @@ REMOVED_SHARE = 0.25
 LOSS_SHARE, LOSS_MIN = 0.025, 0.01
 # A harmful member does this many times the harm of an ordinary one.
 OUTLIER = 3
+# Beyond these, one result suffices. The next checkpoint may be so bad that no test works on it.
+GRAVE_SHARE, GRAVE_MIN, GRAVE_OUTLIER = 0.1, 0.1, 10
 SIZE_FACTOR = 1000
 # Later on, every member that differs from the others opposes them.
 DIRECTION_ROUNDS = 4
 # The cosine at which the others clearly agree, and the share of it by which a member opposes them.
 AGREEMENT_MIN, OPPOSED_SHARE = 0.1, 0.75
-# The harmful results in a row that make a member object.
+# A member objects after this many harmful results, if no result between them was harmless.
 STRIKES = 2
 
-Evidence = dict[bytes, str]
+
+class Result(NamedTuple):
+    """The strikes of one test, which are 0 if it is inconclusive, and a sentence of evidence."""
+
+    strikes: int
+    evidence: str
+
+
+Results = dict[bytes, Result]
 
 
 class Effect(NamedTuple):
@@ -44,44 +55,56 @@ def _ordinary(values: Iterable[float], members: int) -> float:
     return ranked[min(max(1, (members - 1) // 3), len(ranked) - 1)]
 
 
-def by_loss(loss: float, effects: Mapping[bytes, Effect], members: int, height: int) -> Evidence:
+def by_loss(loss: float, effects: Mapping[bytes, Effect], members: int, height: int) -> Results:
     """Judge the other members by this node's loss at a checkpoint, in a mesh of this size."""
     usual = median(each.norm for each in effects.values()) or 1.0
     # A member with more data has a larger effect, which alone must not make it an outlier.
     harms = {n: (loss - each.loss) / max(1.0, each.norm / usual) for n, each in effects.items()}
-    limit = OUTLIER * max(0.0, _ordinary(harms.values(), members))
-    return {
-        member: f"this node's validation loss at checkpoint {height} is {loss:.3g}, but "
-        f"{each.loss:.3g} without a quarter of that member's latest updates"
-        for member, each in effects.items()
-        if harms[member] > limit and loss - each.loss > max(LOSS_MIN, LOSS_SHARE * abs(loss))
-    }
+    ordinary, results = max(0.0, _ordinary(harms.values(), members)), {}
+    for member, each in effects.items():
+        harm, ratio = loss - each.loss, harms[member] / (ordinary or math.ulp(1))
+        if ratio <= 1:
+            continue
+        is_grave = ratio > GRAVE_OUTLIER and harm > max(GRAVE_MIN, GRAVE_SHARE * abs(loss))
+        is_harmful = ratio > OUTLIER and harm > max(LOSS_MIN, LOSS_SHARE * abs(loss))
+        results[member] = Result(
+            STRIKES if is_grave else int(is_harmful),
+            f"this node's validation loss at checkpoint {height} is {loss:.3g}, but "
+            f"{each.loss:.3g} without a quarter of that member's latest updates",
+        )
+    return results
 
 
-def by_size(norms: Mapping[bytes, float], largest: Mapping[bytes, float], height: int) -> Evidence:
+def by_size(norms: Mapping[bytes, float], largest: Mapping[bytes, float], height: int) -> Results:
     """Judge the updates of a round by their norms. `largest` has each member's largest so far."""
     usual = _ordinary(largest.values(), len(largest))
     return {
-        member: f"its update in checkpoint {height} has the norm {norm:.3g}, whereas the usual "
-        f"ones are below {usual:.3g}"
+        member: Result(
+            STRIKES,
+            f"its update in checkpoint {height} has the norm {norm:.3g}, whereas the usual ones "
+            f"are below {usual:.3g}",
+        )
         for member, norm in norms.items()
         if norm > SIZE_FACTOR * usual > 0
     }
 
 
-def by_direction(cosines: Mapping[bytes, float], members: int, height: int) -> Evidence:
+def by_direction(cosines: Mapping[bytes, float], members: int, height: int) -> Results:
     """Judge the other members by the cosine between their updates and this node's."""
     usual = -_ordinary((-each for each in cosines.values()), members)
     return {
-        member: f"its update in checkpoint {height} opposes this node's (cosine {cosine:.2f}), "
-        f"whereas the other members' agree with it ({usual:.2f} or more)"
+        member: Result(
+            1,
+            f"its update in checkpoint {height} opposes this node's (cosine {cosine:.2f}), "
+            f"whereas the other members' agree with it ({usual:.2f} or more)",
+        )
         for member, cosine in cosines.items()
         if usual >= AGREEMENT_MIN and cosine < -OPPOSED_SHARE * usual
     }
 
 
 class Finding(NamedTuple):
-    """A member's harmful results in a row. `clean` is the checkpoint before the first of them."""
+    """A member's strikes so far. `clean` is the checkpoint before the first of them."""
 
     strikes: int
     clean: int
@@ -89,12 +112,13 @@ class Finding(NamedTuple):
 
 
 def with_results(
-    findings: Mapping[bytes, Finding], tested: Iterable[bytes], harmful: Evidence, height: int
+    findings: Mapping[bytes, Finding], tested: Iterable[bytes], results: Results, height: int
 ) -> dict[bytes, Finding]:
     """Return the findings of one test after a further checkpoint. A harmless result clears them."""
-    cleared = {*tested}
-    result = {member: each for member, each in findings.items() if member not in cleared}
-    for member, evidence in harmful.items():
-        strikes, clean, _ = findings.get(member, Finding(0, height - 1, ""))
-        result[member] = Finding(strikes + 1, clean, evidence)
-    return result
+    cleared = {*tested} - results.keys()
+    after = {member: each for member, each in findings.items() if member not in cleared}
+    for member, result in results.items():
+        if result.strikes:
+            strikes, clean, _ = findings.get(member, Finding(0, height - 1, ""))
+            after[member] = Finding(strikes + result.strikes, clean, result.evidence)
+    return after

@@ -23,7 +23,7 @@ from shoal.gossip.delta import DeltaReference
 from shoal.gossip.relay.delta_index import DeltaIndex
 from shoal.gossip.rule.exact import ExactTally
 from shoal.gossip.weighting import screening as tests
-from shoal.gossip.weighting.screening import STRIKES, Effect, Evidence, Finding
+from shoal.gossip.weighting.screening import STRIKES, Effect, Finding, Results
 from shoal.node.common.signals import Watch
 from shoal.node.daemon.status import NodeState
 from shoal.node.daemon.trainer import TrainerProcess, TrainingFailed
@@ -39,6 +39,8 @@ TIME_SHARE = 0.1
 MEMBERS_MAX = 6
 # After an update of absurd size, training waits this long for the other members' objections.
 HOLD_S = 10.0
+# The most checkpoints that are skipped after a loss could not be measured.
+PAUSE_MAX = 64
 LOSS, SIZE, DIRECTION = "loss", "size", "direction"
 
 
@@ -74,7 +76,7 @@ class Screening:
             DIRECTION: asyncio.Queue(tests.DIRECTION_ROUNDS),
         }
         self._largest: dict[bytes, float] = {}
-        self._sized = self._testing = 0
+        self._sized = self._testing = self._pause = self._resumes_at = 0
         self._spent_s = self._held_until = 0.0
         self._suspended: Collection[bytes] = ()
 
@@ -106,14 +108,11 @@ class Screening:
             for member, length in tally.norms.items():
                 self._largest[member] = max(length, self._largest.get(member, 0.0))
             self._largest = {n: it for n, it in self._largest.items() if n in tally.terms.members}
-            others = {n: it for n, it in tally.norms.items() if n != self._state.node_id}
-            enough = len(self._largest) > JUDGES_MIN
-            if enough and (harmful := tests.by_size(others, self._largest, height)):
-                self._findings[SIZE] = {
-                    n: Finding(STRIKES, height - 1, evidence) for n, evidence in harmful.items()
-                }
+            is_comparable = len(self._largest) > JUDGES_MIN
+            if is_comparable and (results := tests.by_size(tally.norms, self._largest, height)):
                 self._held_until = time.monotonic() + HOLD_S
-                self._report(harmful)
+                results.pop(self._state.node_id, None)
+                self._record(SIZE, (), results, height)
         return time.monotonic() < self._held_until
 
     def on_checkpoint(self, found: CertifiedCheckpoint) -> None:
@@ -128,7 +127,8 @@ class Screening:
         is_early = 0 < (found.terms.rounds or 0) <= tests.DIRECTION_ROUNDS
         if is_early and state.trainer.ready.get("is_program") and state.node_id in cut.deltas:
             self._queue(DIRECTION, cut)
-        if self._suspects() or self._spent_s <= TIME_SHARE * state.facts.computing_seconds:
+        is_affordable = self._spent_s <= TIME_SHARE * state.facts.computing_seconds
+        if found.height >= self._resumes_at and (is_affordable or self._suspects()):
             self._queue(LOSS, cut)
 
     def _queue(self, test: str, cut: _Cut) -> None:
@@ -153,7 +153,7 @@ class Screening:
                 self._object()
 
     async def _keep_testing(
-        self, test: str, judge: Callable[[_Cut, Sequence[bytes]], Awaitable[Evidence | None]]
+        self, test: str, judge: Callable[[_Cut, Sequence[bytes]], Awaitable[Results | None]]
     ) -> None:
         while True:
             cut = await self._due[test].get()
@@ -163,18 +163,20 @@ class Screening:
             if cut.height < self._state.model.terms.restored.height:
                 continue
             with suppress(TrainingFailed):
-                if (harmful := await judge(cut, members)) is not None:
-                    found = self._findings[test]
-                    self._findings[test] = tests.with_results(found, members, harmful, cut.height)
-                    self._report(harmful)
+                if (results := await judge(cut, members)) is not None:
+                    self._record(test, members, results, cut.height)
 
-    async def _by_loss(self, cut: _Cut, members: Sequence[bytes]) -> Evidence | None:
+    async def _by_loss(self, cut: _Cut, members: Sequence[bytes]) -> Results | None:
         trainer = self._state.trainer
         assert trainer is not None, "only a node that trains queues a test"
         self._testing = cut.height
         try:
             if (loss := await self._loss(trainer, cut, None)) is None:
+                # Most programs cannot evaluate, so they are asked ever more rarely.
+                self._pause = min(2 * self._pause or 1, PAUSE_MAX)
+                self._resumes_at = cut.height + self._pause
                 return None
+            self._pause = 0
             effects = {}
             for member in members:
                 began = time.perf_counter()
@@ -199,7 +201,7 @@ class Screening:
         self._spent_s += seconds
         return loss
 
-    async def _by_direction(self, cut: _Cut, members: Sequence[bytes]) -> Evidence | None:
+    async def _by_direction(self, cut: _Cut, members: Sequence[bytes]) -> Results | None:
         if (own := await cut.step(self._state.node_id)) is None:
             return None
         cosines = {}
@@ -209,9 +211,11 @@ class Screening:
             cosines[member] = await asyncio.to_thread(partial(_cosine, own, step))
         return tests.by_direction(cosines, len(cut.deltas), cut.height)
 
-    def _report(self, harmful: Evidence) -> None:
-        for member, evidence in harmful.items():
-            log.warning("member.harmful", member=short(member), evidence=evidence)
+    def _record(self, test: str, tested: Sequence[bytes], results: Results, height: int) -> None:
+        self._findings[test] = tests.with_results(self._findings[test], tested, results, height)
+        for member, (strikes, evidence) in results.items():
+            if strikes:
+                log.warning("member.harmful", member=short(member), evidence=evidence)
         self._object()
 
     def _object(self) -> None:

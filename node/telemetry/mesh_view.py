@@ -8,15 +8,14 @@ most of them have. The last status of a node that no longer responds is shown, b
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import combinations
+from itertools import combinations, islice
 from math import isfinite
-from itertools import islice
 from statistics import fmean
 from typing import Any
 
 from shoal.node.common.terminal import printable
-from shoal.node.telemetry.learning_state import metrics_state
 from shoal.node.telemetry.harm_text import harm_lines
+from shoal.node.telemetry.learning_state import metrics_state
 from shoal.node.telemetry.mesh_state import mesh_state
 from shoal.node.telemetry.status_client import CheckpointReply, PeerReply, StatusReply
 from shoal.node.telemetry.validation_text import (

@@ -4,13 +4,16 @@ import pytest
 
 from shoal.gossip.weighting.screening import (
     AGREEMENT_MIN,
+    GRAVE_MIN,
     LOSS_MIN,
     LOSS_SHARE,
     OPPOSED_SHARE,
     OUTLIER,
     SIZE_FACTOR,
+    STRIKES,
     Effect,
     Finding,
+    Result,
     by_direction,
     by_loss,
     by_size,
@@ -31,7 +34,7 @@ def named(values):
 def harmful(*harms, loss=LOSS, first_norm=1.0):
     """The verdict of one more member on those whose updates have added these amounts of loss."""
     effects = {n: Effect(loss - h, first_norm if n == A else 1.0) for n, h in named(harms).items()}
-    return {*by_loss(loss, effects, len(harms) + 1, 7)}
+    return {n for n, each in by_loss(loss, effects, len(harms) + 1, 7).items() if each.strikes}
 
 
 @pytest.mark.parametrize(("loss", "least"), [(LOSS, HARM), (-LOSS, HARM), (0.0, LOSS_MIN)])
@@ -83,8 +86,14 @@ def test_a_node_that_opposes_all_others_accuses_nobody():
     assert not by_direction(named([-1.0] * 3), 4, 7)
 
 
-def test_strikes_count_in_a_row_and_only_a_harmless_result_clears_them():
-    found = with_results({}, [A, B, C], {A: "first", B: "first", C: "first"}, 5)
-    found = with_results(found, [A, B], {A: "second"}, 6)
-    assert found == {A: Finding(2, 4, "second"), C: Finding(1, 4, "first")}
-    assert with_results(found, [B], {B: "again"}, 7)[B] == Finding(1, 6, "again")
+def test_one_grave_result_suffices():
+    effects = named([Effect(GRAVE_MIN * each, 1.0) for each in (0, 2, 2)])
+    assert by_loss(2 * GRAVE_MIN, effects, 4, 7)[A].strikes == STRIKES
+
+
+def test_strikes_add_up_until_a_harmless_result_clears_them():
+    found = with_results({}, [A, B, C, D], named([Result(1, "first")] * 4), 5)
+    found = with_results(found, [A, B, D], {A: Result(1, "second"), D: Result(0, "unclear")}, 6)
+    first = Finding(1, 4, "first")
+    assert found == {A: Finding(2, 4, "second"), C: first, D: first}
+    assert with_results(found, [B], {B: Result(1, "again")}, 7)[B] == Finding(1, 6, "again")
