@@ -136,7 +136,7 @@ class Trial:
         )  # fmt: skip
         running = self._run()
         with ThreadPoolExecutor(len(self._parts)) as pool:
-            programs = [*map(partial(pool.submit, self._program), range(len(self._parts)))]
+            programs = [pool.submit(self._program, index) for index in range(len(self._parts))]
             mesh.wait(lambda: bool((mesh.status(running) or {}).get("run", {}).get("done")))
             for each in programs[:4]:
                 each.result()
@@ -150,7 +150,7 @@ class Trial:
         factor = faults.FACTORS.get(self._fault, 1.0) if index == 4 else 1.0
         random = np.random.default_rng([self._key["seed"], index])
         measure: Any = self._key["row"] == "program" and (lambda it: validation.loss(it["w"]))
-        options = {"measure": measure or None, "dataset_size": len(train.targets)}
+        options: dict[str, Any] = {"measure": measure or None, "dataset_size": len(train.targets)}
         # A suspended program gets an error.
         with (
             suppress(*[ValueError] * (index == 4)),

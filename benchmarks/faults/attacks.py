@@ -12,6 +12,7 @@ Sources: ALIE (Baruch et al., 2019, arXiv:1902.06156); Min-Max (Shejwalkar and H
 import argparse
 from collections import Counter
 from collections.abc import Callable, Sequence
+from functools import partial
 from itertools import product
 from pathlib import Path
 from statistics import fmean
@@ -119,6 +120,10 @@ class Simulation:
         return screening.by_loss(loss(weights), effects, len(others) + 1, height)
 
 
+def _attacked(attack: Attack, strength: float, honest: Matrix) -> Matrix:
+    return attack(honest, strength)
+
+
 def main() -> None:
     """Print a table."""
     parser = argparse.ArgumentParser(description=__doc__)
@@ -141,7 +146,7 @@ def main() -> None:
         def accuracy(attack: Attack | None, strength: float, *, screens: bool) -> float:
             nonlocal wrong
             count = attackers if attack else 0  # noqa: B023 - it is called in this iteration
-            send = attack and (lambda steps: attack(steps, strength))
+            send = None if attack is None else partial(_attacked, attack, strength)
             results = [each.run(send, count, screens=screens) for each in runs]  # noqa: B023
             wrong += sum(is_wrong for _, is_wrong in results)
             return 100 * fmean(test.accuracy(weights) for weights, _ in results)
