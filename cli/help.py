@@ -36,6 +36,7 @@ PURPOSES: Mapping[str, Sequence[str]] = {
         "promote",
         "demote",
         "expel",
+        "restore",
         "replace",
         "leave",
         "parameters",

@@ -34,7 +34,7 @@ from shoal.node.storage.checkpoints import model_file
 log = structlog.get_logger()
 
 # The share of the training time that tests may take while no member is suspected.
-TIME_SHARE = 0.1
+TIME_SHARE, PROGRAM_ALLOWANCE_S = 0.1, 2.0
 # One test covers this many members, besides any suspects.
 MEMBERS_MAX = 6
 # After an update of absurd size, training waits this long for the other members' objections.
@@ -127,9 +127,17 @@ class Screening:
         is_early = 0 < (found.terms.rounds or 0) <= tests.DIRECTION_ROUNDS
         if is_early and state.trainer.ready.get("is_program") and state.node_id in cut.deltas:
             self._queue(DIRECTION, cut)
-        is_affordable = self._spent_s <= TIME_SHARE * state.facts.computing_seconds
-        if found.height >= self._resumes_at and (is_affordable or self._suspects()):
+        if found.height >= self._resumes_at and (self._is_affordable or self._suspects()):
             self._queue(LOSS, cut)
+
+    @property
+    def _is_affordable(self) -> bool:
+        facts = self._state.facts
+        if not self._state.settings.train.program:
+            return self._spent_s <= TIME_SHARE * facts.computing_seconds
+        # A small program spends most of its time waiting, and its whole run may take seconds.
+        elapsed_s = asyncio.get_running_loop().time() - facts.began_at
+        return self._spent_s <= PROGRAM_ALLOWANCE_S + TIME_SHARE * elapsed_s
 
     def _queue(self, test: str, cut: _Cut) -> None:
         if self._due[test].full():

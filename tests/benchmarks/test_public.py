@@ -227,11 +227,10 @@ def test_fedavg_with_one_step_rounds_is_damped_if_that_validates_better(experime
     assert Baselines(experiment, results).fedavg("label", 0)["damped"]
 
 
-def test_the_cpu_time_of_a_command_includes_its_children(tmp_path, monkeypatch):
+def test_the_cpu_time_of_a_command_includes_its_children(tmp_path):
     child = "import time\nwhile time.process_time() < 0.3: pass"
     parent = f"import subprocess, sys; subprocess.run([sys.executable, '-c', {child!r}])"
-    monkeypatch.setattr(processes, "SHOAL", (sys.executable, "-c", parent))
-    process = processes.Process(tmp_path / "log")
+    process = processes.Process(tmp_path / "log", program=(sys.executable, "-c", parent))
     while process.is_running():
         time.sleep(0.05)
     assert process.cpu_s >= 0.3

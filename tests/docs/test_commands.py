@@ -40,6 +40,10 @@ ELSEWHERE = {
         ),
         "needs a lost node; tests/node/test_replacing.py",
     ),
+    **dict.fromkeys(
+        ("shoal restore runs/mesh/node0 3", "shoal expel runs/mesh/node0 3f2a --restore"),
+        "other pages need this mesh's checkpoints; tests/integration/test_harmful_members.py",
+    ),
     "docker compose up --build --detach": "needs a container engine; make compose-test",
     "docker compose exec node0 shoal status": "needs a container engine; make compose-test",
     'with shoal.join_training("runs/lab/node0", model) as mesh:': (
