@@ -182,9 +182,10 @@ DISCLOSURES = (
     ),
     Disclosure(
         "losses and metrics",
-        "on training and validation data",
+        "on training and validation data, and objections to harmful members",
         Mode.PLAIN,
         {
+            "ledger": "objections",
             "status": "best_height",
             # Other members wait for the scores of a node that reports `shard_tokens` here.
             "status.training": "loss residual_norm metrics_height shard_tokens",
@@ -199,13 +200,6 @@ DISCLOSURES = (
             "status.scores.metrics": _METRIC,
             "status.scores.other_labels": "correct predicted references",
         },
-        (SHARE_METRICS,),
-    ),
-    Disclosure(
-        "objections",
-        "which members' updates seem harmful on its data",
-        Mode.PLAIN,
-        {"ledger": "objections"},
         (SHARE_METRICS,),
     ),
     Disclosure(

@@ -230,7 +230,7 @@ def parameters_of(mesh: dict[str, object]) -> MeshParameters:
 
 def test_a_presets_mesh_table_becomes_the_meshs_parameters() -> None:
     parameters = parameters_of({"local_steps": 32})
-    assert parameters == MeshParameters(local_steps=32)
+    assert parameters == MeshParameters(local_steps=32, screening=True)
 
 
 @pytest.mark.parametrize(

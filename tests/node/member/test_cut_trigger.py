@@ -33,6 +33,7 @@ def first_due(monkeypatch):
         model.mesh_now.round_wait_s, model.tally.awaited.return_value = wait_s, awaited
         model.tally.cuts_freely = not awaited
         ledger, validators = Mock(members=members, height=0), Mock(keys=members, quorum=1)
+        ledger.contributors, ledger.last_restore.number, model.terms.restored.number = members, 0, 0
         run, due = Procedures(), []
         run.start(
             cut_trigger.watch_for_cuts(

@@ -65,7 +65,7 @@ def test_a_higher_loss_after_the_warmup_counts_as_overfitting_only_at_the_end() 
     reply.checkpoints.add(height=2, tokens=200, held_out_loss=2.0)
     reply.best_height, reply.mesh_parameters.warmup_local_steps = 1, 4
     assert "overfitting" not in best_state(reply)
-    reply.run.done = True
+    reply.run.done, reply.training.loss = True, 0.5
     assert "overfitting" in best_state(reply)
 
 
