@@ -21,15 +21,17 @@ REMOVED_SHARE = 0.25
 LOSS_SHARE, LOSS_MIN = 0.025, 0.01
 # A harmful member does this many times the harm of an ordinary one.
 OUTLIER = 3
-# Beyond these, one result suffices. The next checkpoint may be so bad that no test works on it.
-GRAVE_SHARE, GRAVE_MIN, GRAVE_OUTLIER = 0.1, 0.1, 10
+# For a stark outlier, grave harm counts double, because the next checkpoint may be so bad that no
+# test works on it. Slight harm counts half, since it adds up in a model that learns slowly.
+STARK_OUTLIER, GRAVE_SHARE, GRAVE_MIN, SLIGHT_SHARE = 10, 0.1, 0.1, 0.005
 SIZE_FACTOR = 1000
 # Later on, every member that differs from the others opposes them.
 DIRECTION_ROUNDS = 4
 # The cosine at which the others clearly agree, and the share of it by which a member opposes them.
 AGREEMENT_MIN, OPPOSED_SHARE = 0.1, 0.75
-# A member objects after this many harmful results, if no result between them was harmless.
-STRIKES = 2
+# The strikes of a harmful result, and those after which a member objects. A harmless result clears
+# them.
+HARMFUL, STRIKES = 2, 4
 
 
 class Result(NamedTuple):
@@ -61,14 +63,18 @@ def by_loss(loss: float, effects: Mapping[bytes, Effect], members: int, height: 
     # A member with more data has a larger effect, which alone must not make it an outlier.
     harms = {n: (loss - each.loss) / max(1.0, each.norm / usual) for n, each in effects.items()}
     ordinary, results = max(0.0, _ordinary(harms.values(), members)), {}
+    benefit = -median(harms.values())
     for member, each in effects.items():
         harm, ratio = loss - each.loss, harms[member] / (ordinary or math.ulp(1))
         if ratio <= 1:
             continue
-        is_grave = ratio > GRAVE_OUTLIER and harm > max(GRAVE_MIN, GRAVE_SHARE * abs(loss))
-        is_harmful = ratio > OUTLIER and harm > max(LOSS_MIN, LOSS_SHARE * abs(loss))
+        strikes = HARMFUL * (ratio > OUTLIER and harm > max(LOSS_MIN, LOSS_SHARE * abs(loss)))
+        if ratio > STARK_OUTLIER and harm > max(GRAVE_MIN, GRAVE_SHARE * abs(loss)):
+            strikes = STRIKES
+        elif ratio > STARK_OUTLIER and harm > max(LOSS_MIN, SLIGHT_SHARE * abs(loss), benefit / 2):
+            strikes = max(1, strikes)
         results[member] = Result(
-            STRIKES if is_grave else int(is_harmful),
+            strikes,
             f"this node's validation loss at checkpoint {height} is {loss:.3g}, but "
             f"{each.loss:.3g} without a quarter of that member's latest updates",
         )
@@ -94,7 +100,7 @@ def by_direction(cosines: Mapping[bytes, float], members: int, height: int) -> R
     usual = -_ordinary((-each for each in cosines.values()), members)
     return {
         member: Result(
-            1,
+            HARMFUL,
             f"its update in checkpoint {height} opposes this node's (cosine {cosine:.2f}), "
             f"whereas the other members' agree with it ({usual:.2f} or more)",
         )

@@ -1,5 +1,6 @@
 """The parts of a status about harmful members and restores."""
 
+from collections import Counter
 from collections.abc import Mapping
 
 from shoal.consensus.ledger.ledger import Ledger
@@ -14,11 +15,13 @@ HARMS_SHOWN = 64
 def harms(
     ledger: Ledger, findings: Mapping[bytes, Finding], names: Mapping[bytes, str]
 ) -> list[inspect_pb2.Harm]:
-    """Return the suspended members, and then those to which a member objects."""
+    """Return the suspended members, and then those to which this node or several object."""
     if (record := ledger.oversight) is None:
         return []
     own = (member for member, each in findings.items() if each.strikes >= STRIKES)
-    accused = sorted({*own, *(member for member, _ in record.objections)} & ledger.members.keys())
+    # One other member's objection may be chance, or slander.
+    counts = Counter(member for member, _ in record.objections)
+    accused = sorted({*own, *(each for each in counts if counts[each] > 1)} & ledger.members.keys())
     found = []
     for member in [*dict.fromkeys([*record.suspended, *accused])][:HARMS_SHOWN]:
         harm = inspect_pb2.Harm(

@@ -23,7 +23,7 @@ from shoal.gossip.delta import DeltaReference
 from shoal.gossip.relay.delta_index import DeltaIndex
 from shoal.gossip.rule.exact import ExactTally
 from shoal.gossip.weighting import screening as tests
-from shoal.gossip.weighting.screening import STRIKES, Effect, Finding, Results
+from shoal.gossip.weighting.screening import HARMFUL, STRIKES, Effect, Finding, Results
 from shoal.node.common.signals import Watch
 from shoal.node.daemon.status import NodeState
 from shoal.node.daemon.trainer import TrainerProcess, TrainingFailed
@@ -148,7 +148,8 @@ class Screening:
         """The members with a harmful result, or with an objection of another member."""
         ledger = self._state.member.replica.ledger
         accused = {each for each, _ in ledger.oversight.objections} if ledger.oversight else set()
-        return (accused | self.findings.keys()) & ledger.contributors.keys()
+        struck = {member for member, each in self.findings.items() if each.strikes >= HARMFUL}
+        return (accused | struck) & ledger.contributors.keys()
 
     async def run(self) -> None:
         """Work until cancelled."""
@@ -222,7 +223,7 @@ class Screening:
     def _record(self, test: str, tested: Sequence[bytes], results: Results, height: int) -> None:
         self._findings[test] = tests.with_results(self._findings[test], tested, results, height)
         for member, (strikes, evidence) in results.items():
-            if strikes:
+            if strikes and self._findings[test][member].strikes >= HARMFUL:
                 log.warning("member.harmful", member=short(member), evidence=evidence)
         self._object()
 

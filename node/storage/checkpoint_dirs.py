@@ -15,22 +15,12 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from shoal.node.common.errors import UserError
+from shoal.node.storage.checkpoint_heights import GGUF_WEIGHTS as GGUF_WEIGHTS
+from shoal.node.storage.checkpoint_heights import checkpoint_directories as checkpoint_directories
+from shoal.node.storage.checkpoint_heights import has_weights
 
-# The weights file of a model that `shoal compress` has quantised.
-GGUF_WEIGHTS = "model.gguf"
-_WEIGHTS = ("model.safetensors", "adapter_model.safetensors", GGUF_WEIGHTS)
 BEST, UNPACKED = "best", "unpacked"
 CERTIFICATE = "certificate.bin"
-
-
-def checkpoint_directories(node: Path) -> dict[int, Path]:
-    """All complete checkpoints in a node's directory by height, ascending."""
-    found = {
-        int(entry.name): entry
-        for entry in (node / "checkpoints").glob("*")
-        if entry.name.isascii() and entry.name.isdigit() and _has_weights(entry)
-    }
-    return dict(sorted(found.items()))
 
 
 def current_checkpoints(node: Path) -> dict[int, Path]:
@@ -48,11 +38,11 @@ def complete_checkpoint(directory: Path) -> Path:
     """
     place = directory.absolute()
     node, name = place.parent.parent, place.name
-    if place.parent.name not in ("checkpoints", "archive") or _has_weights(directory):
+    if place.parent.name not in ("checkpoints", "archive") or has_weights(directory):
         return directory
     if not (name.isascii() and name.isdigit() and (node / "archive" / name).is_dir()):
         return directory
-    if _has_weights(node / UNPACKED / name):
+    if has_weights(node / UNPACKED / name):
         return node / UNPACKED / name
     # This is slow to import, and rarely needed.
     from shoal.node.storage.unpacking import unpack
@@ -70,7 +60,7 @@ def newest_checkpoint(directory: Path) -> Path:
 
     Raises UserError if there is none.
     """
-    if _has_weights(directory := complete_checkpoint(directory)):
+    if has_weights(directory := complete_checkpoint(directory)):
         # A running node may move the link `best` while the checkpoint is being read.
         return directory.resolve() if directory.is_symlink() else directory
     found = checkpoint_directories(directory)
@@ -112,9 +102,9 @@ def chosen_checkpoint(directory: Path) -> Path:
 
     Raises UserError if there is none.
     """
-    if not _has_weights(directory) and (height := best_height(directory)) is not None:
+    if not has_weights(directory) and (height := best_height(directory)) is not None:
         best = directory / "checkpoints" / str(height)
-        if _has_weights(best):
+        if has_weights(best):
             return best
     return newest_checkpoint(directory)
 
@@ -140,7 +130,7 @@ def kept(checkpoints: Sequence[Path]) -> Iterator[bool]:
         for each in checkpoints:
             with suppress(FileNotFoundError):
                 locks.enter_context(_locked(each, fcntl.LOCK_SH))
-        yield all(map(_has_weights, checkpoints))
+        yield all(map(has_weights, checkpoints))
 
 
 @contextmanager
@@ -170,7 +160,3 @@ def _locked(directory: Path, how: int) -> Iterator[None]:
         yield
     finally:
         os.close(descriptor)
-
-
-def _has_weights(directory: Path) -> bool:
-    return any((directory / name).is_file() for name in _WEIGHTS)

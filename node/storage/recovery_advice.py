@@ -5,7 +5,7 @@ from pathlib import Path
 from shoal.node.common.errors import UserError
 from shoal.node.identity.identity import Identity, short
 from shoal.node.identity.key_backup import KEY_NAME
-from shoal.node.storage.checkpoint_dirs import checkpoint_directories
+from shoal.node.storage.checkpoint_heights import checkpoint_directories
 
 
 def new_key(directory: Path) -> str:

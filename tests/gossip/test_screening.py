@@ -34,7 +34,7 @@ def named(values):
 def harmful(*harms, loss=LOSS, first_norm=1.0):
     """The verdict of one more member on those whose updates have added these amounts of loss."""
     effects = {n: Effect(loss - h, first_norm if n == A else 1.0) for n, h in named(harms).items()}
-    return {n for n, each in by_loss(loss, effects, len(harms) + 1, 7).items() if each.strikes}
+    return {n for n, each in by_loss(loss, effects, len(harms) + 1, 7).items() if each.strikes > 1}
 
 
 @pytest.mark.parametrize(("loss", "least"), [(LOSS, HARM), (-LOSS, HARM), (0.0, LOSS_MIN)])
@@ -84,6 +84,14 @@ def test_a_direction_is_harmful_only_if_the_others_clearly_agree(agreement, shar
 
 def test_a_node_that_opposes_all_others_accuses_nobody():
     assert not by_direction(named([-1.0] * 3), 4, 7)
+
+
+def test_slight_harm_counts_only_beside_what_the_others_gain():
+    def strikes(gain):
+        effects = named([Effect(LOSS - HARM / 2, 1.0), *[Effect(LOSS + gain, 1.0)] * 2])
+        return by_loss(LOSS, effects, 4, 7)[A].strikes
+
+    assert (strikes(HARM / 2), strikes(2 * HARM)) == (1, 0)
 
 
 def test_one_grave_result_suffices():

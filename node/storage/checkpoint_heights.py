@@ -1,0 +1,22 @@
+"""List the complete checkpoints of a node. checkpoint_dirs.py chooses among them."""
+
+from pathlib import Path
+
+# The weights file of a model that `shoal compress` has quantised.
+GGUF_WEIGHTS = "model.gguf"
+_WEIGHTS = ("model.safetensors", "adapter_model.safetensors", GGUF_WEIGHTS)
+
+
+def checkpoint_directories(node: Path) -> dict[int, Path]:
+    """All complete checkpoints in a node's directory by height, ascending."""
+    found = {
+        int(entry.name): entry
+        for entry in (node / "checkpoints").glob("*")
+        if entry.name.isascii() and entry.name.isdigit() and has_weights(entry)
+    }
+    return dict(sorted(found.items()))
+
+
+def has_weights(directory: Path) -> bool:
+    """Whether a directory contains a model."""
+    return any((directory / name).is_file() for name in _WEIGHTS)
