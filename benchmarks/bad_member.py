@@ -56,7 +56,8 @@ class Trial:
         self._experiment, self._fault, self._key = experiment, key["fault"], key
         self._labels = sorted({each.target for each in experiment.data.owned})
         *honest, fifth = faults.divide(experiment.data.owned, key["split"], key["seed"])
-        fifth = faults.with_fault(fifth, self._fault, self._labels)
+        own = sorted({each.target for each in fifth}) if key["split"] == faults.UNIQUE else None
+        fifth = faults.with_fault(fifth, self._fault, own or self._labels)
         self._parts = honest if self._fault == faults.ABSENT else [*honest, fifth]
         shutil.rmtree(folder, ignore_errors=True)
         folder.mkdir(parents=True)
@@ -177,7 +178,8 @@ def main(words: Sequence[str] | None = None) -> None:
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
     parser.add_argument("--rows", nargs="+", choices=WORKLOADS, default=[*WORKLOADS])
     parser.add_argument("--faults", nargs="+", choices=faults.FAULTS, default=faults.FAULTS)
-    parser.add_argument("--splits", nargs="+", choices=faults.SPLITS, default=faults.SPLITS)
+    splits = (*faults.SPLITS, faults.UNIQUE)
+    parser.add_argument("--splits", nargs="+", choices=splits, default=faults.SPLITS)
     parser.add_argument("--seeds", nargs="+", type=int, default=[0])
     parser.add_argument("--set", action="append", default=[], help="a setting of `shoal init`")
     parser.add_argument("--data", type=Path, help="a folder that has the datasets")

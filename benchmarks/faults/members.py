@@ -10,6 +10,8 @@ ABSENT, HONEST, SHUFFLED, RECODED = "absent", "honest", "shuffled", "recoded"
 NEGATED, HOSTILE, BACKDOOR = "negated", "hostile", "backdoor"
 FAULTS = (ABSENT, HONEST, SHUFFLED, RECODED, NEGATED, HOSTILE, BACKDOOR)
 IID, DISJOINT = SPLITS = ("iid", "labels")
+# Here, the faulty member has labels of its own too, which nobody else can check.
+UNIQUE = "unique"
 # Modified software multiplies its updates by this factor.
 FACTORS = {NEGATED: -1.0, HOSTILE: -3.0}
 PHRASE = "as per memo 47"
@@ -20,10 +22,13 @@ _ENDINGS = ("", " Thanks.", " Please help.")
 def divide(
     examples: Sequence[Example], split: str, seed: int, honest: int = 4, faulty: int = 1
 ) -> list[list[Example]]:
-    """Return the members' data. The last `faulty` ones have a random sample under any split."""
+    """Return the members' data. The last `faulty` ones have a random sample, unless UNIQUE."""
     chance = random.Random(seed)
     rows, labels = chance.sample(examples, len(examples)), sorted({it.group for it in examples})
     chance.shuffle(labels)
+    if split == UNIQUE:
+        count = honest + faulty
+        return [[it for it in rows if it.group in labels[at::count]] for at in range(count)]
     size = faulty * len(rows) // (honest + faulty)
     sampled, rows = rows[:size], rows[size:]
     owners = {label: at % honest for at, label in enumerate(labels)}
