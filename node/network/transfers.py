@@ -296,7 +296,11 @@ def _call(
     stub: "MeshAsyncStub", mesh_id: bytes, want: Want
 ) -> "grpc.aio.UnaryStreamCall[FetchRequest, Chunk]":
     """Fail at once if the peer is not connected, since other holders can be asked."""
-    return stub.Fetch(make_fetch(mesh_id, want))
+    try:
+        return stub.Fetch(make_fetch(mesh_id, want))
+    except grpc.aio.UsageError:
+        # The link's channel is closed when the peer disconnects, also between two calls.
+        raise FetchFailed("the connection has been closed") from None
 
 
 async def fetch_genesis(
