@@ -117,7 +117,9 @@ class Simulation:
             )
             for member, step in others.items()
         }
-        return screening.by_loss(loss(weights), effects, len(others) + 1, height)
+        return screening.by_loss(
+            loss(weights), effects, len(others) + 1, height, is_first=height == 1
+        )
 
 
 def _attacked(attack: Attack, strength: float, honest: Matrix) -> Matrix:

@@ -24,6 +24,8 @@ OUTLIER = 3
 # For a stark outlier, grave harm counts double, because the next checkpoint may be so bad that no
 # test works on it. Slight harm counts half, since it adds up in a model that learns slowly.
 STARK_OUTLIER, GRAVE_SHARE, GRAVE_MIN, SLIGHT_SHARE = 10, 0.1, 0.1, 0.005
+# At first, all honest updates help. Later ones overshoot, and hide moderate harm in that noise.
+FIRST_SHARE = 0.05
 SIZE_FACTOR = 1000
 # Later on, every member that differs from the others opposes them.
 DIRECTION_ROUNDS = 4
@@ -57,8 +59,18 @@ def _ordinary(values: Iterable[float], members: int) -> float:
     return ranked[min(max(1, (members - 1) // 3), len(ranked) - 1)]
 
 
-def by_loss(loss: float, effects: Mapping[bytes, Effect], members: int, height: int) -> Results:
-    """Judge the other members by this node's loss at a checkpoint, in a mesh of this size."""
+def by_loss(
+    loss: float,
+    effects: Mapping[bytes, Effect],
+    members: int,
+    height: int,
+    *,
+    is_first: bool = False,
+) -> Results:
+    """Judge the other members by this node's loss at a checkpoint, in a mesh of this size.
+
+    `is_first` says that the checkpoint is the first of the run.
+    """
     usual = median(each.norm for each in effects.values()) or 1.0
     # A member with more data has a larger effect, which alone must not make it an outlier.
     harms = {n: (loss - each.loss) / max(1.0, each.norm / usual) for n, each in effects.items()}
@@ -69,7 +81,8 @@ def by_loss(loss: float, effects: Mapping[bytes, Effect], members: int, height: 
         if ratio <= 1:
             continue
         strikes = HARMFUL * (ratio > OUTLIER and harm > max(LOSS_MIN, LOSS_SHARE * abs(loss)))
-        if ratio > STARK_OUTLIER and harm > max(GRAVE_MIN, GRAVE_SHARE * abs(loss)):
+        is_grave = ratio > STARK_OUTLIER and harm > max(GRAVE_MIN, GRAVE_SHARE * abs(loss))
+        if is_grave or (strikes and is_first and harm > FIRST_SHARE * abs(loss)):
             strikes = STRIKES
         elif ratio > STARK_OUTLIER and harm > max(LOSS_MIN, SLIGHT_SHARE * abs(loss), benefit / 2):
             strikes = max(1, strikes)

@@ -50,6 +50,7 @@ class _Cut:
     def __init__(self, state: NodeState, found: CertifiedCheckpoint) -> None:
         self.height, self._model = found.height, state.model
         self._base: DeltaIndex = state.model.base
+        self.is_first = not self._base.terms(self._base.height).tokens
         self.deltas: dict[bytes, list[DeltaReference]] = {}
         for each in found.cut:
             self.deltas.setdefault(each.member, []).append(each)
@@ -202,7 +203,7 @@ class Screening:
             short(n): [round(loss - it.loss, 4), round(it.norm, 3)] for n, it in effects.items()
         }
         log.info("members.screened", height=cut.height, loss=round(loss, 4), effects=shown)
-        return tests.by_loss(loss, effects, len(cut.deltas), cut.height)
+        return tests.by_loss(loss, effects, len(cut.deltas), cut.height, is_first=cut.is_first)
 
     async def _loss(self, trainer: TrainerProcess, cut: _Cut, step: Array | None) -> float | None:
         place = self._state.settings.node.directory / "checkpoints" / str(cut.height)

@@ -94,6 +94,12 @@ def test_slight_harm_counts_only_beside_what_the_others_gain():
     assert (strikes(HARM / 2), strikes(2 * HARM)) == (1, 0)
 
 
+def test_moderate_harm_suffices_only_at_the_first_checkpoint():
+    effects = named([Effect(LOSS - harm, 1.0) for harm in (3 * HARM, 0, 0)])
+    strikes = [by_loss(LOSS, effects, 4, 1, is_first=each)[A].strikes for each in (False, True)]
+    assert strikes[0] < strikes[1] == STRIKES
+
+
 def test_one_grave_result_suffices():
     effects = named([Effect(GRAVE_MIN * each, 1.0) for each in (0, 2, 2)])
     assert by_loss(2 * GRAVE_MIN, effects, 4, 7)[A].strikes == STRIKES
