@@ -17,7 +17,7 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 ROOT = Path(__file__).parent.parent
-CORE = {"proto", "compression", "gossip", "consensus", "recipe", "training"}
+CORE = {"proto", "compression", "gossip", "consensus", "recipe", "training", "analysis"}
 ALLOWED = {
     "proto": {"proto"},
     "compression": set(),
@@ -25,6 +25,7 @@ ALLOWED = {
     "consensus": set(),
     "recipe": {"gossip"},
     "training": {"compression", "gossip", "recipe"},
+    "analysis": {"training"},
     "node": CORE,
     "simulator": {*CORE, "node"},
     # These two use each other, because llama.cpp serves what is exported.
@@ -189,6 +190,15 @@ def test_imports_point_one_way(path: Path) -> None:
 def test_the_recipe_imports_no_pytorch_even_indirectly() -> None:
     modules = ", ".join(f"shoal.recipe.{path.stem}" for path in sources("recipe"))
     code = f"import sys, {modules}; assert 'torch' not in sys.modules"
+    subprocess.run([sys.executable, "-c", code], check=True)
+
+
+def test_an_analysis_imports_no_large_library_until_it_is_shown() -> None:
+    code = (
+        "import sys, shoal.analysis.request; assert 'numpy' not in sys.modules; "
+        "import shoal.analysis.in_process; "
+        "assert not {'torch', 'pandas', 'scipy', 'matplotlib', 'pydantic'} & {*sys.modules}"
+    )
     subprocess.run([sys.executable, "-c", code], check=True)
 
 

@@ -1,0 +1,80 @@
+"""The result of an analysis, which all sites compute and certify."""
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from shoal.analysis import tables
+from shoal.analysis.display import Section, fit_sections, summary_sections, survival_sections
+from shoal.analysis.json_form import JsonForm
+from shoal.analysis.regression import Fit
+from shoal.analysis.request import Limits, Request
+from shoal.analysis.summary import Summary
+from shoal.analysis.survival import Survival
+from shoal.training.data.optional import library
+
+if TYPE_CHECKING:
+    import pandas
+
+
+@dataclass(frozen=True)
+class Result(JsonForm):
+    """One of `summary`, `fit` and `survival` is set.
+
+    The fields hold only what is the same on every machine. Intervals and p-values depend on the
+    platform's mathematical library, so `tables` derives them.
+    """
+
+    request: Request
+    sites: tuple[str, ...]
+    limits: Limits
+    rows_used: int
+    rows_dropped: int
+    warnings: tuple[str, ...]
+    summary: Summary | None = None
+    fit: Fit | None = None
+    survival: Survival | None = None
+
+    def tables(self) -> dict[str, list[tables.Row]]:
+        """Return the rows of each table as JSON values. A hidden value is None."""
+        found = {
+            **(tables.of_summary(self.summary) if self.summary else {}),
+            **(tables.of_fit(self.fit) if self.fit else {}),
+            **(tables.of_survival(self.survival) if self.survival else {}),
+        }
+        return {name: rows for name, rows in found.items() if rows}
+
+    def frames(self) -> "dict[str, pandas.DataFrame]":
+        """Return `tables` as data frames."""
+        frame = library("pandas", "stats", "a data frame").DataFrame
+        return {name: frame(rows) for name, rows in self.tables().items()}
+
+    def heading(self) -> list[str]:
+        """Return two lines on what was computed from which rows."""
+        title, count = self.request.describe(), len(self.sites)
+        validation = self.fit and self.fit.validation
+        held_out = f", {validation.rows:,} held out" if validation else ""
+        return [
+            title[0].upper() + title[1:],
+            f"{count} site{'s' * (count > 1)}, {self.rows_used:,} rows used{held_out}, "
+            f"{self.rows_dropped:,} dropped",
+        ]
+
+    def sections(self) -> list[Section]:
+        """Return the tables as they are shown to a reader."""
+        least = self.limits.min_cell_count
+        return [
+            *(summary_sections(self.summary, self.rows_used, least) if self.summary else []),
+            *(fit_sections(self.fit) if self.fit else []),
+            *(survival_sections(self.survival, least) if self.survival else []),
+        ]
+
+    def text(self) -> str:
+        """Return the result for a terminal, including its warnings."""
+        parts = [self.heading(), *(section.lines() for section in self.sections())]
+        parts.append([f"Warning: {each}." for each in self.warnings])
+        # Names come from other members, and must not control the terminal.
+        return "\n\n".join(
+            "\n".join("".join(c if c.isprintable() else "?" for c in line) for line in part)
+            for part in parts
+            if part
+        )
