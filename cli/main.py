@@ -8,7 +8,7 @@ import asyncio
 import json
 import sys
 from collections.abc import Sequence
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated
 
@@ -16,6 +16,7 @@ import typer
 
 import shoal
 from shoal.cli import (
+    analyses,
     chat,
     compress,
     dashboard,
@@ -24,6 +25,8 @@ from shoal.cli import (
     export,
     follow,
     identity,
+    init,
+    jobs,
     joining,
     membership,
     peers,
@@ -38,20 +41,17 @@ from shoal.cli.demo import command as demo
 from shoal.cli.doctor import command as doctor
 from shoal.cli.exit_codes import exit_code_of
 from shoal.cli.help import Commands
+from shoal.cli.job_option import add_job_option
 from shoal.cli.options import (
     AsJson,
     Device,
-    Overrides,
-    PresetFile,
     Target,
     answer,
-    parse_overrides,
 )
 from shoal.node.common import errors
 from shoal.node.common.addresses import DEFAULT_INSPECT
 from shoal.node.common.grpc_environment import configure_grpc
 from shoal.node.common.progress import progress_bar
-from shoal.training.process import avoid_spinning
 
 app = typer.Typer(
     name="shoal",
@@ -82,181 +82,7 @@ def options(
     """Handle the options that come before a command."""
 
 
-@app.command()
-def init(
-    directory: Annotated[
-        Path, typer.Argument(help="Directory in which the node directories are created.")
-    ],
-    nodes: Annotated[int, typer.Option(min=1, max=31, help="Number of initial members.")] = 4,
-    host: Annotated[
-        str | None,
-        typer.Option(
-            help="Host name or IP address of the nodes; {index} stands for the node number. "
-            "Default: this machine's address for one node, and 127.0.0.1 for several."
-        ),
-    ] = None,
-    port: Annotated[int, typer.Option(min=1, max=65535, help="Port of the first node.")] = 7400,
-    data: Annotated[
-        str,
-        typer.Option(
-            help="Training data: a file, a folder, hub:NAME, or builtin for sample text. "
-            "{index} in a path stands for the node number."
-        ),
-    ] = "builtin",
-    partition: Annotated[
-        str | None,
-        typer.Option(
-            metavar="SCHEME",
-            help="Split --data among the nodes: iid, dirichlet:ALPHA (label skew, such as "
-            "dirichlet:0.1), label (disjoint labels) or column:NAME (by the values of a column).",
-        ),
-    ] = None,
-    model: Annotated[
-        Path | None,
-        typer.Option(
-            help="A pretrained model (a directory or hub:NAME), or a transformers config.json "
-            "to train from scratch."
-        ),
-    ] = None,
-    task: Annotated[
-        str | None,
-        typer.Option(
-            help="A built-in task such as text-classification, needed only if it cannot be "
-            "detected from the data. For a custom task, give its installed name or "
-            "module:Class, and pass its config file as --model."
-        ),
-    ] = None,
-    labels: Annotated[
-        str,
-        typer.Option(
-            metavar="A,B,C",
-            help="The labels of a classifier. Default: the labels found in the data.",
-        ),
-    ] = "",
-    layers: Annotated[
-        int | None,
-        typer.Option(
-            min=0,
-            help="Number of top layers to fine-tune, for a built-in task or with --lora. "
-            "0 fine-tunes all layers.",
-        ),
-    ] = None,
-    language: Annotated[
-        str,
-        typer.Option(
-            help="Language code of the audio, such as de (default: auto-detect), or SOURCE:TARGET "
-            "for a multilingual translation model."
-        ),
-    ] = "",
-    lora: Annotated[
-        bool, typer.Option("--lora", help="Train LoRA adapters instead of the full model.")
-    ] = False,
-    epochs: Annotated[
-        float | None,
-        typer.Option(
-            min=0,
-            help="Number of passes over all members' data before the run ends. 0 trains until "
-            "you stop the nodes. Default: chosen from the data size for a pretrained "
-            "model, and 0 when training from scratch.",
-        ),
-    ] = None,
-    recipe: Annotated[
-        str | None,
-        typer.Option(
-            metavar="NAME",
-            help="default, or plain for ordinary fine-tuning without special rules. The command "
-            "prints each choice, and --set overrides it.",
-        ),
-    ] = None,
-    strategy: Annotated[
-        str | None,
-        typer.Option(
-            metavar="NAME",
-            help="How updates are combined: delta-log (the default), or exact rounds with fedavg, "
-            "fedprox, fedadam, diloco, trimmed-mean, median or your own module:Class. Set its "
-            "options with --set strategy.NAME=VALUE.",
-        ),
-    ] = None,
-    rounds: Annotated[
-        int | None, typer.Option(min=1, help="End the run after this many rounds.")
-    ] = None,
-    seed: Annotated[
-        int,
-        typer.Option(
-            min=0, help="Random seed for the initial weights, the batches and --partition."
-        ),
-    ] = 0,
-    budget: Annotated[
-        str | None,
-        typer.Option(
-            help="Bandwidth budget of each member: bytes per parameter per round, or a link "
-            "speed such as 20Mbit."
-        ),
-    ] = None,
-    preset: PresetFile = None,
-    settings: Overrides = [],  # noqa: B006 - typer reads the default, nobody changes it
-    dry_run: Annotated[
-        bool, typer.Option("--dry-run", help="Print the plan without creating the mesh.")
-    ] = False,
-    as_json: AsJson = False,
-) -> None:
-    """Create a mesh, with one directory for each node.
-
-    Each node gets its own key, a node.toml with its settings, and a copy of the genesis file that
-    defines the mesh. Start each node with `shoal run`. To add nodes later, use `shoal invite`.
-
-    Example: shoal init runs/mesh --nodes 4
-    """
-    flags = parse_overrides(settings)
-    if epochs is not None:
-        flags |= {"mesh.ends": epochs > 0, "mesh.epochs": epochs}
-    flags |= {} if recipe is None else {"recipe.name": recipe}
-    flags |= {} if strategy is None else {"recipe.strategy": strategy}
-    flags |= {} if rounds is None else {"mesh.rounds": rounds}
-    avoid_spinning()
-    with progress_bar("loading"), ExitStack() as undo_on_error:
-        from shoal.node.creation.create import create_mesh
-        from shoal.node.creation.partition_data import Share, partitioned
-        from shoal.node.creation.request import MeshRequest
-        from shoal.node.creation.summary import summary_facts, summary_lines
-        from shoal.node.settings.presets import load_preset
-
-        shares: list[Share] = []
-        whole_data = "" if partition is None else data
-        if partition is not None:
-            data, shares = undo_on_error.enter_context(
-                partitioned(
-                    data, directory, nodes=nodes, scheme=partition, seed=seed, keep=not dry_run
-                )
-            )
-        request = MeshRequest(
-            directory,
-            nodes=nodes,
-            host=host,
-            port=port,
-            data=data,
-            whole_data=whole_data,
-            model=model,
-            seed=seed,
-            preset=load_preset(preset),
-            origin=str(preset or "--set"),
-            flags=flags,
-            budget=budget,
-            task=task,
-            lora=lora,
-            labels=[*filter(None, map(str.strip, labels.split(",")))],
-            layers=layers,
-            language=language,
-        )
-        created = create_mesh(request, dry_run=dry_run)
-    facts, lines = summary_facts(created), summary_lines(created)
-    if shares:
-        facts["partition"] = [share.as_plain() for share in shares]
-        at = next((n for n, line in enumerate(lines) if line.startswith("recipe:")), len(lines))
-        lines[at:at] = [f"split:  {share.line()}" for share in shares]
-    answer(facts, lines, as_json=as_json)
-
-
+app.command()(init.init)
 app.command()(run.run)
 
 
@@ -439,6 +265,9 @@ evaluate.register(app)
 export.register(app)
 follow.register(app)
 compress.register(app)
+jobs.register(app)
+analyses.register(app)
+add_job_option(app)
 
 
 async def _watch(address: str, member: Path | None, *, as_json: bool) -> None:

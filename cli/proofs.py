@@ -1,7 +1,8 @@
 """Commands for checkpoints on disk: `shoal verify`, `audit`, `average`, `own`."""
 
 import json
-from contextlib import nullcontext
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import Annotated
 
@@ -15,7 +16,9 @@ from shoal.node.common.progress import progress_bar, report_progress
 def verify(
     directory: Annotated[
         Path,
-        typer.Argument(help="A checkpoint, a node directory, a .gguf file or a compressed model."),
+        typer.Argument(
+            help="A checkpoint, a node directory, a .gguf file, a compressed model or an analysis."
+        ),
     ],
     trust: Annotated[
         str | None,
@@ -50,8 +53,8 @@ def verify(
     Example: shoal verify runs/mesh/node0/checkpoints/3 --trust runs/mesh/node0/genesis/genesis.json
     """
     from shoal.node.storage.checkpoint_dirs import BEST, complete_checkpoint, reading
+    from shoal.node.verify.agreement import RESULT
     from shoal.node.verify.compressed import FACTS
-    from shoal.node.verify.formats import Refused
     from shoal.node.verify.verify import trusted_mesh, verify_checkpoint
 
     mesh_id = trusted_mesh(trust) if trust is not None else None
@@ -61,20 +64,35 @@ def verify(
     if (directory / FACTS).is_file():
         _verify_compressed(directory, checkpoint, mesh_id, as_json=as_json)
         return
+    if directory.name == RESULT or (directory / RESULT).is_file():
+        from shoal.node.jobs.analyses import verified_result
+
+        place = directory.parent if directory.is_file() else directory
+        with _refusal_as_json(as_json):
+            answer(*verified_result(place, mesh_id), as_json=as_json)
+        return
     _refuse_mesh_directory(directory := complete_checkpoint(directory))
     is_of_node = (directory / "checkpoints").is_dir() or directory.match(BEST)
+    with (
+        _refusal_as_json(as_json),
+        reading(directory) if is_of_node else nullcontext(directory) as place,
+        progress_bar("reading"),
+    ):
+        proof = verify_checkpoint(place, mesh_id, tell=report_progress)
+    answer(proof.to_json(), proof.lines(), as_json=as_json)
+
+
+@contextmanager
+def _refusal_as_json(as_json: bool) -> Iterator[None]:
+    from shoal.node.verify.formats import Refused
+
     try:
-        with (
-            reading(directory) if is_of_node else nullcontext(directory) as place,
-            progress_bar("reading"),
-        ):
-            proof = verify_checkpoint(place, mesh_id, tell=report_progress)
+        yield
     except Refused as refusal:
         if as_json:
             facts = {"proved": False, "reason": refusal.reason, "message": str(refusal)}
             print(json.dumps(facts, indent=2))
         raise
-    answer(proof.to_json(), proof.lines(), as_json=as_json)
 
 
 def _verify_file(

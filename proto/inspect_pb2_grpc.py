@@ -51,6 +51,11 @@ class InspectStub:
                 request_serializer=shoal_dot_proto_dot_inspect__pb2.ExplainRequest.SerializeToString,
                 response_deserializer=shoal_dot_proto_dot_inspect__pb2.ExplainReply.FromString,
                 _registered_method=True)
+        self.ListJobs = channel.unary_unary(
+                '/shoal.v1.Inspect/ListJobs',
+                request_serializer=shoal_dot_proto_dot_inspect__pb2.ListJobsRequest.SerializeToString,
+                response_deserializer=shoal_dot_proto_dot_inspect__pb2.ListJobsReply.FromString,
+                _registered_method=True)
 
 
 class InspectServicer:
@@ -77,6 +82,13 @@ class InspectServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ListJobs(self, request, context):
+        """Lists the mesh's jobs as `shoal job list` does. Served only on the inspection port.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_InspectServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -94,6 +106,11 @@ def add_InspectServicer_to_server(servicer, server):
                     servicer.Explain,
                     request_deserializer=shoal_dot_proto_dot_inspect__pb2.ExplainRequest.FromString,
                     response_serializer=shoal_dot_proto_dot_inspect__pb2.ExplainReply.SerializeToString,
+            ),
+            'ListJobs': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListJobs,
+                    request_deserializer=shoal_dot_proto_dot_inspect__pb2.ListJobsRequest.FromString,
+                    response_serializer=shoal_dot_proto_dot_inspect__pb2.ListJobsReply.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -179,6 +196,33 @@ class Inspect:
             '/shoal.v1.Inspect/Explain',
             shoal_dot_proto_dot_inspect__pb2.ExplainRequest.SerializeToString,
             shoal_dot_proto_dot_inspect__pb2.ExplainReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListJobs(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/shoal.v1.Inspect/ListJobs',
+            shoal_dot_proto_dot_inspect__pb2.ListJobsRequest.SerializeToString,
+            shoal_dot_proto_dot_inspect__pb2.ListJobsReply.FromString,
             options,
             channel_credentials,
             insecure,

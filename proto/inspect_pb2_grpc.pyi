@@ -39,6 +39,8 @@ class InspectStub:
     Watch: _grpc.UnaryStreamMultiCallable[_inspect_pb2.WatchRequest, _inspect_pb2.StatusReply]
     Explain: _grpc.UnaryUnaryMultiCallable[_inspect_pb2.ExplainRequest, _inspect_pb2.ExplainReply]
     """Explains which members the checkpoint of a round waited for, and which deltas it left out."""
+    ListJobs: _grpc.UnaryUnaryMultiCallable[_inspect_pb2.ListJobsRequest, _inspect_pb2.ListJobsReply]
+    """Lists the mesh's jobs as `shoal job list` does. Served only on the inspection port."""
 
 @_typing.type_check_only
 class InspectAsyncStub(InspectStub):
@@ -51,6 +53,8 @@ class InspectAsyncStub(InspectStub):
     Watch: _aio.UnaryStreamMultiCallable[_inspect_pb2.WatchRequest, _inspect_pb2.StatusReply]  # type: ignore[assignment]
     Explain: _aio.UnaryUnaryMultiCallable[_inspect_pb2.ExplainRequest, _inspect_pb2.ExplainReply]  # type: ignore[assignment]
     """Explains which members the checkpoint of a round waited for, and which deltas it left out."""
+    ListJobs: _aio.UnaryUnaryMultiCallable[_inspect_pb2.ListJobsRequest, _inspect_pb2.ListJobsReply]  # type: ignore[assignment]
+    """Lists the mesh's jobs as `shoal job list` does. Served only on the inspection port."""
 
 class InspectServicer(metaclass=_abc_1.ABCMeta):
     """Reports the state of a node. Everything that `shoal status` shows comes from this service. Server
@@ -78,5 +82,13 @@ class InspectServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_inspect_pb2.ExplainReply, _abc.Awaitable[_inspect_pb2.ExplainReply]]:
         """Explains which members the checkpoint of a round waited for, and which deltas it left out."""
+
+    @_abc_1.abstractmethod
+    def ListJobs(
+        self,
+        request: _inspect_pb2.ListJobsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_inspect_pb2.ListJobsReply, _abc.Awaitable[_inspect_pb2.ListJobsReply]]:
+        """Lists the mesh's jobs as `shoal job list` does. Served only on the inspection port."""
 
 def add_InspectServicer_to_server(servicer: InspectServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

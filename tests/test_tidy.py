@@ -43,6 +43,7 @@ NODE_FLOORS = (
     {"replication"},
     {"creation"},
     {"membership", "member"},
+    {"jobs"},
     {"daemon"},
 )
 # The same for the other packages; a module outside any subpackage is named by its file.
@@ -88,6 +89,8 @@ PROTO_USERS = {
     "node/network/status_service.py",
     "serving/text_service.py",
     "node/network/nat_relay.py",
+    "node/network/job_messages.py",
+    "node/network/job_service.py",
     "node/network/nat_relay_messages.py",
     "node/network/dial_back.py",
     "node/network/dial_back_messages.py",

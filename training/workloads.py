@@ -118,6 +118,13 @@ class Suggestion(NamedTuple):
     savings: Mapping[str, object] = {}
     step_bytes: int = 0
     summary: Sequence[str] = ()
+    # The size of the data, in the unit in which steps are counted; 0 if it was not read.
+    size: int = 0
+
+    @property
+    def dotted(self) -> dict[str, object]:
+        """All suggested settings, by their names in `--set`."""
+        return {f"train.{name}": it for name, it in {**self.settings, **self.savings}.items()}
 
 
 def suggest(request: Mapping[str, Any], progress: Callable[[int, int], None]) -> Suggestion:
@@ -130,7 +137,8 @@ def suggest(request: Mapping[str, Any], progress: Callable[[int, int], None]) ->
     data = [] if request["source"] is None else [workload.read(request["source"], progress)]
     defaults = own_defaults(workload, data, Machine(*request["machine"]), ends=request["ends"])
     workload.settings = workload.settings.model_copy(update=defaults.settings)
-    return Suggestion(*defaults, workload.describe(data) if data else ())
+    summary = workload.describe(data) if data else ()
+    return Suggestion(*defaults, summary, sum(map(workload.size, data)))
 
 
 def suggest_for_program(

@@ -9,7 +9,6 @@ from shoal.gossip.strategies.built_in import BUILT_IN
 from shoal.gossip.strategies.strategy import needs_only_sum
 from shoal.node.common.errors import PeerError, UserError
 from shoal.node.creation.data_budget import require_disjoint, with_earlier_spending
-from shoal.node.creation.measure import measure
 from shoal.node.creation.plan import MeshPlan, plan_mesh
 from shoal.node.creation.request import MeshRequest
 from shoal.node.identity.identity import Identity
@@ -35,6 +34,9 @@ class CreatedMesh(NamedTuple):
 
 def create_mesh(request: MeshRequest, *, dry_run: bool = False) -> CreatedMesh:
     """Raises UserError for an invalid request, model or data, before anything is written."""
+    # Imported here, since a mesh without a model needs no PyTorch.
+    from shoal.node.creation.measure import measure
+
     require_new(request)
     try:
         measured, anchor = measure(request)

@@ -10,7 +10,7 @@ from shoal.node.common.errors import UserError
 from shoal.node.settings.access import Access
 from shoal.node.settings.node_settings import Settings, TrainSettings, load_settings, setting_names
 from shoal.node.settings.policy import privacy_table
-from shoal.node.settings.presets import Preset, check_names, with_preset
+from shoal.node.settings.presets import Preset, check_names, load_preset, with_preset
 from shoal.recipe.recipe import Recipe
 from shoal.recipe.strategy import FIELDS as STRATEGY_FIELDS
 from shoal.training.errors import TrainingError
@@ -132,3 +132,34 @@ class MeshRequest:
     def _flags_of(self, table: str) -> dict[str, Any]:
         parts = ((name.partition("."), value) for name, value in self.flags.items())
         return {key: value for (first, _, key), value in parts if first == table}
+
+
+def request_with(
+    directory: Path,
+    *,
+    model: str | Path | None = None,
+    labels: str | Sequence[str] = "",
+    epochs: float | None = None,
+    recipe: str | None = None,
+    strategy: str | None = None,
+    rounds: int | None = None,
+    preset: str | Path | None = None,
+    settings: Mapping[str, object] | None = None,
+    **fields: Any,
+) -> MeshRequest:
+    """Build a request from the options of `shoal init`, by their names; raises UserError."""
+    flags = dict(settings or {})
+    flags |= {} if epochs is None else {"mesh.ends": epochs > 0, "mesh.epochs": epochs}
+    flags |= {} if recipe is None else {"recipe.name": recipe}
+    flags |= {} if strategy is None else {"recipe.strategy": strategy}
+    flags |= {} if rounds is None else {"mesh.rounds": rounds}
+    names = labels.split(",") if isinstance(labels, str) else labels
+    return MeshRequest(
+        directory,
+        model=None if model is None else Path(model),
+        labels=[*filter(None, map(str.strip, names))],
+        preset=load_preset(None if preset is None else Path(preset)),
+        origin=str(preset or "--set"),
+        flags=flags,
+        **fields,
+    )

@@ -48,6 +48,8 @@ from shoal.node.daemon.trainer import TrainerProcess
 from shoal.node.daemon.trainer_process import ProgramThread, Trainer, TrainerChild
 from shoal.node.identity.identity import Identity, short
 from shoal.node.identity.key_backup import backup_warnings
+from shoal.node.jobs.description import listing
+from shoal.node.jobs.site import keep_outcome
 from shoal.node.member.member import restore_replica
 from shoal.node.membership.membership import MembershipEnded
 from shoal.node.network.server import Server
@@ -65,6 +67,7 @@ from shoal.node.storage.frame_files import FILE_BYTES_MIN, FrameFiles
 from shoal.node.storage.genesis import Genesis, load_genesis
 from shoal.node.telemetry.prometheus import MetricsServer, serve_metrics
 from shoal.node.telemetry.run_events import Tracker
+from shoal.node.telemetry.status_client import as_plain
 from shoal.node.telemetry.trackers import open_trackers
 from shoal.training.client.command import INTERRUPTED
 from shoal.training.process import release_memory, return_large_blocks
@@ -134,7 +137,8 @@ async def open_node(settings: Settings) -> Opened:
     directory = settings.node.directory
     identity = Identity.load(directory / "identity.key")
     genesis, genesis_anchor, tokenizer = load_genesis(directory / "genesis")
-    require_policy(settings.policy, genesis.privacy, genesis.access)
+    if not genesis.has_no_model:
+        require_policy(settings.policy, genesis.privacy, genesis.access)
     rule = genesis.rule_with_weights(directory / "genesis", settings.train.strategy)
     # Audits and followers need the newest checkpoint and those that it was computed from.
     settings = _keeping_whole(settings, 1 + len(rule.looks_back_to(COUNTER_MAX)))
@@ -194,7 +198,7 @@ def _first_ledger(genesis: Genesis) -> Ledger:
         genesis.mesh_id,
         initial_members,
         genesis.validators,
-        approval=approval_rule(genesis.access, genesis.privacy),
+        approval=approval_rule(genesis.access, genesis.privacy, for_jobs=genesis.has_no_model),
         # Members of earlier releases do not know these operations.
         has_oversight=genesis.access is not None,
     )
@@ -230,8 +234,9 @@ async def run_node(
             boot=opened.database.boots,
             byzantine_tolerance=opened.node.member.replica.inspect().faults_tolerated,
         )
-        for warning in backup_warnings(settings.node.directory, opened.node.state.node_id):
-            log.warning("identity.no-backup", why=warning)
+        if not opened.genesis.job:
+            for warning in backup_warnings(settings.node.directory, opened.node.state.node_id):
+                log.warning("identity.no-backup", why=warning)
         # Exclude loaded modules from collection: scanning them would block the loop.
         gc.freeze()
         release_memory()
@@ -321,8 +326,10 @@ def _account(node: Node, trainer: TrainerProcess) -> list[object]:
         directory = settings.node.directory / "privacy"
         trainer.fallbacks.append(BUDGET_IN_NODE)
         log.warning("training.fallback", what=BUDGET_IN_NODE)
-    ids = node.mesh_id.hex(), node.state.node_id.hex()
-    return [str(directory), *ids, settings.policy.max_epsilon]
+    mesh, me = node.mesh_id.hex(), node.state.node_id.hex()
+    # One key runs many jobs, and each of them needs its own entry.
+    entry = f"{me}-{mesh[:16]}" if node.state.genesis.job else me
+    return [str(directory), mesh, entry, settings.policy.max_epsilon]
 
 
 def _program(settings: Settings, genesis: Genesis) -> Mapping[str, Any]:
@@ -366,7 +373,8 @@ async def _serve(
     epochs: float | None,
     program: "Popen[bytes] | None",
 ) -> None:
-    server = Server(node, node.links, node.meters)
+    list_jobs = partial(listing, node.jobs.board.site) if node.jobs else None
+    server = Server(node, node.links, node.meters, node.jobs, list_jobs)
     places = settings.node
     join, inspect, prometheus = places.join_listen, places.inspect_listen, places.metrics_listen
     await server.start(places.listen, join=join, inspect=inspect)
@@ -392,7 +400,7 @@ async def _serve(
             await trainer.start(configuration)
         work = asyncio.create_task(node.run(trainer), name="node")
         stop = asyncio.create_task(stopping.wait(), name="signals")
-        end = _reach_end(node, settings, until_done=until_done, epochs=epochs)
+        end = _reach_end(node, settings, until_done=until_done, epochs=epochs, program=program)
         ends = {work, stop, asyncio.create_task(end, name="end")}
         if program is not None:
             ends.add(asyncio.create_task(_watch(program), name="program"))
@@ -419,7 +427,12 @@ async def _serve(
 
 
 async def _reach_end(
-    node: Node, settings: Settings, *, until_done: bool, epochs: float | None
+    node: Node,
+    settings: Settings,
+    *,
+    until_done: bool,
+    epochs: float | None,
+    program: "Popen[bytes] | None",
 ) -> None:
     """Return when the node should stop by itself, which is never without `until_done`."""
     if epochs is not None:
@@ -427,13 +440,22 @@ async def _reach_end(
     if not until_done:
         await asyncio.Event().wait()
     checkpoints = Watch(node.state.checkpoint_written)
+    is_job = bool(node.state.genesis.job)
     reply = await run_end.until_done(
-        node.status, checkpoints, endless=ENDLESS, others_train=node.state.has_training_neighbour
+        node.status,
+        checkpoints,
+        endless=ENDLESS,
+        others_train=node.state.has_training_neighbour,
+        # A site that misses the end of a job can still get it later (jobs/supervisor.py).
+        may_hurry=lambda: is_job and program is not None and program.poll() is not None,
     )
     lines = run_end.run_summary(
         reply, settings.node.directory, generates_text=node.state.genesis.workload.generates_text
     )
-    print("\n".join(lines), flush=True)
+    if is_job:
+        keep_outcome(settings.node.directory, [*lines], as_plain(reply.validation))
+    else:
+        print("\n".join(lines), flush=True)
 
 
 async def _watch(program: "Popen[bytes]") -> None:

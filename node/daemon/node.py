@@ -59,6 +59,8 @@ from shoal.node.daemon.worker import NodeWorker
 from shoal.node.identity.admitted_peers import AdmittedPeers
 from shoal.node.identity.identity import Identity
 from shoal.node.identity.signed_statements import header_statement
+from shoal.node.jobs.site import Site
+from shoal.node.jobs.supervisor import Supervisor
 from shoal.node.member.events import Effect, Event
 from shoal.node.member.member import Member
 from shoal.node.membership.membership import Membership, approval
@@ -155,6 +157,11 @@ class Node:
             [*self._restores.useful_heights()],
         )
         self.genesis = ServedGenesis(genesis, stored.tokenizer, anchor=first, meters=self.meters)
+        self.jobs = None if genesis.job else self._make_supervisor()
+
+    def _make_supervisor(self) -> Supervisor:
+        site = Site(self._settings, self._identity, self.mesh_id.hex())
+        return Supervisor(site, self.links, lambda: self._replica.ledger, self.state.ledger_changed)
 
     def _vote(self, change: Change) -> None:
         operation = approval(self._identity, self.mesh_id, self._replica.validators.epoch, change)
@@ -364,6 +371,7 @@ class Node:
             ),
             watch_neighbours(self.state),
             log_state(self.status),
+            *([self.jobs.run()] if self.jobs else []),
         ]
         async with asyncio.TaskGroup() as group:
             for coroutine in coroutines:

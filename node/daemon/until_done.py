@@ -40,11 +40,13 @@ async def until_done(
     *,
     endless: str,
     others_train: Callable[[], bool] = lambda: True,
+    may_hurry: Callable[[], bool] = lambda: False,
 ) -> StatusReply:
     """Wait until the run has ended and the other members no longer need this node.
 
     Returns the last status. Raises UserError if training has failed and no other member trains, or
-    with the message `endless` if the run has no end.
+    with the message `endless` if the run has no end. `may_hurry` says that nothing on this
+    machine needs the node any more.
     """
     loop = asyncio.get_running_loop()
     since, seen = loop.time(), -1
@@ -65,7 +67,7 @@ async def until_done(
         height = reply.checkpoints[-1].height if reply.checkpoints else 0
         if not is_settled(reply, height) or height != seen:
             since, seen = loop.time(), height
-        elif loop.time() - since >= wait_s(reply):
+        elif loop.time() - since >= wait_s(reply, may_hurry=may_hurry()):
             return reply
         await asyncio.sleep(scaled(CHECK_S, members))
 
@@ -87,10 +89,12 @@ def is_settled(reply: StatusReply, height: int) -> bool:
     return not behind and reply.training.state != "training"
 
 
-def wait_s(reply: StatusReply) -> float:
+def wait_s(reply: StatusReply, *, may_hurry: bool = False) -> float:
     """Return how long a settled node keeps running."""
     if reply.validation.stage == COLLECTING:
         return COLLECT_S
+    if may_hurry:
+        return LINGER_S
     # A user program needs time to fetch the final weights. A node that was restarted after the end
     # needs time to find out whether the mesh has continued without it.
     is_unsure = reply.training.by_program or not reply.training.steps

@@ -34,6 +34,11 @@ from shoal.node.settings.toml_file import read_toml
 from shoal.node.storage.genesis import Genesis, load_genesis
 from shoal.training.workloads import suggest
 
+NO_MODEL_STATEMENT = (
+    "privacy: this mesh has no model, and this node uses no data until it accepts a job; see "
+    "`shoal job --help`"
+)
+
 
 def join_and_configure(
     target: JoinTarget,
@@ -67,6 +72,14 @@ def join_and_configure(
     def review(genesis: Genesis) -> None:
         stored = flatten(read_toml(directory / CONFIG_NAME)) if is_node else {}
         policy = load_settings(None, with_preset(chosen, stored, flags)).policy
+        if genesis.has_no_model:
+            report([NO_MODEL_STATEMENT, *_unused(chosen)])
+            if data is not None:
+                raise UserError(
+                    "this mesh has no model, so --data would have no effect; join without it, "
+                    "then register the data with `shoal dataset add`"
+                )
+            return
         report([*statement(policy, genesis.privacy, genesis.access), *_unused(chosen)])
         require_policy(policy, genesis.privacy, genesis.access)
         require_same_plan(table, genesis.privacy)

@@ -25,10 +25,7 @@ from shoal.node.membership.contact_mesh import FetchedMesh, fetch_mesh, write_me
 from shoal.node.membership.invitations import keep_invitation
 from shoal.node.membership.retries import from_any_contact
 from shoal.node.settings.hub import PREFIX, local_data
-from shoal.node.settings.node_settings import (
-    load_settings,
-    write_settings,
-)
+from shoal.node.settings.node_settings import TrainSettings, load_settings, write_settings
 from shoal.node.settings.presets import Preset, with_preset
 from shoal.node.settings.strategies import installed_strategy
 from shoal.node.storage.genesis import Genesis
@@ -52,18 +49,18 @@ class MissingOptionsError(UserError):
         self.options = options
 
 
-def require_options(genesis: Genesis, chosen: Mapping[str, Any]) -> None:
+def require_options(genesis: Genesis, chosen: Mapping[str, Any], *, of: str = "mesh") -> None:
     """Raise MissingOptionsError if a member with these settings could not train."""
     if ":" in (strategy := genesis.recipe.strategy):
         # Even a member that does not train computes each round.
         if not chosen.get("train.strategy"):
             raise MissingOptionsError(
-                f"this mesh runs the code of the strategy {strategy}, which you must have "
+                f"this {of} runs the code of the strategy {strategy}, which you must have "
                 "installed and trust",
                 {"--strategy": strategy},
             )
         installed_strategy(genesis.recipe, chosen["train.strategy"])
-    if not chosen.get("train.enabled", True):
+    if genesis.has_no_model or not chosen.get("train.enabled", True):
         return
     needs, options = [], {}
     has_program = bool(chosen.get("train.program"))
@@ -85,7 +82,7 @@ def require_options(genesis: Genesis, chosen: Mapping[str, Any]) -> None:
                 why="this node has no data and will train on the built-in text; see --data",
             )
     if options:
-        raise MissingOptionsError(f"this mesh {' and '.join(needs)}", options)
+        raise MissingOptionsError(f"this {of} {' and '.join(needs)}", options)
 
 
 async def join_mesh(
@@ -193,31 +190,49 @@ def training_settings(
     The data can be read once `directory` has the tokenizer. Raises UserError if the model cannot be
     trained here or the data is unusable.
     """
-    train = load_settings(None, {n: v for n, v in chosen.items() if n.startswith("train.")}).train
+    train = train_settings(chosen)
+    if genesis.has_no_model:
+        return {"train.enabled": False}, ()
     # The code of a custom task first runs in the training process.
     if not train.enabled or genesis.workload.runs_user_code:
         return {}, ()
-    has_data = with_data and genesis.workload.reads_data and not train.data.startswith("builtin")
-    if train.program or genesis.workload.needs_program:
-        found = suggest_for_program(genesis.model_config, genesis.recipe, train)
-    else:
-        options = train.model_dump(include={*TrainingOptions.model_fields}, exclude_unset=True)
-        request = {
-            "settings": options | workload_values(genesis, train, directory),
-            "source": local_data(train.data) if has_data else None,
-            "machine": this_machine(1),
-            "ends": genesis.parameters.ends,
-        }
-        report_progress("choosing the training settings")
-        try:
-            found = suggest(request, reading_progress(train.data))
-        except TrainingError as error:
-            prefix = "" if has_data else "this mesh's model cannot be trained here: "
-            raise UserError(f"{prefix}{error}") from None
+    has_data = with_data and not train.data.startswith("builtin")
+    found = suggestion(genesis, train, directory, suggest, with_data=has_data)
     if found.savings and with_data:
         log.info("training.memory", step=gib(found.step_bytes), **found.savings)
-    values = {**found.settings, **found.savings}
-    return {f"train.{name}": each for name, each in values.items()}, tuple(found.summary)
+    return found.dotted, tuple(found.summary)
+
+
+def train_settings(chosen: Mapping[str, Any]) -> TrainSettings:
+    """Return the [train] table of settings by dotted name; raises UserError."""
+    return load_settings(None, {n: v for n, v in chosen.items() if n.startswith("train.")}).train
+
+
+def suggestion(
+    genesis: Genesis,
+    train: TrainSettings,
+    directory: Path,
+    suggest: Suggest = suggest,
+    *,
+    with_data: bool,
+) -> Suggestion:
+    """Load a mesh's workload on this machine, and perhaps its data; raises UserError."""
+    if train.program or genesis.workload.needs_program:
+        return suggest_for_program(genesis.model_config, genesis.recipe, train)
+    options = train.model_dump(include={*TrainingOptions.model_fields}, exclude_unset=True)
+    source = local_data(train.data) if with_data and genesis.workload.reads_data else train.data
+    request = {
+        "settings": options | workload_values(genesis, train, directory),
+        "source": source if with_data else None,
+        "machine": this_machine(1),
+        "ends": genesis.parameters.ends,
+    }
+    report_progress("choosing the training settings")
+    try:
+        return suggest(request, reading_progress(train.data))
+    except TrainingError as error:
+        prefix = "" if with_data else "this mesh's model cannot be trained here: "
+        raise UserError(f"{prefix}{error}") from None
 
 
 def _own_key(path: Path) -> Identity:

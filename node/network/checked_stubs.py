@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 import grpc
 
+from shoal.node.network import job_messages
 from shoal.node.network.dial_back_messages import BACK, LOOKS
 from shoal.node.network.limited_channel import StrictChannel
 from shoal.node.network.link_messages import FRAMES
@@ -32,16 +33,21 @@ Handler: TypeAlias = "grpc.RpcMethodHandler[Any, Any]"
 _LINK, _FETCH, _JOIN, _FAREWELL, _RECALL = (
     f"/shoal.v1.Mesh/{name}" for name in ("Link", "Fetch", "Join", "Farewell", "Recall")
 )
-_UNARY: dict[str, Screen[Any]] = {
+_REQUESTS: dict[str, Screen[Any]] = {
+    _LINK: FRAMES,
+    _FETCH: FETCHES,
     _JOIN: JOINS,
     _FAREWELL: FAREWELLS,
     _RECALL: RECALLS,
     BACK: LOOKS,
+    CONNECT: PIECES,
+    WAIT: WAITS,
+    **job_messages.REQUESTS,
 }
 
 
 class StrictServer(grpc.aio.ServerInterceptor):
-    """Validates the requests to the services Mesh, Look and Carry."""
+    """Validates the requests to the services Mesh, Look, Carry and Jobs."""
 
     async def intercept_service(
         self,
@@ -50,29 +56,10 @@ class StrictServer(grpc.aio.ServerInterceptor):
     ) -> "Handler | None":
         """Return the method's handler with another deserialiser."""
         handler: Any = await continuation(handler_call_details)
-        method = handler_call_details.method if handler is not None else ""
-        if method == _LINK:
-            return grpc.stream_stream_rpc_method_handler(
-                handler.stream_stream, FRAMES.receive, handler.response_serializer
-            )
-        if method == _FETCH:
-            return grpc.unary_stream_rpc_method_handler(
-                handler.unary_stream, FETCHES.receive, handler.response_serializer
-            )
-        if method == CONNECT:
-            return grpc.stream_stream_rpc_method_handler(
-                handler.stream_stream, PIECES.receive, handler.response_serializer
-            )
-        if method == WAIT:
-            return grpc.unary_stream_rpc_method_handler(
-                handler.unary_stream, WAITS.receive, handler.response_serializer
-            )
-        if method in _UNARY:
-            return grpc.unary_unary_rpc_method_handler(
-                handler.unary_unary, _UNARY[method].receive, handler.response_serializer
-            )
-        other: Handler | None = handler
-        return other
+        if handler is not None and (screen := _REQUESTS.get(handler_call_details.method)):
+            handler = handler._replace(request_deserializer=screen.receive)
+        checked: Handler | None = handler
+        return checked
 
 
 def strict_stub(channel: grpc.aio.Channel) -> "MeshAsyncStub":

@@ -167,9 +167,9 @@ class Links:
         """
         return self._channels.stub(peer, self._place(peer, address))
 
-    def channel(self, peer: bytes) -> grpc.aio.Channel:
+    def channel(self, peer: bytes, address: str = "") -> grpc.aio.Channel:
         """Return the same channel, for other services."""
-        return self._channels.to(peer, self._place(peer))
+        return self._channels.to(peer, self._place(peer, address))
 
     def _place(self, peer: bytes, address: str = "") -> str:
         record = self.record(peer)

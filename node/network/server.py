@@ -28,12 +28,13 @@ from shoal.node.network.address_limits import Admission
 from shoal.node.network.authorization import Gate
 from shoal.node.network.checked_stubs import StrictServer
 from shoal.node.network.dial_back import serve_looks
+from shoal.node.network.job_service import JobHost, serve_jobs
 from shoal.node.network.link_messages import BATCHES, MESSAGE_BYTES_MAX
 from shoal.node.network.links import Links
 from shoal.node.network.message_screen import sound
 from shoal.node.network.nat_relay import serve_nat_relay
 from shoal.node.network.server_backend import Backend
-from shoal.node.network.status_service import InspectServicer
+from shoal.node.network.status_service import InspectServicer, ListJobs
 from shoal.node.network.transfer_messages import (
     DATA_BYTES_MAX,
     Want,
@@ -339,7 +340,14 @@ class JoinServicer(MeshServicer):
 class Server:
     """The three listeners of one node."""
 
-    def __init__(self, backend: Backend, links: Links, meters: Meters) -> None:
+    def __init__(
+        self,
+        backend: Backend,
+        links: Links,
+        meters: Meters,
+        jobs: JobHost | None = None,
+        list_jobs: ListJobs | None = None,
+    ) -> None:
         self._admitted = links.admitted
         self.gate = gate = Gate(links.admitted, meters)
         self._members = grpc.aio.server(
@@ -361,11 +369,13 @@ class Server:
         mesh_pb2_grpc.add_MeshServicer_to_server(join, self._newcomers)
         serve_looks(self._members, backend, links.admitted, gate, links.proxy)
         serve_nat_relay(self._members, links.nat_relay, gate)
-        for server, status, brief in (
-            (self._members, backend.status_for_others, backend.brief_status),
-            (self._local, backend.status, backend.status),
+        if jobs is not None:
+            serve_jobs(self._members, jobs, gate)
+        for server, status, brief, listing in (
+            (self._members, backend.status_for_others, backend.brief_status, None),
+            (self._local, backend.status, backend.status, list_jobs),
         ):
-            inspect = InspectServicer(status, brief, backend.explain)
+            inspect = InspectServicer(status, brief, backend.explain, listing)
             inspect_pb2_grpc.add_InspectServicer_to_server(inspect, server)
         self._health = HealthServicer()
         health_pb2_grpc.add_HealthServicer_to_server(self._health, self._local)

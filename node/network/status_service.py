@@ -1,14 +1,22 @@
 """The service Inspect: a node's status, for its operator and for members."""
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from functools import partial
 from typing import Any
 
+import grpc
+from google.protobuf.json_format import ParseDict
+
+from shoal.node.common.errors import UserError
+from shoal.node.common.threads import aside
 from shoal.proto import inspect_pb2, inspect_pb2_grpc
 
 WATCH_INTERVAL_MS_MIN = 100
 # Asks for a status whose size does not grow with the mesh. Older versions ignore it.
 BRIEF_METADATA = "shoal-brief"
+# Returns the JSON of the job with a name, or of the newest jobs for "". It blocks.
+ListJobs = Callable[[str], Sequence[Mapping[str, Any]]]
 
 
 class InspectServicer(inspect_pb2_grpc.InspectServicer):
@@ -19,10 +27,12 @@ class InspectServicer(inspect_pb2_grpc.InspectServicer):
         status: Callable[[], inspect_pb2.StatusReply],
         brief: Callable[[], inspect_pb2.StatusReply],
         explain: Callable[[int], inspect_pb2.ExplainReply],
+        list_jobs: ListJobs | None = None,
     ) -> None:
         self._status = status
         self._brief = brief
         self._explain = explain
+        self._list_jobs = list_jobs
 
     async def Status(
         self, request: inspect_pb2.StatusRequest, context: Any
@@ -45,3 +55,19 @@ class InspectServicer(inspect_pb2_grpc.InspectServicer):
     ) -> inspect_pb2.ExplainReply:
         """Explain how the checkpoint of a round was created."""
         return self._explain(request.round)
+
+    async def ListJobs(
+        self, request: inspect_pb2.ListJobsRequest, context: Any
+    ) -> inspect_pb2.ListJobsReply:
+        """List the jobs, for this machine only."""
+        reply = inspect_pb2.ListJobsReply()
+        if self._list_jobs is None:
+            await context.abort(grpc.StatusCode.PERMISSION_DENIED, "this port lists no jobs")
+            return reply
+        try:
+            jobs = await aside(partial(self._list_jobs, request.job), None)
+        except UserError as error:
+            await context.abort(grpc.StatusCode.NOT_FOUND, str(error))
+        for facts in jobs:
+            ParseDict(dict(facts), reply.jobs.add(), ignore_unknown_fields=True)
+        return reply

@@ -38,10 +38,13 @@ def is_public(access: Access | None) -> bool:
     return access is None or access.public_model
 
 
-def approval_rule(access: Access | None, privacy: Privacy | None) -> Approval:
-    """Return which newcomers need the approval of a quorum."""
+def approval_rule(
+    access: Access | None, privacy: Privacy | None, *, for_jobs: bool = False
+) -> Approval:
+    """Return which newcomers need a quorum's approval. Any job may use secure aggregation."""
     if access is None:
         return Approval.NEVER
     if access.require_approval:
         return Approval.ALWAYS
-    return Approval.LIMITED if privacy is not None and privacy.masked_sums else Approval.NEVER
+    has_sums = for_jobs or (privacy is not None and privacy.masked_sums)
+    return Approval.LIMITED if has_sums else Approval.NEVER

@@ -124,7 +124,7 @@ DISCLOSURES = (
             # Unless another entry says otherwise, this is a constant.
             "genesis.founders": "shard_tokens",
             "config": "shoal_kind shoal_task shoal_by_programs shoal_submodels "
-            "shoal_adapter_scales shoal_untied shoal_local",
+            "shoal_adapter_scales shoal_untied shoal_local shoal_no_model",
         },
     ),
     Disclosure(
@@ -226,6 +226,14 @@ DISCLOSURES = (
         WITHOUT_DP,
         {"card": "best_height"},
     ),
+)
+
+# What all members of a mesh learn about a job from its records (node/jobs/records.py), even those
+# that take no part in it. The entries above then apply only among the sites of the job.
+JOB_DISCLOSURES = (
+    "this site's decision with its reason, its policy.min_members and its limits for analyses",
+    "the size of its dataset, if the job trains a model with no privacy mode",
+    "whether the job finished here, and the hash of its result",
 )
 
 

@@ -25,6 +25,7 @@ from pydantic import (
 from pydantic_settings import BaseSettings, EnvSettingsSource, NoDecode, SettingsConfigDict
 from pydantic_settings.exceptions import SettingsError
 
+from shoal.analysis.request import Limits
 from shoal.node.common.addresses import (
     DEFAULT_LISTEN,
     INSPECT_PORT_ABOVE,
@@ -82,6 +83,8 @@ Address = Annotated[str, AfterValidator(_checked_address)]
 PeerAddress = Annotated[str, AfterValidator(_checked_peer)]
 ProxyUrl = Annotated[str, AfterValidator(_checked_proxy), PlainSerializer(without_password)]
 Tracker = Literal["tensorboard", "wandb", "mlflow"]
+JobKind = Literal["training", "program", "analysis"]
+NodeId = Annotated[str, Field(pattern="^[0-9a-f]{64}$")]
 Height = Annotated[int, Field(ge=1, lt=1 << 62)]
 Seconds = Annotated[float, Field(gt=0, le=3600, allow_inf_nan=False)]
 
@@ -193,6 +196,20 @@ class PolicySettings(_Section):
     """whether other members may receive this node's losses and validation metrics"""
     budget_directory: str = ""
     """where spent privacy budgets are recorded; default: ~/.local/state/shoal/privacy"""
+    accept_jobs: Annotated[list[JobKind], NoDecode, BeforeValidator(_comma_separated)] = []
+    """kinds of jobs to accept without the operator: training, program, analysis"""
+    accept_from: Annotated[list[NodeId], NoDecode, BeforeValidator(_comma_separated)] = []
+    """ids of the members whose jobs are accepted automatically; default: all members"""
+    allowed_models: Annotated[list[str], NoDecode, BeforeValidator(_comma_separated)] = []
+    """base models that jobs may use: absolute directories, or patterns of Hub names to download"""
+    min_rows: Annotated[int, Field(ge=1, le=10**9)] = Limits.min_rows
+    """fewest usable rows with which this site takes part in an analysis"""
+    min_cell_count: Annotated[int, Field(ge=1, le=10**9)] = Limits.min_cell_count
+    """an analysis hides smaller counts, and the names of rarer categories"""
+    max_parameters_per_row: Annotated[float, Field(gt=0, le=1e6)] = Limits.max_parameters_per_row
+    """most parameters of a regression for each of this site's rows"""
+    release_extremes: bool = Limits.release_extremes
+    """whether an analysis may show a column's minimum and maximum"""
 
 
 class GossipSettings(_Section):

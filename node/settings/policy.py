@@ -4,9 +4,10 @@ The node checks it when it is created, when it joins and at each start. Function
 """
 
 from collections.abc import Iterator, Mapping
-from dataclasses import asdict
+from dataclasses import asdict, fields
 from typing import Any
 
+from shoal.analysis.request import Limits
 from shoal.consensus.ledger.admission import Approval
 from shoal.node.common.errors import UserError
 from shoal.node.settings.access import Access, approval_rule, is_public
@@ -30,13 +31,24 @@ _ADMISSION = {
 }
 
 
-def require_policy(policy: PolicySettings, privacy: Privacy | None, access: Access | None) -> None:
-    """Refuse a mesh that protects less than the policy demands."""
+def require_policy(
+    policy: PolicySettings,
+    privacy: Privacy | None,
+    access: Access | None = Access(),  # noqa: B008 - it is immutable
+    *,
+    of: str = "mesh",
+) -> None:
+    """Refuse a mesh or a job that protects less than the policy demands."""
     if shortfalls := [*_shortfalls(policy, privacy, access)]:
         raise UserError(
-            f"this mesh is below this node's privacy policy: {'; '.join(shortfalls)}. Nothing "
-            "was sent; use a mesh with these protections, or relax the policy"
+            f"this {of} is below this node's privacy policy: {'; '.join(shortfalls)}. Nothing "
+            f"was sent; use a {of} with these protections, or relax the policy"
         )
+
+
+def limits_of(policy: PolicySettings) -> Limits:
+    """Return the site's disclosure control for analyses of tables."""
+    return Limits(**policy.model_dump(include={each.name for each in fields(Limits)}))
 
 
 def _shortfalls(
@@ -98,6 +110,11 @@ def require_same_plan(table: Mapping[str, Any], privacy: Privacy | None) -> None
                 f"privacy.{name} is {toml_value(fixed[name])} for all members of this mesh, so "
                 f"{toml_value(table[name])} would have no effect; remove it"
             )
+
+
+def admission_text(access: Access) -> str:
+    """Return who can join a mesh without a model, as a sentence."""
+    return _ADMISSION[approval_rule(access, None, for_jobs=True)]
 
 
 def access_text(access: Access | None, privacy: Privacy | None) -> str:

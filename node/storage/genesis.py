@@ -74,6 +74,8 @@ TOKENIZER_FILES_MAX = 16
 # A delta with its header must have a length of 32 bits.
 FRAME_BYTES_MAX = (1 << 32) - 1 - BLOB_OVERHEAD_BYTES
 VALIDATORS_MAX = 31
+# The key that marks the placeholder model of `shoal init --no-model`.
+NO_MODEL = "shoal_no_model"
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,6 +113,13 @@ class Genesis:
     recipe: Recipe
     # None in meshes of older versions, which serve their model to anyone.
     access: Access | None = None
+    # In the mesh of a job, the signed records by which its members agreed to it (node/jobs/).
+    job: tuple[Mapping[str, str], ...] = ()
+
+    @property
+    def has_no_model(self) -> bool:
+        """Whether the mesh exists only to run jobs."""
+        return NO_MODEL in self.model_config
 
     @cached_property
     def mesh_id(self) -> bytes:
@@ -327,6 +336,11 @@ def make_document(
             file: hashlib.sha256(data).hexdigest() for file, data in tokenizer_files.items()
         },
     }
+    return document_bytes(content)
+
+
+def document_bytes(content: Mapping[str, Any]) -> bytes:
+    """Encode a genesis document in its canonical form."""
     return (json.dumps(content, indent=1, sort_keys=True) + "\n").encode()
 
 
@@ -382,6 +396,7 @@ def parse_document(document: bytes) -> Genesis:
             privacy=Privacy.from_json(content["privacy"]) if is_private else None,
             builtin_text=content.get("builtin_text"),
             access=Access.from_json(content["access"]) if is_current else None,
+            job=tuple(content.get("job", ())),
         )
     except PeerError:
         raise

@@ -21,6 +21,7 @@ from typing import Any
 
 from shoal.node.common.errors import UserError
 from shoal.node.verify.adapters import Adapters
+from shoal.node.verify.agreement import Agreement, agreement_in
 from shoal.node.verify.content import (
     DeltaFacts,
     ProgressCallback,
@@ -86,6 +87,8 @@ class Proof:
     # The mesh's (epsilon, delta) guarantee, and the epsilon that the cut's members had spent.
     privacy: tuple[float, float] | None
     spent: Mapping[bytes, float]
+    # Who agreed to the job that produced the checkpoint; None for a mesh's own model.
+    job: Agreement | None = None
 
     @property
     def tolerated(self) -> int:
@@ -117,6 +120,7 @@ class Proof:
             "restore": restored and dict(zip(("source", "height"), restored, strict=True)),
             "base": self._base(),
             "privacy": self._privacy(),
+            "job": self.job and self.job.to_json(),
             "not_trusted": [UNTRUSTED],
             "not_proved": list(NOT_PROVED),
         }
@@ -138,6 +142,7 @@ class Proof:
         return [
             f"proved     {self.directory} is a certified checkpoint",
             f"mesh       {self.mesh_id.hex()} ({trust})",
+            *(self.job.lines() if self.job else ()),
             f"height     {self.record.height}, round {self.record.round}",
             f"epoch      {self.epoch.number}: {n} validators, {since}",
             f"in force   {self._parameters()}",
@@ -237,7 +242,7 @@ def verify_checkpoint(
         # A running node may move the link `best` between two of the checks.
         directory = directory.resolve()
     tell("checking signatures", 0, 0)
-    genesis = _check_genesis(directory, trust)
+    genesis, job = _check_genesis(directory, trust)
     epoch, in_force = _check_epochs(directory, genesis)
     commit, record = _check_operation(directory, genesis, epoch)
     kept = density(in_force, record[0].members)
@@ -279,6 +284,7 @@ def verify_checkpoint(
         adapters=genesis.adapters,
         privacy=genesis.privacy,
         spent={each.member: each.spent / 1000 for each in delta_facts or () if genesis.privacy},
+        job=job,
     )
 
 
@@ -300,7 +306,7 @@ def _require_a_checkpoint(directory: Path) -> None:
         )
 
 
-def _check_genesis(directory: Path, trust: bytes | None) -> Genesis:
+def _check_genesis(directory: Path, trust: bytes | None) -> tuple[Genesis, Agreement | None]:
     document = read_file(directory, "genesis.json", GENESIS_BYTES_MAX)
     found = mesh_id_of(document)
     if trust is not None and found != trust:
@@ -308,7 +314,7 @@ def _check_genesis(directory: Path, trust: bytes | None) -> Genesis:
             "wrong-mesh",
             f"the checkpoint belongs to mesh {found.hex()}, but the trusted mesh is {trust.hex()}",
         )
-    return parse_genesis(document)
+    return parse_genesis(document), agreement_in(document)
 
 
 def _check_epochs(directory: Path, genesis: Genesis) -> tuple[Epoch, Parameters]:

@@ -4,6 +4,7 @@
 `shoal.LightningCallback` connect your own training loop to it. `shoal.load` loads a checkpoint, and
 `shoal.losses` returns a run's losses as a table. Subclass `shoal.Task` to train a custom module on
 custom data, and `shoal.Strategy` to combine the members' updates in your own way.
+`shoal.Jobs` proposes further models and analyses to the members of a mesh, and decides on theirs.
 """
 
 import re
@@ -17,7 +18,9 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from shoal.gossip.strategies.strategy import Strategy
+    from shoal.node.common.errors import UserError
     from shoal.node.creation.api import create_mesh, found_mesh
+    from shoal.node.jobs.api import Jobs
     from shoal.node.telemetry.run_summary import loss_table as losses
     from shoal.serving.open_model import load
     from shoal.training.client.join import join_training
@@ -28,10 +31,12 @@ if TYPE_CHECKING:
 __version__ = "0.1.0"
 __all__ = [
     "Cursor",
+    "Jobs",
     "LightningCallback",
     "MeshCallback",
     "Strategy",
     "Task",
+    "UserError",
     "create_mesh",
     "found_mesh",
     "join_training",
@@ -43,10 +48,12 @@ __all__ = [
 # Where each public name is defined.
 _MODULES = {
     "Cursor": "training.task:Cursor",
+    "Jobs": "node.jobs.api:Jobs",
     "LightningCallback": "training.client.lightning_callback:LightningCallback",
     "MeshCallback": "training.client.trainer_callback:MeshCallback",
     "Strategy": "gossip.strategies.strategy:Strategy",
     "Task": "training.task:Task",
+    "UserError": "node.common.errors:UserError",
     "create_mesh": "node.creation.api:create_mesh",
     "found_mesh": "node.creation.api:found_mesh",
     "join_training": "training.client.join:join_training",

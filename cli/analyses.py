@@ -1,0 +1,219 @@
+"""`shoal stats`, `fit` and `survival`: analyses of the tables of all sites, as jobs."""
+
+import sys
+from enum import StrEnum
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+
+from shoal.cli.jobs import (
+    DatasetOption,
+    Directory,
+    MinSites,
+    Report,
+    Sites,
+    Wait,
+    jobs_of,
+    print_result,
+    split_names,
+    state_line,
+)
+from shoal.cli.options import AsJson
+from shoal.node.common.progress import progress_bar, report_progress
+
+Name = Annotated[
+    str | None,
+    typer.Option("--job", metavar="NAME", help="A name for the job. Default: a new one."),
+]
+Secure = Annotated[
+    bool | None,
+    typer.Option(
+        "--secure-aggregation/--no-secure-aggregation",
+        help="Hide each site's own sums. Default: on, if at least three sites are asked.",
+        show_default=False,
+    ),
+]
+TimeStep = Annotated[
+    float,
+    typer.Option(min=0, help="Round survival times up to multiples of this, to disclose less."),
+]
+
+
+class Family(StrEnum):
+    """The distribution of a model's outcome."""
+
+    GAUSSIAN = "gaussian"
+    BINOMIAL = "binomial"
+    POISSON = "poisson"
+    COX = "cox"
+
+
+def _analyse(
+    directory: Path, kind: str, report: Path | None, as_json: bool, **options: Any
+) -> None:
+    jobs = jobs_of(directory)
+    with progress_bar("checking this site's table"):
+        name = jobs.propose_analysis(kind, **options | {"sites": split_names(options["sites"])})[
+            "name"
+        ]
+    print(
+        f"proposed job {name}; after Ctrl-C, continue with `shoal job wait {directory} {name}`",
+        file=sys.stderr,
+    )
+    with progress_bar("waiting"):
+        jobs.wait(name, progress=lambda now: report_progress(state_line(now)))
+    print_result(jobs, name, report, as_json=as_json)
+
+
+def stats(
+    directory: Directory,
+    dataset: DatasetOption,
+    by: Annotated[
+        str, typer.Option(metavar="COLUMN", help="Describe each category of this column too.")
+    ] = "",
+    columns: Annotated[
+        str,
+        typer.Option(
+            metavar="A,B,C",
+            help="The columns to describe; C(NAME) counts numbers as categories. Default: all.",
+        ),
+    ] = "",
+    report: Report = None,
+    job: Name = None,
+    sites: Sites = "",
+    min_sites: MinSites = None,
+    wait: Wait = None,
+    secure_aggregation: Secure = None,
+    as_json: AsJson = False,
+) -> None:
+    """Describe a table over all sites: counts, means, quantiles and categories.
+
+    Example: shoal stats runs/study/node0 --dataset patients --by sex --report table1.html
+    """
+    _analyse(
+        directory,
+        "stats",
+        report,
+        as_json,
+        dataset=dataset,
+        by=by,
+        columns=split_names(columns),
+        job=job,
+        sites=sites,
+        min_sites=min_sites,
+        wait=wait,
+        secure_aggregation=secure_aggregation,
+    )
+
+
+def fit(
+    directory: Directory,
+    formula: Annotated[
+        str, typer.Argument(help='Such as "y ~ age + sex + age:sex" or "Surv(time, event) ~ age".')
+    ],
+    dataset: DatasetOption,
+    family: Annotated[
+        Family | None, typer.Option(help="The type of regression. Default: cox for Surv(...).")
+    ] = None,
+    ridge: Annotated[
+        float,
+        typer.Option(min=0, help="Penalty on the squared coefficients of standardised columns."),
+    ] = 0.0,
+    site_term: Annotated[
+        bool, typer.Option("--site-term", help="Add a coefficient for each site.")
+    ] = False,
+    common_baseline: Annotated[
+        bool,
+        typer.Option(
+            "--common-baseline",
+            help="Give a Cox model one baseline hazard instead of one for each site. Its sums "
+            "can reveal single rows.",
+        ),
+    ] = False,
+    additive: Annotated[
+        bool, typer.Option("--additive", help="Fit a flexible effect for each numeric column.")
+    ] = False,
+    validation: Annotated[
+        float | None,
+        typer.Option(
+            min=0,
+            max=0.5,
+            help="The fraction of each site's rows to hold out for validation metrics. Default: "
+            "0.2 with --additive, and otherwise 0.",
+        ),
+    ] = None,
+    time_step: TimeStep = 0.0,
+    report: Report = None,
+    job: Name = None,
+    sites: Sites = "",
+    min_sites: MinSites = None,
+    wait: Wait = None,
+    secure_aggregation: Secure = None,
+    as_json: AsJson = False,
+) -> None:
+    """Fit a regression to the rows of all sites, as if they were pooled.
+
+    Example: shoal fit runs/study/node0 --dataset patients "died ~ age + sex" --family binomial
+    """
+    _analyse(
+        directory,
+        "fit",
+        report,
+        as_json,
+        dataset=dataset,
+        formula=formula,
+        family=family.value if family else "",
+        ridge=ridge,
+        site_term=site_term,
+        common_baseline=common_baseline,
+        additive=additive,
+        validation=validation,
+        time_step=time_step,
+        job=job,
+        sites=sites,
+        min_sites=min_sites,
+        wait=wait,
+        secure_aggregation=secure_aggregation,
+    )
+
+
+def survival(
+    directory: Directory,
+    formula: Annotated[
+        str, typer.Argument(help='Such as "Surv(time, event) ~ arm", or "~ 1" for one curve.')
+    ],
+    dataset: DatasetOption,
+    time_step: TimeStep = 0.0,
+    report: Report = None,
+    job: Name = None,
+    sites: Sites = "",
+    min_sites: MinSites = None,
+    wait: Wait = None,
+    secure_aggregation: Secure = None,
+    as_json: AsJson = False,
+) -> None:
+    """Compute Kaplan-Meier curves and the log-rank test over all sites.
+
+    Example: shoal survival runs/study/node0 --dataset patients "Surv(days, died) ~ arm"
+    """
+    _analyse(
+        directory,
+        "survival",
+        report,
+        as_json,
+        dataset=dataset,
+        formula=formula,
+        time_step=time_step,
+        job=job,
+        sites=sites,
+        min_sites=min_sites,
+        wait=wait,
+        secure_aggregation=secure_aggregation,
+    )
+
+
+def register(app: typer.Typer) -> None:
+    """Add these commands to the command line."""
+    for command in (stats, fit, survival):
+        app.command()(command)

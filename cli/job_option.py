@@ -1,0 +1,114 @@
+"""`--job`, for every command that takes a node directory.
+
+A job's directory is a node directory itself, so the option only replaces that argument.
+"""
+
+import sys
+from collections.abc import Callable
+from functools import wraps
+from inspect import Parameter, signature
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+
+from shoal.node.common.errors import UserError
+
+# For each command, the argument that names a node. These commands need a model, so in a mesh
+# without one they use its only job.
+_OF_MODEL = {
+    "audit": "directory",
+    "average": "directory",
+    "chat": "directory",
+    "checkpoints": "address",
+    "compress": "directory",
+    "evaluate": "checkpoint",
+    "explain": "target",
+    "export": "directory",
+    "generate": "directory",
+    "own": "directory",
+    "parameters": "directory",
+    "restore": "directory",
+    "runs compare": "references",
+    "runs list": "directories",
+    "runs show": "reference",
+    "serve": "directory",
+    "verify": "directory",
+}
+# These apply to the mesh unless a job is named.
+_OF_MESH = {
+    "admit": "directory",
+    "dashboard": "target",
+    "demote": "directory",
+    "doctor": "directory",
+    "expel": "directory",
+    "health": "address",
+    "peers": "target",
+    "promote": "directory",
+    "status": "address",
+}
+# These work on a job's files. The others talk to its process.
+_OFFLINE = {*_OF_MODEL} - {"checkpoints", "explain", "parameters", "restore"}
+
+
+_HELP = "The job to use, if the mesh has several."
+_Job = Annotated[str | None, typer.Option("--job", metavar="NAME", help=_HELP)]
+_Jobs = Annotated[
+    list[str] | None, typer.Option("--job", metavar="NAME", help=f"{_HELP} Can be repeated.")
+]
+
+
+def add_job_option(app: typer.Typer, prefix: str = "") -> None:
+    """Give the registered commands the option."""
+    for group in app.registered_groups:
+        if group.typer_instance is not None:
+            add_job_option(group.typer_instance, f"{group.name} ")
+    for command in app.registered_commands:
+        assert command.callback is not None
+        name = prefix + (command.name or command.callback.__name__)
+        if argument := (_OF_MODEL | _OF_MESH).get(name):
+            command.callback = _with_job(command.callback, name, argument)
+
+
+def _with_job(callback: Callable[..., Any], command: str, argument: str) -> Callable[..., Any]:
+    @wraps(callback)
+    def call(job: Any = None, **values: Any) -> Any:
+        given = values[argument]
+        if isinstance(given, list | tuple):
+            values[argument] = [
+                _resolve(it, name, command) for it in given for name in job or [None]
+            ]
+        elif given is not None or job:
+            values[argument] = _resolve(given or "", job, command)
+        return callback(**values)
+
+    option: Any = _Jobs if argument in ("references", "directories") else _Job
+    own = signature(callback)
+    added = Parameter("job", Parameter.KEYWORD_ONLY, default=None, annotation=option)
+    call.__signature__ = own.replace(parameters=[*own.parameters.values(), added])  # type: ignore[attr-defined]
+    call.__annotations__ = {**callback.__annotations__, "job": option}
+    return call
+
+
+def _resolve(given: str | Path, name: str | None, command: str) -> str | Path:
+    """Return the directory of the job that a command means, or else `given`."""
+    has_jobs = Path(given, "jobs.db").is_file()
+    if name is None and not (has_jobs and (command in _OF_MODEL or command == "status")):
+        return given
+    if not Path(given).is_dir():
+        raise UserError(f"--job needs a node directory, but {given or 'none was given'} is not one")
+    from shoal.node.jobs.lookup import chosen_job
+
+    found = chosen_job(Path(given), name, only_if_sole=command == "status")
+    if found is None:
+        return given
+    if command not in _OFFLINE and found.state != "running":
+        if name is None and command == "status":
+            return given
+        raise UserError(
+            f"job {found.name} is {found.state}, not running;"
+            f" see `shoal job show {given} {found.name}`"
+        )
+    if name is None:
+        print(f"note: using the only job, {found.name}", file=sys.stderr)
+    return type(given)(Path(given, "jobs", found.name))

@@ -1,0 +1,413 @@
+"""`shoal dataset` and `shoal job`: name a site's data, propose jobs and decide on them."""
+
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from enum import StrEnum
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from shoal.cli import init
+from shoal.cli.options import AsJson, Overrides, PresetFile, StrategyClass, answer, parse_overrides
+from shoal.node.common.errors import UserError
+from shoal.node.common.progress import progress_bar, report_progress
+from shoal.node.common.terminal import printable
+from shoal.training.process import avoid_spinning
+
+if TYPE_CHECKING:
+    from shoal.node.jobs.api import Jobs
+
+dataset_commands = typer.Typer(help="Give this site's data a name for jobs.", rich_markup_mode=None)
+job_commands = typer.Typer(
+    help="Propose further models to a mesh, and decide on those of others.", rich_markup_mode=None
+)
+
+Directory = Annotated[Path, typer.Argument(help="The node directory.")]
+DatasetName = Annotated[str, typer.Argument(help="The name by which jobs ask for the dataset.")]
+JobName = Annotated[str, typer.Argument(help="The name of the job.")]
+DatasetOption = Annotated[
+    str, typer.Option(metavar="NAME", help="The name under which each site has its data.")
+]
+Sites = Annotated[
+    str,
+    typer.Option(metavar="A,B,C", help="The members to ask, by name or id. Default: all."),
+]
+MinSites = Annotated[
+    int | None,
+    typer.Option(
+        min=1,
+        help="Start once this many sites have accepted, including this one. Default: start "
+        "when all have answered, with at least 2, or 3 for secure aggregation.",
+    ),
+]
+Wait = Annotated[
+    float | None,
+    typer.Option(
+        min=0,
+        metavar="SECONDS",
+        help="How long other sites may still accept once enough have. Default: 30 with "
+        "--min-sites.",
+    ),
+]
+Base = Annotated[
+    Path | None,
+    typer.Option(
+        help="Allow this base model, if the job trains adapters: a directory or hub:NAME."
+    ),
+]
+TaskClass = Annotated[
+    str | None,
+    typer.Option(metavar="MODULE:CLASS", help="The task class to import, if the job needs one."),
+]
+Report = Annotated[
+    Path | None,
+    typer.Option(metavar="FILE", help="Write the analysis as a self-contained HTML page."),
+]
+Reason = Annotated[str, typer.Option(help="A reason that all members can read.")]
+
+
+class Until(StrEnum):
+    """What `shoal job wait` waits for."""
+
+    RUNNING = "running"
+    FINISHED = "finished"
+
+
+def jobs_of(directory: Path) -> "Jobs":
+    """Open a node's jobs, with notes on stderr."""
+    from shoal.node.jobs.api import Jobs
+
+    return Jobs(directory, lambda note: print(printable(f"note: {note}"), file=sys.stderr))
+
+
+def split_names(text: str) -> list[str]:
+    """Split the value of --sites."""
+    return [*filter(None, map(str.strip, text.split(",")))]
+
+
+def state_line(facts: Mapping[str, Any]) -> str:
+    """Return a job's state in one line."""
+    return printable(
+        ": ".join(filter(None, (f"job {facts['name']}", facts["state"], facts["detail"])))
+    )
+
+
+def print_result(jobs: "Jobs", name: str, report: Path | None, *, as_json: bool) -> None:
+    """Print the result of an analysis, and write its report."""
+    from shoal.node.jobs.analyses import finished
+
+    job, result, notes, _ = done = finished(jobs.site, jobs.site.job(name))
+    sites = [job.site_name(each) for each in job.participants]
+    place, is_secure = jobs.site.place(job), job.terms.is_secure
+    facts = {"job": job.name, "directory": str(place), "sites": sites, "notes": notes}
+    facts |= {"secure_aggregation": is_secure}  # type: ignore[dict-item]
+    lines = [] if as_json else [result.text(), *(f"Warning: {each}." for each in notes)]
+    how = "with" if is_secure else "without"
+    lines.append(
+        f"Computed by {len(sites)} sites {how} secure aggregation; it is stored in {place}."
+    )
+    answer(facts | {"result": result.to_json()}, [*map(printable, lines)], as_json=as_json)
+    if report:
+        done.write_report(report)
+        print(f"The report is in {report}.", file=sys.stderr)
+
+
+def _table(rows: Sequence[Sequence[str]]) -> Iterator[str]:
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    for row in rows:
+        yield " ".join(printable("  ".join(map(str.ljust, row, widths))).rstrip().splitlines())
+
+
+@dataset_commands.command("add")
+def add_dataset(
+    directory: Directory,
+    name: DatasetName,
+    source: Annotated[str, typer.Argument(help="A file, a folder or hub:NAME, as for --data.")],
+    command: Annotated[
+        list[str] | None,
+        typer.Argument(
+            metavar="[-- PROGRAM]",
+            help="This site's command for jobs that a program trains. It gets the job's "
+            "directory as {node}, or reads {weights} and writes {result} in each round. {data} "
+            "stands for SOURCE, and {job} for the job's name.",
+        ),
+    ] = None,
+    record: Annotated[
+        str,
+        typer.Option(
+            help="The unit of privacy: a column of ids such as patient, or folder:1. Default: "
+            "one row or file."
+        ),
+    ] = "",
+    epsilon: Annotated[
+        float,
+        typer.Option(
+            min=0,
+            help="The total privacy budget of all jobs. With it, every job on this dataset "
+            "needs differential privacy.",
+        ),
+    ] = 0.0,
+    as_json: AsJson = False,
+) -> None:
+    """Register a dataset, or replace its entry. Only this site knows its path.
+
+    Example: shoal dataset add runs/mesh/node0 notes notes.csv --record patient --epsilon 8
+    """
+    jobs = jobs_of(directory)
+    jobs.add_dataset(name, source, record=record, epsilon=epsilon, command=command or ())
+    facts = next(each for each in jobs.datasets() if each["name"] == name)
+    answer(facts, [*_dataset_table([facts])], as_json=as_json)
+
+
+def _dataset_table(datasets: Sequence[Mapping[str, Any]]) -> Iterator[str]:
+    rows = [
+        (
+            each["name"],
+            each["source"],
+            each["unit"],
+            f"{each['spent']:g} of {each['epsilon']:g}"
+            if each["epsilon"]
+            else f"{each['spent']:g}",
+        )
+        for each in datasets
+    ]
+    return _table([("dataset", "source", "a record is", "epsilon used"), *rows])
+
+
+@dataset_commands.command("list")
+def list_datasets(directory: Directory, as_json: AsJson = False) -> None:
+    """List this site's datasets, and the privacy budget that jobs have used.
+
+    Example: shoal dataset list runs/mesh/node0
+    """
+    datasets = jobs_of(directory).datasets()
+    lines = [*_dataset_table(datasets)] if datasets else ["This site has no datasets."]
+    answer({"datasets": datasets}, lines, as_json=as_json)
+
+
+@dataset_commands.command("remove")
+def remove_dataset(directory: Directory, name: DatasetName, as_json: AsJson = False) -> None:
+    """Keep further jobs from using a dataset. Its files and its spent budget remain.
+
+    Example: shoal dataset remove runs/mesh/node0 notes
+    """
+    jobs_of(directory).remove_dataset(name)
+    answer({"removed": name}, [f"removed dataset {name}"], as_json=as_json)
+
+
+@job_commands.command()
+def propose(
+    directory: Directory,
+    job: JobName,
+    dataset: DatasetOption,
+    sites: Sites = "",
+    min_sites: MinSites = None,
+    wait: Wait = None,
+    model: init.ModelOption = None,
+    task: init.TaskOption = None,
+    labels: init.Labels = "",
+    layers: init.Layers = None,
+    language: init.Language = "",
+    lora: init.Lora = False,
+    epochs: init.Epochs = None,
+    recipe: init.RecipeName = None,
+    strategy: init.StrategyName = None,
+    rounds: init.Rounds = None,
+    seed: init.Seed = 0,
+    budget: init.Budget = None,
+    preset: PresetFile = None,
+    settings: Overrides = [],  # noqa: B006 - typer reads the default, nobody changes it
+    dry_run: init.DryRun = False,
+    as_json: AsJson = False,
+) -> None:
+    """Ask the members to train a model, and accept that job for this site.
+
+    The model and its recipe are chosen as by `shoal init`, from this site's data.
+
+    Example: shoal job propose runs/mesh/node0 first --dataset notes --model hub:NAME --epochs 2
+    """
+    flags = ({"train.seed": seed} if seed else {}) | parse_overrides(settings)
+    avoid_spinning()
+    jobs = jobs_of(directory)
+    ask = jobs.asking(job, dataset, split_names(sites), min_sites, wait)
+    with progress_bar("loading"):
+        from shoal.node.creation.create import create_mesh
+        from shoal.node.creation.request import request_with
+        from shoal.node.creation.summary import summary_facts, summary_lines
+
+        request = request_with(
+            jobs.site.directory / "jobs" / job,
+            model=model,
+            task=task,
+            labels=labels,
+            layers=layers,
+            language=language,
+            lora=lora,
+            epochs=epochs,
+            recipe=recipe,
+            strategy=strategy,
+            rounds=rounds,
+            seed=seed,
+            budget=budget,
+            preset=preset,
+            settings=flags,
+        )
+        if dry_run:
+            created = create_mesh(jobs.own_request(ask, request), dry_run=True)
+            facts = summary_facts(created)
+            lines = [it for it in summary_lines(created) if not it.startswith(("where", "access"))]
+        else:
+            facts = jobs.propose_request(ask, request)
+            lines = facts["description"]
+    answer(facts, lines, as_json=as_json)
+
+
+@job_commands.command("list")
+def list_jobs(directory: Directory, as_json: AsJson = False) -> None:
+    """List the mesh's jobs, with this site's decision on each.
+
+    Example: shoal job list runs/mesh/node0
+    """
+    jobs = jobs_of(directory).list()
+    names = ("name", "kind", "dataset", "proposer", "decision", "state", "detail")
+    rows = [names, *([each[name] for name in names] for each in jobs)]
+    answer({"jobs": jobs}, [*_table(rows)] if jobs else ["The mesh has no jobs."], as_json=as_json)
+
+
+@job_commands.command()
+def show(directory: Directory, job: JobName, as_json: AsJson = False) -> None:
+    """Describe a job: who asks, the model, the data, what leaves this site, and the cost.
+
+    This reads none of the data.
+
+    Example: shoal job show runs/mesh/node0 first
+    """
+    facts = jobs_of(directory).show(job)
+    answer(facts, facts["description"], as_json=as_json)
+
+
+def _data_lines(facts: Mapping[str, Any]) -> list[str]:
+    return [printable(f"data: {each}") for each in facts["data"]]
+
+
+@job_commands.command()
+def check(
+    directory: Directory,
+    job: JobName,
+    base: Base = None,
+    task: TaskClass = None,
+    strategy: StrategyClass = None,
+    settings: Overrides = [],  # noqa: B006 - typer reads the default, nobody changes it
+    as_json: AsJson = False,
+) -> None:
+    """Test whether this site's policy allows a job and its data fits. Nothing is sent.
+
+    Example: shoal job check runs/mesh/node0 first
+    """
+    own = parse_overrides(settings)
+    with progress_bar("checking"):
+        facts = jobs_of(directory).check(job, base=base, task=task, strategy=strategy, settings=own)
+    answer(facts, [*_data_lines(facts), f"this site can run job {facts['name']}"], as_json=as_json)
+
+
+@job_commands.command()
+def accept(
+    directory: Directory,
+    job: JobName,
+    base: Base = None,
+    task: TaskClass = None,
+    strategy: StrategyClass = None,
+    settings: Overrides = [],  # noqa: B006 - typer reads the default, nobody changes it
+    as_json: AsJson = False,
+) -> None:
+    """Agree to a job, after checking it as `shoal job check` does.
+
+    Example: shoal job accept runs/mesh/node0 first
+    """
+    own = parse_overrides(settings)
+    with progress_bar("checking"):
+        facts = jobs_of(directory).accept(
+            job, base=base, task=task, strategy=strategy, settings=own
+        )
+    answer(facts, [*_data_lines(facts), f"accepted job {facts['name']}"], as_json=as_json)
+
+
+@job_commands.command()
+def decline(
+    directory: Directory, job: JobName, reason: Reason = "", as_json: AsJson = False
+) -> None:
+    """Refuse a job, or withdraw from one. The other sites continue without this one.
+
+    Example: shoal job decline runs/mesh/node0 first --reason "not covered by our approval"
+    """
+    facts = jobs_of(directory).decline(job, reason)
+    answer(facts, [f"declined job {facts['name']}"], as_json=as_json)
+
+
+@job_commands.command()
+def start(directory: Directory, job: JobName, as_json: AsJson = False) -> None:
+    """Start your own job now, without the sites that have not answered.
+
+    Example: shoal job start runs/mesh/node0 first
+    """
+    facts = jobs_of(directory).start(job)
+    answer(facts, [state_line(facts)], as_json=as_json)
+
+
+@job_commands.command()
+def wait(
+    directory: Directory,
+    job: JobName,
+    until: Annotated[Until, typer.Option(help="The state to wait for.")] = Until.FINISHED,
+    timeout: Annotated[
+        float | None, typer.Option(min=0, metavar="SECONDS", help="Give up after this time.")
+    ] = None,
+    report: Report = None,
+    as_json: AsJson = False,
+) -> None:
+    """Wait until a job has finished, and print its result. Exits with 1 if it ends otherwise.
+
+    Example: shoal job wait runs/mesh/node0 first
+    """
+    jobs = jobs_of(directory)
+    if report and jobs.site.job(job).terms.kind != "analysis":
+        raise UserError("--report applies only to an analysis; see `shoal dashboard` for a model")
+    with progress_bar("waiting"):
+        facts = jobs.wait(
+            job,
+            until="running" if until is Until.RUNNING else "finished",
+            timeout=timeout,
+            progress=lambda now: report_progress(state_line(now)),
+        )
+    if (facts["kind"], facts["state"], facts["detail"]) == ("analysis", "finished", ""):
+        print_result(jobs, job, report, as_json=as_json)
+        return
+    summary = facts["outcome"].get("summary", ())
+    answer(facts, [state_line(facts), *summary], as_json=as_json)
+
+
+@job_commands.command()
+def stop(directory: Directory, job: JobName, reason: Reason = "", as_json: AsJson = False) -> None:
+    """End your own job at all sites, or another member's job at this site.
+
+    Example: shoal job stop runs/mesh/node0 first
+    """
+    facts = jobs_of(directory).stop(job, reason)
+    answer(facts, [state_line(facts)], as_json=as_json)
+
+
+@job_commands.command()
+def remove(directory: Directory, job: JobName, as_json: AsJson = False) -> None:
+    """Delete the files of a job that has ended. Its signed records remain.
+
+    Example: shoal job remove runs/mesh/node0 first
+    """
+    facts = jobs_of(directory).remove(job)
+    answer(facts, [f"removed the files of job {facts['name']}"], as_json=as_json)
+
+
+def register(app: typer.Typer) -> None:
+    """Add these commands to the command line."""
+    app.add_typer(dataset_commands, name="dataset")
+    app.add_typer(job_commands, name="job")

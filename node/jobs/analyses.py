@@ -1,0 +1,130 @@
+"""An analysis from its user's side: propose it, read its result, and verify that offline."""
+
+import json
+import re
+import time
+from collections.abc import Mapping
+from itertools import count
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from shoal.analysis.errors import AnalysisError
+from shoal.analysis.request import COX, FIT, Request
+from shoal.node.common.errors import PeerError, UserError
+from shoal.node.jobs.analysis_run import keep_certificate, plan_of
+from shoal.node.jobs.job import Job
+from shoal.node.jobs.records import Propose, parse_record
+from shoal.node.jobs.site import Site
+from shoal.node.verify.agreement import CERTIFICATE, RESULT, verify_result
+from shoal.node.verify.formats import Refused
+
+if TYPE_CHECKING:
+    from shoal.analysis.result import Result
+
+# How long a finished analysis waits for the other sites' signatures.
+SIGNATURES_S, POLL_S = 10.0, 0.05
+# The rows that an additive model holds out, since it exists to predict.
+VALIDATION = 0.2
+NOT_PROVED = "that the sites' data is true: a site that lies can move any sum"
+
+
+class Finished(NamedTuple):
+    """An analysis with its result. `notes` name the sites that are missing or have not signed."""
+
+    job: Job
+    result: "Result"
+    notes: list[str]
+    provenance: Mapping[str, str]
+
+    def write_report(self, path: Path) -> None:
+        """Write the result as a self-contained HTML page."""
+        from shoal.analysis.report import html_report
+
+        path.write_text(html_report(self.result, self.provenance), encoding="utf-8")
+
+
+def request_with(kind: str, **options: Any) -> Request:
+    """Build a request from a command's options, with their defaults; raises UserError."""
+    if kind == FIT and not options.get("family"):
+        if not re.match(r"\s*Surv\s*\(", options.get("formula", "")):
+            raise UserError(
+                "choose the regression with --family: gaussian for a number, binomial for a yes or "
+                "no, or poisson for a count"
+            )
+        options["family"] = COX
+    if options.get("validation") is None:
+        options["validation"] = VALIDATION if options.get("additive") else 0.0
+    numbers = {it: float(options.get(it, 0)) for it in ("ridge", "validation", "time_step")}
+    try:
+        return Request(kind, **options | numbers | {"columns": tuple(options.get("columns", ()))})
+    except AnalysisError as error:
+        raise UserError(str(error)) from None
+
+
+def new_name(site: Site, kind: str) -> str:
+    """Return a name for an analysis whose user has given none."""
+    with site.store() as store:
+        return next(name for number in count(1) if not store.named(name := f"{kind}-{number}"))
+
+
+def finished(site: Site, job: Job) -> Finished:
+    """Read the result of an analysis that has finished here; raises UserError."""
+    from shoal.analysis.result import Result
+
+    deadline, place = time.monotonic() + SIGNATURES_S, site.place(job)
+    while not (job := site.job(job.id)).is_over(()) and time.monotonic() < deadline:
+        time.sleep(POLL_S)
+    try:
+        result = Result.from_json(json.loads((place / RESULT).read_bytes()))
+    except FileNotFoundError:
+        raise UserError(f"this site has no result of job {job.name}") from None
+    if not (place / CERTIFICATE).exists():
+        keep_certificate(job, place)
+    root = job.ends[site.id].body.root
+    unsigned = [
+        it for it in job.participants if it not in job.ends or job.ends[it].body.root != root
+    ]
+    notes = [f"the result does not include {each}" for each in job.absences()]
+    notes += [f"{job.site_names(unsigned)} has not signed this result"] if unsigned else []
+    provenance = {
+        "Job": f"{job.name} ({job.id})",
+        "Mesh": site.mesh,
+        "Dataset": job.terms.dataset,
+        "Sites": job.site_names(job.participants),
+        "Secure aggregation": "yes" if job.terms.is_secure else "no",
+        "SHA-256 of result.json": root or "",
+        **({"Notes": "; ".join(notes)} if notes else {}),
+    }
+    return Finished(job, result, notes, provenance)
+
+
+def verified_result(directory: Path, trust: bytes | None) -> tuple[dict[str, Any], list[str]]:
+    """Verify an analysis, and return the proof as JSON and as text; raises Refused."""
+    agreement, digest = verify_result(directory, trust)
+    has_sums = (directory / "sums").is_dir()
+    try:
+        what = Request.from_json(agreement.proposal["body"]["analysis"]).describe()
+        is_same = not has_sums or _recomputed(directory) == (directory / RESULT).read_bytes()
+    except (AnalysisError, PeerError, OSError) as error:
+        raise Refused("result-sums", f"the result cannot be computed again: {error}") from None
+    if not is_same:
+        raise Refused("result-sums", "the sites' signed sums give another result")
+    facts = {"proved": True, "result": digest, "analysis": what, "recomputed": has_sums}
+    sums = "signed by each site; they give this result" if has_sums else "not stored here"
+    return facts | {"job": agreement.to_json(), "not_proved": [NOT_PROVED]}, [
+        f"proved     every site of the analysis computed and signed {directory / RESULT}",
+        f"analysis   {what}",
+        *agreement.lines(),
+        f"result     SHA-256 {digest}",
+        f"sums       {sums}",
+        f"not proved {NOT_PROVED}",
+    ]
+
+
+def _recomputed(directory: Path) -> bytes:
+    from shoal.node.jobs.analysis_process import Plan, compute
+
+    entries = json.loads((directory / CERTIFICATE).read_bytes())
+    records = [parse_record(each["text"], bytes.fromhex(each["signature"])) for each in entries]
+    records.sort(key=lambda each: not isinstance(each.body, Propose))
+    return compute(Plan(**plan_of(Job("", records))), directory, lambda this, query: None)

@@ -1,0 +1,100 @@
+"""Runs an analysis of tables: the daemon moves the summands, and a process does the rest."""
+
+import asyncio
+import json
+from collections import Counter
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from shoal.node.common.atomic_files import write_durably
+from shoal.node.common.errors import UserError
+from shoal.node.jobs.board import Board
+from shoal.node.jobs.files import download
+from shoal.node.jobs.job import Job
+from shoal.node.jobs.processes import running
+from shoal.node.jobs.site import Fit
+from shoal.node.jobs.summands import BYTES_MAX, CERTIFICATE, RESULT, file_name
+
+# A process that is killed starts again, from the stored summands.
+ATTEMPTS = 3
+# After this long, `shoal job list` says whom a sum waits for.
+PATIENCE_S = 3.0
+
+
+class AnalysisFailed(UserError):
+    """An analysis cannot go on. `shared` tells the other sites why, without any of the data."""
+
+    def __init__(self, local: str, shared: str) -> None:
+        super().__init__(local)
+        self.shared = shared
+
+
+def plan_of(job: Job) -> dict[str, Any]:
+    """Return the fields of the `Plan` of a job that has started (analysis_process.py)."""
+    assert job.start is not None
+    sites = job.participants
+    uses = Counter(each.name for each in sites.values())
+    return {
+        "start": job.start.id,
+        "sites": {
+            site: each.name if uses[each.name] == 1 else f"{each.name} ({site[:8]})"
+            for site, each in sites.items()
+        },
+        "request": job.terms.analysis,
+        "limits": [each.body.limits or {} for each in sites.values()],
+        "is_secure": job.terms.is_secure,
+    }
+
+
+async def run(board: Board, job: Job, fit: Fit) -> str:
+    """Return the hash of the result; raises UserError."""
+    site = board.site
+    order = {
+        "plan": plan_of(job),
+        "place": str(site.place(job)),
+        "key": str(site.directory / "identity.key"),
+        "source": fit.dataset.source,
+    }
+    await board.note(job, "running")
+    for _ in range(ATTEMPTS):
+        async with running("shoal.node.jobs.analysis_process", answers=True) as process:
+            assert process.stdin is not None and process.stdout is not None
+            process.stdin.write(json.dumps(order).encode() + b"\n")
+            while line := await process.stdout.readline():
+                message = json.loads(line)
+                if "root" in message:
+                    return str(message["root"])
+                if "sum" not in message:
+                    raise AnalysisFailed(**message)
+                board.written.notify()
+                await _fetch_summands(board, job, message["sum"], [*job.participants])
+                if process.returncode is None:
+                    process.stdin.write(b"\n")
+    raise UserError("its process ended repeatedly; see the node's log")
+
+
+async def _fetch_summands(board: Board, job: Job, number: int, sites: Sequence[str]) -> None:
+    tasks = {
+        asyncio.create_task(
+            download(board, job, file_name(number, place), [site], bytes_max=BYTES_MAX)
+        ): site
+        for place, site in enumerate(sites)
+    }
+    try:
+        while pending := (await asyncio.wait(tasks, timeout=PATIENCE_S))[1]:
+            await board.note(
+                job, "running", f"waiting for {job.site_names([tasks[it] for it in pending])}"
+            )
+        await asyncio.gather(*tasks)
+        await board.note(job, "running")
+    finally:
+        for task in tasks:
+            task.cancel()
+
+
+def keep_certificate(job: Job, place: Path) -> None:
+    """Store the records of an analysis beside its result, so that both can be verified offline."""
+    if job.terms.kind == "analysis" and (place / RESULT).is_file():
+        content = json.dumps([each.to_json() for each in job.history], indent=1).encode()
+        write_durably(place / CERTIFICATE, content)

@@ -1,0 +1,382 @@
+"""`shoal.Jobs`: the datasets and jobs of a node, as the commands and programs use them."""
+
+import shutil
+import time
+import warnings
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Literal
+
+from shoal.gossip.masking.groups import MEMBERS_MIN
+from shoal.node.common.errors import UserError
+from shoal.node.common.grpc_environment import configure_grpc
+from shoal.node.jobs import analyses, consent
+from shoal.node.jobs.datasets import new_dataset, read_datasets, set_dataset
+from shoal.node.jobs.description import OVER, described, facts_of, listing
+from shoal.node.jobs.draft import DRAFT
+from shoal.node.jobs.job import Job
+from shoal.node.jobs.propose import (
+    Asking,
+    asking,
+    propose_analysis,
+    propose_model,
+    staging,
+    wake_daemon,
+)
+from shoal.node.jobs.records import REASON_MAX, Decline, Start, Stop
+from shoal.node.jobs.site import Fit, Site, keep_fit
+from shoal.node.membership.join import MissingOptionsError
+from shoal.node.settings.hub import base_setting
+
+if TYPE_CHECKING:
+    from shoal.analysis.result import Result
+    from shoal.node.creation.request import MeshRequest
+    from shoal.node.creation.user_weights import Model
+
+POLL_S = 0.1
+Facts = dict[str, Any]
+Names = Sequence[str]
+Listing = list[Facts]
+
+
+def _warn(message: str) -> None:
+    warnings.warn(message, stacklevel=4)
+
+
+class Jobs:
+    """The datasets and jobs of one node. Each method does what the command of that name does.
+
+    A job is given by its name, and returned as the dictionary that `--json` prints. Methods raise
+    `shoal.UserError` with a message that says what to do.
+
+    Args:
+        directory: The node directory.
+        notify: Receives notes for the user. The default issues them as warnings.
+    """
+
+    def __init__(self, directory: str | Path, notify: Callable[[str], None] = _warn) -> None:
+        configure_grpc()
+        self.site, self._notify = Site.load(Path(directory)), notify
+
+    def add_dataset(
+        self,
+        name: str,
+        source: str | Path,
+        *,
+        record: str = "",
+        epsilon: float = 0.0,
+        command: Names = (),
+    ) -> None:
+        """Register a dataset, with its unit of privacy, its total budget and its program."""
+        dataset = new_dataset(str(source), record=record, epsilon=epsilon, command=command)
+        set_dataset(self.site.directory, name, dataset)
+
+    def remove_dataset(self, name: str) -> None:
+        """Forget a dataset's source. Its spent privacy budget remains."""
+        set_dataset(self.site.directory, name, None)
+
+    def datasets(self) -> Listing:
+        """Return the registered datasets, with the epsilon that jobs have spent or reserved."""
+        site = self.site
+        with site.store() as store:
+            return [
+                {"name": name, **it._asdict(), "spent": consent.spent_on(store, site, name)}
+                | {"unit": it.unit}
+                for name, it in read_datasets(site.directory).items()
+            ]
+
+    def list(self) -> Listing:
+        """Return the jobs, oldest first."""
+        jobs = listing(self.site)
+        if any(each["state"] not in OVER for each in jobs):
+            self._note_stopped_daemon()
+        return jobs
+
+    def _note_stopped_daemon(self) -> None:
+        if not wake_daemon(self.site):
+            self._notify(
+                f"the node is not running; start it with `shoal run {self.site.directory}`"
+            )
+
+    def show(self, job: str) -> Facts:
+        """Return a job with its description and its signed records."""
+        return described(self.site, self.site.job(job))
+
+    def directory(self, job: str) -> Path:
+        """Return a job's directory, which works wherever a node directory does."""
+        return self.site.place(self.site.job(job))
+
+    def asking(
+        self, job: str, dataset: str, sites: Names, min_sites: int | None, wait: float | None
+    ) -> Asking:
+        """Choose the sites that a proposal asks."""
+        ask = asking(self.site, job, dataset, sites, min_sites, wait)
+        for note in ask.notes:
+            self._notify(note)
+        return ask
+
+    def propose(
+        self,
+        job: str,
+        *,
+        dataset: str,
+        sites: Names = (),
+        min_sites: int | None = None,
+        wait: float | None = None,
+        **options: Any,
+    ) -> Facts:
+        """Propose a model that Shoal trains.
+
+        `options` are those of `shoal init`, such as `model="hub:NAME"`, `lora=True` and
+        `epochs=2`. Pass those of `--set` as a dictionary, `settings={"mesh.learning_rate": 1e-3}`.
+        """
+        ask = self.asking(job, dataset, sites, min_sites, wait)
+        from shoal.node.creation.request import request_with
+
+        return self.propose_request(ask, request_with(Path(), **options))
+
+    def propose_request(self, ask: Asking, request: "MeshRequest") -> Facts:
+        """Like `propose`, with the options in a request."""
+        from shoal.node.creation.create import create_mesh
+        from shoal.node.creation.summary import summary_facts
+
+        with staging(self.site) as directory:
+            created = create_mesh(self.own_request(ask, replace(request, directory=directory)))
+            facts = summary_facts(created)
+            fit = Fit(
+                self.site.dataset(ask.dataset), facts["data"], memory_bytes=facts["memory_bytes"]
+            )
+            given = {**request.preset.settings, **request.flags}
+            return self._facts(propose_model(self.site, ask, directory / "node0", fit, given), True)
+
+    def own_request(self, ask: Asking, request: "MeshRequest") -> "MeshRequest":
+        """Return the request for a mesh in which this site alone trains on the job's dataset."""
+        site, dataset = self.site, self.site.dataset(ask.dataset)
+        if own := sorted(it for it in request.node_flags if not it.startswith("train.")):
+            raise UserError(f"--set {own[0]}: each site sets this in its own node.toml")
+        if unused := sorted(it for it in request.preset.settings if not it.startswith("train.")):
+            self._notify(f"each site uses its own {unused[0]} instead of the preset's")
+        machine = site.settings.train.model_dump(include={*consent.OF_MACHINE}, exclude_unset=True)
+        policy = consent.policy_for(site.settings.policy, dataset).model_dump(exclude_defaults=True)
+        flags = {f"train.{name}": each for name, each in machine.items()}
+        flags |= {f"policy.{name}": each for name, each in policy.items()}
+        return replace(request, nodes=1, data=dataset.source, flags={**flags, **request.flags})
+
+    def propose_program(
+        self,
+        job: str,
+        model: "Model",
+        *,
+        dataset: str,
+        sites: Names = (),
+        min_sites: int | None = None,
+        wait: float | None = None,
+        **options: Any,
+    ) -> Facts:
+        """Propose a model that each site trains with its own program.
+
+        `model` and `options` are those of `shoal.create_mesh`. `examples` is for all sites that are
+        asked.
+        """
+        ask = self.asking(job, dataset, sites, min_sites, wait)
+        from shoal.node.creation.api import create_mesh
+
+        if own := sorted(options.keys() & {"nodes", "host", "port"}):
+            raise UserError(f"{own[0]} does not apply to a job, which runs on the mesh's nodes")
+        if options.get("examples"):
+            options["examples"] = -(-options["examples"] // len(ask.sites))
+        with staging(self.site) as directory:
+            try:
+                (node,) = create_mesh(directory, model, **options)
+            except ValueError as error:
+                raise UserError(str(error)) from None
+            fit = Fit(self.site.dataset(dataset))
+            return self._facts(propose_model(self.site, ask, node, fit, {}), True)
+
+    def propose_analysis(
+        self,
+        kind: str,
+        *,
+        dataset: str,
+        job: str | None = None,
+        sites: Names = (),
+        min_sites: int | None = None,
+        wait: float | None = None,
+        secure_aggregation: bool | None = None,
+        **options: Any,
+    ) -> Facts:
+        """Propose an analysis without waiting for it. `options` are those of its command."""
+        request = analyses.request_with(kind, **options)
+        ask = self.asking(
+            job or analyses.new_name(self.site, kind), dataset, sites, min_sites, wait
+        )
+        is_secure = (
+            len(ask.sites) >= MEMBERS_MIN if secure_aggregation is None else secure_aggregation
+        )
+        if secure_aggregation is None and not is_secure:
+            self._notify(
+                f"secure aggregation needs {MEMBERS_MIN} sites, so the sites see each other's own "
+                "sums"
+            )
+        return self._facts(propose_analysis(self.site, ask, request, is_secure=is_secure))
+
+    def result(self, job: str, *, report: str | Path | None = None) -> "Result":
+        """Wait for an analysis. The result's `frames()` are its tables as pandas data frames."""
+        self.wait(job)
+        done = analyses.finished(self.site, self.site.job(job))
+        for note in done.notes:
+            self._notify(note)
+        if report:
+            done.write_report(Path(report))
+        return done.result
+
+    def stats(self, *, report: str | Path | None = None, **options: Any) -> "Result":
+        """Run `shoal stats` with these options, such as `dataset="patients", by="sex"`."""
+        return self.result(self.propose_analysis("stats", **options)["name"], report=report)
+
+    def fit(self, formula: str, *, report: str | Path | None = None, **options: Any) -> "Result":
+        """Run `shoal fit` with these options, such as `dataset="patients", family="binomial"`."""
+        proposed = self.propose_analysis("fit", formula=formula, **options)
+        return self.result(proposed["name"], report=report)
+
+    def survival(
+        self, formula: str, *, report: str | Path | None = None, **options: Any
+    ) -> "Result":
+        """Run `shoal survival` with these options."""
+        proposed = self.propose_analysis("survival", formula=formula, **options)
+        return self.result(proposed["name"], report=report)
+
+    def check(self, job: str, **options: Any) -> Facts:
+        """Test whether this site may run a job and its data fits. Nothing is sent.
+
+        `options` are those of `accept`.
+        """
+        found = self.site.job(job)
+        consent.require_open(self.site, found)
+        fit = self._fit(found, **options)
+        if found.decision(self.site.id) != "accepted":
+            keep_fit(self.site.place(found), fit)
+        return self._facts(found, True) | {"data": fit.summary}
+
+    def accept(
+        self,
+        job: str,
+        *,
+        base: str | Path | None = None,
+        task: str | None = None,
+        strategy: str | None = None,
+        settings: Mapping[str, object] | None = None,
+    ) -> Facts:
+        """Check the data, and agree to a job.
+
+        `base`, `task` and `strategy` allow the base model or the installed code that the job needs.
+        `settings` has this site's own [train] settings, such as `{"train.device": "cuda:1"}`.
+        """
+        found = self.site.job(job)
+        if found.decision(self.site.id) != "accepted":
+            consent.require_open(self.site, found)
+            fit = self._fit(found, base=base, task=task, strategy=strategy, settings=settings)
+            consent.accept(self.site, found, fit)
+        fit_now = self.site.fit(found)
+        return self._changed(found) | {"data": fit_now.summary if fit_now else ()}
+
+    def _fit(
+        self,
+        job: Job,
+        base: str | Path | None = None,
+        task: str | None = None,
+        strategy: str | None = None,
+        settings: Mapping[str, object] | None = None,
+    ) -> Fit:
+        settings = settings or {}
+        if other := sorted(n for n in settings if not n.startswith("train.") or n == "train.data"):
+            raise UserError(f"--set {other[0]}: a job takes this from the node or from its dataset")
+        options = {"train.base": base_setting(Path(base) if base else None), "train.task": task}
+        try:
+            return consent.check_data(
+                self.site, job, {**options, "train.strategy": strategy, **settings}
+            )
+        except MissingOptionsError as error:
+            raise UserError(consent.missing_options_text(self.site, job, error)) from None
+
+    def decline(self, job: str, reason: str = "") -> Facts:
+        """Refuse a job, or withdraw from one. The other members can read `reason`."""
+        found = self.site.job(job)
+        if self.site.id in found.ends:
+            raise UserError(f"job {found.name} has already ended at this site")
+        consent.decline(self.site, found, Decline(reason=reason[:REASON_MAX]))
+        return self._changed(found)
+
+    def start(self, job: str) -> Facts:
+        """As the proposer, start a job now with the sites that have accepted."""
+        found = self.site.job(job)
+        with self.site.store(writes=True) as store:
+            found = store.job(found.id) or found
+            consent.require_open(self.site, found)
+            if not (ready := found.ready(())):
+                raise UserError(f"too few sites have accepted job {found.name}")
+            self.site.say(store, found, Start(accepted=[each.id for each in ready]))
+        return self._changed(found)
+
+    def stop(self, job: str, reason: str = "") -> Facts:
+        """End a job: at all sites if this node proposed it, and otherwise only here."""
+        found = self.site.job(job)
+        if self._facts(found)["state"] in OVER:
+            return self._facts(found)
+        if found.proposal.author != self.site.id:
+            return self.decline(job, reason)
+        with self.site.store(writes=True) as store:
+            self.site.say(store, found, Stop(reason=reason[:REASON_MAX]))
+        return self._changed(found)
+
+    def wait(
+        self,
+        job: str,
+        *,
+        until: Literal["running", "finished"] = "finished",
+        timeout: float | None = None,
+        progress: Callable[[Facts], None] = lambda facts: None,
+    ) -> Facts:
+        """Wait until a job has finished, or is running. Raises UserError if it ends otherwise."""
+        deadline = time.monotonic() + (float("inf") if timeout is None else timeout)
+        found, is_checked = self.site.job(job), False
+        while (facts := self._facts(found))["state"] not in (until, "finished"):
+            state = ": ".join(filter(None, (facts["state"], facts["detail"])))
+            if facts["state"] in OVER:
+                raise UserError(f"job {found.name} has {state}", 1)
+            if time.monotonic() > deadline:
+                raise UserError(f"after {timeout:g} s, job {found.name} is still {state}", 1)
+            if not is_checked:
+                self._note_stopped_daemon()
+            is_checked = True
+            progress(facts)
+            time.sleep(POLL_S)
+        return facts
+
+    def remove(self, job: str) -> Facts:
+        """Delete the files of a job that has ended. Its records and spent budget remain."""
+        found = self.site.job(job)
+        is_running = self.site.id in found.participants and self.site.id not in found.ends
+        if is_running or self._facts(found)["state"] not in OVER:
+            raise UserError(f"job {found.name} has not ended; stop it first, with `shoal job stop`")
+        place = self.site.place(found)
+        # The draft is small, and `show` needs it.
+        for each in (*place.glob("*"), *place.glob("genesis/*")):
+            if each in (place / DRAFT, (place / DRAFT).parent):
+                continue
+            if each.is_dir() and not each.is_symlink():
+                shutil.rmtree(each)
+            else:
+                each.unlink()
+        return self._facts(found)
+
+    def _facts(self, job: Job, with_description: bool = False) -> Facts:
+        with self.site.store() as store:
+            job, noted = store.job(job.id) or job, store.progress(job)
+        return described(self.site, job) if with_description else facts_of(self.site, job, noted)
+
+    def _changed(self, job: Job) -> Facts:
+        if not wake_daemon(self.site):
+            self._notify("the node is not running, so the other sites learn of this when it starts")
+        return self._facts(job)

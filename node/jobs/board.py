@@ -1,0 +1,114 @@
+"""The daemon's view of the jobs: those that are open, and access to the store from its loop."""
+
+import asyncio
+from collections.abc import Callable
+from typing import TypeVar
+
+import structlog
+
+from shoal.consensus.ledger.ledger import Ledger
+from shoal.node.common.signals import Signal, Watch
+from shoal.node.common.threads import aside
+from shoal.node.jobs.job import Job
+from shoal.node.jobs.records import Body, Start, Stop
+from shoal.node.jobs.site import Site
+from shoal.node.jobs.store import Progress, Store
+from shoal.node.network.job_service import JobClient
+from shoal.node.network.links import Links
+
+log = structlog.get_logger()
+
+T = TypeVar("T")
+
+
+class Board:
+    """Holds only the open jobs, so that finished ones use no memory."""
+
+    def __init__(self, site: Site, links: Links, ledger: Callable[[], Ledger]) -> None:
+        self.site, self.links, self.ledger = site, links, ledger
+        self.jobs: dict[str, Job] = {}
+        # The number of the newest record that `jobs` reflects.
+        self.last = 0
+        # Notified when a job, a link or the membership has changed, and when a file has appeared.
+        self.changed, self.written = Signal(), Signal()
+        self._noted: dict[str, Progress] = {}
+        self._refreshing = asyncio.Lock()
+
+    @property
+    def departed(self) -> set[str]:
+        """The former members."""
+        return {each.hex() for each in self.ledger().departed}
+
+    @property
+    def present(self) -> set[str]:
+        """This node, and the members that it has a link to."""
+        return {self.site.id, *(each.hex() for each in self.links.connected)}
+
+    def client(self, site: str) -> JobClient:
+        """Return a client for a member, by whichever route the mesh reaches it."""
+        peer = bytes.fromhex(site)
+        known = self.ledger().members.get(peer)
+        return JobClient(self.links.channel(peer, known.address if known else ""))
+
+    async def using(self, work: Callable[[Store], T], *, writes: bool = False) -> T:
+        """Run one transaction beside the event loop; raises UserError."""
+
+        def run() -> T:
+            with self.site.store(writes=writes) as store:
+                return work(store)
+
+        return await aside(run, None)
+
+    async def find(self, job_id: str) -> Job | None:
+        """Return a job, whether it is open or not."""
+        return self.jobs.get(job_id) or await self.using(lambda store: store.job(job_id))
+
+    async def refresh(self) -> None:
+        """Read the records that have been added, by this process or by a command."""
+
+        def read(store: Store) -> tuple[list[Job], int]:
+            if not self.last:
+                return store.open_jobs(), store.last_number()
+            ids = dict.fromkeys(each.job for each in store.since(self.last))
+            return [*filter(None, map(store.job, ids))], store.last_number()
+
+        async with self._refreshing:
+            jobs, last = await self.using(read)
+            self.jobs.update((each.id, each) for each in jobs)
+            if last != self.last:
+                self.last = last
+                self.changed.notify()
+
+    async def say(self, job: Job, body: Body) -> None:
+        """Sign and store a statement of this site about a job."""
+
+        def write(store: Store) -> None:
+            # A command may have started or stopped the job meanwhile.
+            now = store.job(job.id) or job
+            if not (isinstance(body, Start | Stop) and (now.start or now.stop)):
+                self.site.say(store, job, body)
+
+        await self.using(write, writes=True)
+        log.info(f"job.{body.says}", job=job.name, **body.model_dump(include={"outcome", "reason"}))
+        await self.refresh()
+
+    async def note(self, job: Job, state: str, detail: str = "") -> None:
+        """Tell commands what the daemon is doing with a job."""
+        if self._noted.get(job.id) != (progress := Progress(state, detail)):
+            self._noted[job.id] = progress
+            await self.using(lambda store: store.note(job, progress), writes=True)
+            log.info(f"job.{state}", job=job.name, detail=detail)
+
+    async def until(self, job: Job, holds: Callable[[Job], object]) -> Job:
+        """Return an open job's current form once a condition holds for it."""
+        watch = Watch(self.changed)
+        while not holds(job := self.jobs.get(job.id, job)):
+            await watch.wait()
+        return job
+
+    async def close(self, job: Job) -> None:
+        """Forget a job until it gets another record."""
+        await self.using(lambda store: store.close(job), writes=True)
+        if self.jobs.get(job.id) is job:
+            del self.jobs[job.id]
+            self._noted.pop(job.id, None)

@@ -1,0 +1,240 @@
+"""A site's decision about a job: its policy, its privacy budget, and whether its data fits.
+
+Only `check_data` reads the data. All calls block, and raise UserError.
+"""
+
+import os
+from collections.abc import Iterable, Mapping
+from fnmatch import fnmatchcase
+from pathlib import Path
+from typing import Any
+
+from shoal.analysis.errors import AnalysisError
+from shoal.analysis.request import Request
+from shoal.node.common.errors import UserError
+from shoal.node.common.memory import needed_bytes, require_memory
+from shoal.node.jobs.datasets import Dataset
+from shoal.node.jobs.draft import TOKENIZER, read_draft, require_arrived
+from shoal.node.jobs.job import ACCEPTED, NOT_ASKED, Job
+from shoal.node.jobs.records import REASON_MAX, Accept, Decline, Propose
+from shoal.node.jobs.site import Fit, Site, keep_fit
+from shoal.node.jobs.store import Store
+from shoal.node.membership.join import (
+    MissingOptionsError,
+    require_options,
+    suggestion,
+    train_settings,
+)
+from shoal.node.settings.hub import PREFIX, base_setting
+from shoal.node.settings.node_settings import PolicySettings
+from shoal.node.settings.policy import limits_of, require_policy
+from shoal.node.storage.genesis import Genesis
+from shoal.training.errors import TrainingError
+from shoal.training.lora import require_base
+from shoal.training.privacy.settings import SHARD_TOKENS, Privacy
+
+# The settings that describe this machine, which a job takes from its node.
+OF_MACHINE = ("device", "threads", "nice", "token_cache", "attention", "compile")
+NO_DATASET = "the site has no dataset of this name"
+AGAINST_POLICY = "the job is against the site's policy"
+OVER_BUDGET = "the job would exceed the dataset's privacy budget"
+DOES_NOT_FIT = "the site's data or machine does not fit the job"
+
+
+class Unacceptable(UserError):
+    """A site cannot accept a job. `shared` says so to other sites, without any detail."""
+
+    def __init__(self, message: object, shared: str) -> None:
+        super().__init__(str(message))
+        self.shared = shared
+
+
+def policy_for(policy: PolicySettings, dataset: Dataset) -> PolicySettings:
+    """Return a site's policy with a dataset's privacy budget as its limit."""
+    limit = min(filter(None, (policy.max_epsilon, dataset.epsilon)), default=0.0)
+    return policy.model_copy(update={"max_epsilon": limit})
+
+
+def spent_on(store: Store, site: Site, dataset: str, *, besides: str = "") -> float:
+    """Return the epsilon of the jobs that this site has agreed to run on a dataset."""
+    return sum(each.epsilon_at(site.id) for each in store.jobs_on(dataset) if each.id != besides)
+
+
+def require_budget(store: Store, site: Site, terms: Propose, job_id: str = "") -> None:
+    """Refuse a job whose epsilon and that of earlier jobs exceed the dataset's budget."""
+    if not terms.epsilon:
+        return
+    limit = policy_for(site.settings.policy, site.dataset(terms.dataset)).max_epsilon
+    spent = spent_on(store, site, terms.dataset, besides=job_id)
+    # The tolerance lets ten jobs with 0.1 use a budget of 1.
+    if spent + terms.epsilon > (limit or terms.epsilon) + 1e-9:
+        budget = f"its budget of {limit:g}" if limit else "one job's, since it has no budget"
+        raise Unacceptable(
+            f"earlier jobs have spent or reserved epsilon {spent:g} of dataset {terms.dataset}, so "
+            f"{terms.epsilon:g} more would exceed {budget}; `shoal dataset add --epsilon` sets the "
+            "total budget",
+            OVER_BUDGET,
+        )
+
+
+def request_of(job: Job) -> Request:
+    """Return the request of an analysis."""
+    try:
+        return Request.from_json(job.terms.analysis or {})
+    except AnalysisError as error:
+        raise UserError(f"job {job.name} is invalid: {error}") from None
+
+
+def require_permitted(site: Site, terms: Propose, genesis: Genesis | None) -> Dataset:
+    """Return the dataset for a job that the site's policy allows. An analysis has no genesis."""
+    try:
+        dataset = site.dataset(terms.dataset)
+    except UserError as error:
+        raise Unacceptable(error, NO_DATASET) from None
+    if dataset.epsilon and not terms.epsilon:
+        raise Unacceptable(
+            f"dataset {terms.dataset} has a privacy budget, but this job has no differential "
+            "privacy",
+            AGAINST_POLICY,
+        )
+    masks = Privacy(mode="none", aggregation="masked") if terms.is_secure else None
+    try:
+        require_policy(site.settings.policy, genesis.privacy if genesis else masks, of="job")
+    except UserError as error:
+        raise Unacceptable(error, AGAINST_POLICY) from None
+    return dataset
+
+
+def review(site: Site, job: Job) -> tuple[Dataset, Genesis | None]:
+    """Check everything that needs no data. Returns the dataset, and the genesis of a model."""
+    genesis = read_draft(job, site.place(job)) if job.terms.draft else None
+    dataset = require_permitted(site, job.terms, genesis)
+    with site.store() as store:
+        require_budget(store, site, job.terms, job.id)
+    return dataset, genesis
+
+
+def require_open(site: Site, job: Job) -> None:
+    """Refuse to decide on a job that this site can no longer take part in."""
+    if job.decision(site.id) == NOT_ASKED:
+        raise UserError(f"job {job.name} does not ask this site to take part")
+    if job.start or job.stop:
+        raise UserError(f"job {job.name} has already {'stopped' if job.stop else 'started'}")
+
+
+def check_data(site: Site, job: Job, options: Mapping[str, object]) -> Fit:
+    """Read the site's data as the job would. `options` are the operator's [train] settings.
+
+    Raises MissingOptionsError if the job needs a model or code that the operator has not allowed.
+    """
+    dataset, genesis = review(site, job)
+    if genesis is None:
+        return check_table(site, request_of(job), dataset)
+    require_arrived(job, (site.place(job) / TOKENIZER / it for it in genesis.tokenizer_hashes))
+    own = site.settings.train.model_dump(include={*OF_MACHINE}, exclude_unset=True)
+    chosen: dict[str, Any] = {f"train.{key}": it for key, it in (own | job.terms.train).items()}
+    chosen |= {"train.data": dataset.source, "train.program": genesis.workload.needs_program}
+    chosen |= {name: value for name, value in options.items() if value is not None}
+    if genesis.lora and not chosen.get("train.base"):
+        chosen["train.base"] = _allowed_base(site.settings.policy.allowed_models, genesis.lora.base)
+    require_options(genesis, chosen, of="job")
+    try:
+        return _check_model(site.place(job), genesis, dataset, chosen)
+    except (UserError, TrainingError) as error:
+        raise Unacceptable(error, DOES_NOT_FIT) from None
+
+
+def _allowed_base(allowed: Iterable[str], name: str) -> str:
+    """Return the directory of a base model that the policy allows, or ""."""
+    for each in allowed:
+        if os.path.isabs(each) and Path(each).name == name.rpartition("/")[2]:
+            return each
+        # Any other name is that of a directory on the proposer's machine.
+        if "/" in name and fnmatchcase(name, each.removeprefix(PREFIX)):
+            return base_setting(Path(PREFIX + name)) or ""
+    return ""
+
+
+def _check_model(place: Path, genesis: Genesis, dataset: Dataset, chosen: dict[str, Any]) -> Fit:
+    parameters = genesis.schema.weights.layout.total
+    require_memory(parameters)
+    if genesis.lora and not chosen["train.program"]:
+        require_base(genesis.lora, chosen["train.base"])
+    found = suggestion(genesis, train_settings(chosen), place, with_data=True)
+    memory = needed_bytes(parameters) + found.step_bytes
+    return Fit(dataset, found.summary, found.size or SHARD_TOKENS, chosen | found.dotted, memory)
+
+
+def check_table(site: Site, request: Request, dataset: Dataset) -> Fit:
+    """Read a site's table as an analysis would."""
+    from shoal.analysis.errors import SiteError
+    from shoal.analysis.site import Site as Table
+
+    try:
+        Table(dataset.source, request, limits_of(site.settings.policy), 0, 1).check()
+    except SiteError as error:
+        raise Unacceptable(error.local, error.shared) from None
+    return Fit(dataset, ["the table has the columns and the rows that the analysis needs"])
+
+
+def acceptance(site: Site, terms: Propose, fit: Fit) -> Accept:
+    """Return this site's acceptance of a job."""
+    policy, is_analysis = site.settings.policy, terms.kind == "analysis"
+    return Accept(
+        minimum=policy.min_members,
+        size=0 if terms.size or is_analysis else fit.size,
+        limits=limits_of(policy).to_json() if is_analysis else None,
+    )
+
+
+def accept(site: Site, job: Job, fit: Fit, *, unless_decided: bool = False) -> None:
+    """Agree to a job whose data has been checked. Repeating this changes nothing."""
+    # One transaction, so that two jobs cannot both take the rest of a budget.
+    with site.store(writes=True) as store:
+        job = store.job(job.id) or job
+        if job.decision(site.id) == ACCEPTED or (unless_decided and site.id in job.decisions):
+            return
+        require_open(site, job)
+        require_budget(store, site, job.terms, job.id)
+        keep_fit(site.place(job), fit)
+        site.say(store, job, acceptance(site, job.terms, fit))
+
+
+def decline(site: Site, job: Job, refusal: Decline, *, unless_decided: bool = False) -> None:
+    """Refuse a job, or withdraw from it."""
+    with site.store(writes=True) as store:
+        job = store.job(job.id) or job
+        is_decided = site.id in job.decisions
+        if not is_decided or (job.decision(site.id) == ACCEPTED and not unless_decided):
+            site.say(store, job, refusal)
+
+
+def accepts_automatically(policy: PolicySettings, job: Job) -> bool:
+    """Whether the site's policy decides on a job without the operator."""
+    is_trusted = not policy.accept_from or job.proposal.author in policy.accept_from
+    return job.terms.kind in policy.accept_jobs and is_trusted
+
+
+def decide(site: Site, job: Job) -> str:
+    """Accept or decline a job for the operator. Returns why it was not accepted, or ""."""
+    try:
+        # The proposer configures such a task, and a configuration may name files.
+        if (genesis := review(site, job)[1]) and genesis.workload.runs_user_code:
+            return f"it runs the task {genesis.workload.task}, so only the operator can accept it"
+        accept(site, job, check_data(site, job, {}), unless_decided=True)
+    except MissingOptionsError as error:
+        return missing_options_text(site, job, error)
+    except Unacceptable as error:
+        is_misfit = error.shared not in (NO_DATASET, AGAINST_POLICY, OVER_BUDGET)
+        refusal = Decline(reason=error.shared[:REASON_MAX], is_misfit=is_misfit)
+        decline(site, job, refusal, unless_decided=True)
+        return str(error)
+    except UserError as error:
+        return str(error)
+    return ""
+
+
+def missing_options_text(site: Site, job: Job, error: MissingOptionsError) -> str:
+    """Return the command by which the operator allows the model or the code that a job needs."""
+    more = " ".join(f"{option} {value or 'PATH'}" for option, value in error.options.items())
+    return f"{error}; to allow that, run: shoal job accept {site.directory} {job.name} {more}"

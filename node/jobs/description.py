@@ -1,0 +1,276 @@
+"""What a site's operator and its data protection officer read about a job. All calls block."""
+
+import json
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from datetime import UTC, datetime
+from typing import Any
+
+from shoal.consensus.quorum import faults
+from shoal.node.common.errors import UserError
+from shoal.node.common.memory import gib, needed_bytes
+from shoal.node.common.terminal import printable
+from shoal.node.jobs.consent import policy_for, request_of, review, spent_on
+from shoal.node.jobs.datasets import read_datasets
+from shoal.node.jobs.draft import read_draft
+from shoal.node.jobs.job import ACCEPTED, DECLINED, UNDECIDED, Job
+from shoal.node.jobs.records import Accept, Body, Decline, End, Propose, Record, Start
+from shoal.node.jobs.site import FAILURE_FILE, Site, read_outcome
+from shoal.node.jobs.store import Progress
+from shoal.node.settings.disclosures import JOB_DISCLOSURES, Disclosed
+from shoal.node.settings.policy import limits_of
+from shoal.node.settings.toml_file import toml_value
+from shoal.node.storage.genesis import Genesis
+from shoal.training.task_name import CONFIG_KEY
+
+LISTED_MAX, LABELS_SHOWN = 1000, 12
+OVER = ("finished", "failed", "stopped")
+TO_SITES = "its sites see"
+Line = tuple[str, str]
+
+
+def progress_of(site: Site, job: Job, noted: Progress) -> Progress:
+    """Return a job's state at this site, and what it waits for or why it has ended."""
+    # Only the daemon knows who has left the mesh.
+    obstacle = job.obstacle(()) or (noted.detail if noted.state == "stopped" else "")
+    if end := job.ends.get(site.id):
+        if end.body.outcome == "failed":
+            with suppress(OSError):
+                return Progress(
+                    "failed", (site.place(job) / FAILURE_FILE).read_text("utf-8").strip()
+                )
+        is_stopped = end.body.outcome == "stopped"
+        return Progress(end.body.outcome, (obstacle or "this site has withdrawn") * is_stopped)
+    if site.id not in job.participants and any(map(job.has_finished, job.ends)):
+        return Progress("finished", "without this site")
+    if obstacle:
+        return Progress("stopped", obstacle)
+    if not job.start:
+        own = noted.detail if job.decision(site.id) != ACCEPTED else ""
+        waiting = job.undecided(())
+        return Progress(
+            "proposed", own or f"waiting for {job.site_names(waiting or [job.proposal.author])}"
+        )
+    if site.id not in job.participants:
+        return Progress("running", "without this site")
+    return noted if noted.state in ("queued", "running") else Progress("queued")
+
+
+def facts_of(site: Site, job: Job, noted: Progress) -> dict[str, Any]:
+    """Return a job as `shoal job list --json` prints it."""
+    state, detail = progress_of(site, job, noted)
+    return {
+        "id": job.id,
+        "name": job.name,
+        "kind": job.terms.kind,
+        "dataset": job.terms.dataset,
+        "proposer": job.site_name(job.proposal.author),
+        "proposed_at": _time(job.proposal),
+        "state": state,
+        "detail": detail,
+        "decision": job.decision(site.id),
+        "directory": str(site.place(job)),
+        "sites": [_site_facts(job, each) for each in sorted(job.terms.sites, key=job.site_name)],
+        "outcome": read_outcome(site.place(job)),
+    }
+
+
+def _site_facts(job: Job, site: str) -> dict[str, Any]:
+    end = job.ends[site].body if site in job.ends else None
+    return {
+        "node_id": site,
+        "name": job.site_name(site),
+        "decision": job.decision(site),
+        "takes_part": site in job.participants,
+        "outcome": end.outcome if end else "",
+        "reason": job.reason(site),
+        "height": end.height if end else 0,
+        "root": (end.root if end else None) or "",
+    }
+
+
+def listing(site: Site, name: str = "") -> list[dict[str, Any]]:
+    """Return the newest jobs, or the one with this name and its description; raises UserError."""
+    if name:
+        return [described(site, site.job(name))]
+    with site.store() as store:
+        noted = [(each, store.progress(each)) for each in store.jobs(LISTED_MAX)]
+    return [facts_of(site, *each) for each in noted]
+
+
+def described(site: Site, job: Job) -> dict[str, Any]:
+    """Return a job as `shoal job show --json` prints it. This reads none of the site's data."""
+    with site.store() as store:
+        noted, spent = store.progress(job), spent_on(store, site, job.terms.dataset, besides=job.id)
+    facts = facts_of(site, job, noted)
+    count = len(job.participants) or len(job.terms.sites)
+    lines = [
+        ("job", f"{job.name} (id {job.id})"),
+        ("state", ": ".join(filter(None, (facts["state"], facts["detail"])))),
+        ("asked by", f"{facts['proposer']}, at {facts['proposed_at']}"),
+        *_work(site, job),
+        *_data(site, job, spent),
+        *_sites(job, facts),
+        *(("result", each) for each in facts["outcome"].get("summary", ())),
+        *(("record", _event(job, each)) for each in job.history),
+        *_next_step(site, job, facts["state"]),
+    ]
+    return facts | {
+        "minimum": job.terms.minimum,
+        "epsilon": job.terms.epsilon,
+        "secure_aggregation": job.terms.is_secure,
+        "faults_tolerated": 0 if job.terms.kind == "analysis" else faults(count),
+        "records": [json.loads(each.text) | {"id": each.id} for each in job.history],
+        "description": aligned(lines),
+    }
+
+
+def aligned(lines: list[Line]) -> list[str]:
+    """Return labelled lines as text. A label that repeats is written once."""
+    before = ["", *(label for label, _ in lines)]
+    return [
+        f"{label * (label != last):18}{' '.join(printable(text).splitlines())}"
+        for (label, text), last in zip(lines, before, strict=False)
+    ]
+
+
+def _time(record: Record[Body]) -> str:
+    return f"{datetime.fromtimestamp(record.time_s, UTC):%Y-%m-%d %H:%M:%S} UTC"
+
+
+def _work(site: Site, job: Job) -> Iterator[Line]:
+    try:
+        if job.terms.kind == "analysis":
+            yield from _analysis(site, job)
+        else:
+            yield from _model(site, job, read_draft(job, site.place(job)))
+    except UserError as error:
+        yield "work", str(error)
+
+
+def _analysis(site: Site, job: Job) -> Iterator[Line]:
+    request = request_of(job)
+    yield "analysis", request.describe()
+    if job.terms.is_secure:
+        yield "privacy", "secure aggregation: the sites see only sums over all of them"
+    else:
+        yield "privacy", "no secure aggregation: the other sites see this site's own sums"
+    limits = limits_of(site.settings.policy).to_json()
+    yield "privacy", f"no differential privacy; this site's limits are {_assignments(limits)}"
+    yield from ((TO_SITES, each) for each in request.disclosures())
+    yield from (("all members see", each) for each in JOB_DISCLOSURES)
+    yield "memory", "the columns that it uses, in a process that ends with the job"
+
+
+def _model(site: Site, job: Job, genesis: Genesis) -> Iterator[Line]:
+    workload, config, mesh = genesis.workload, genesis.model_config, genesis.parameters
+    purpose = workload.task or workload.pipeline or "your own program"
+    architecture = config.get("model_type") or config.get("architectures") or "arrays"
+    name = architecture[0] if isinstance(architecture, list) else architecture
+    what = f"adapters of {genesis.lora.base}" if genesis.lora else f"{name!s:.60}"
+    trained = genesis.schema.trainable.layout.total
+    yield "model", f"{what} for {purpose}, with {trained:,} trained parameters"
+    if labels := workload.labels:
+        more = f" and {len(labels) - LABELS_SHOWN} more" * (len(labels) > LABELS_SHOWN)
+        yield "model", f"its labels are {', '.join(labels[:LABELS_SHOWN])}{more}"
+    if workload.runs_user_code:
+        yield "model", f"the task's configuration is {json.dumps(config[CONFIG_KEY]):.1000}"
+    end = "until it is stopped"
+    if genesis.budget:
+        end = "until its privacy budget is spent"
+    elif mesh.rounds or mesh.ends:
+        end = f"for {mesh.rounds} rounds" if mesh.rounds else "for a fixed number of epochs"
+    settings = f"; {_assignments(job.terms.train)}" * bool(job.terms.train)
+    rate = f"learning rate {mesh.learning_rate:g}"
+    yield "training", f"strategy {genesis.recipe.strategy}, {rate}, {end}{settings}"
+    unprotected = "none: the other sites of the job see this site's updates"
+    yield "privacy", genesis.privacy.guarantee if genesis.privacy else unprotected
+    disclosed = Disclosed(genesis.privacy, share_metrics=site.settings.policy.share_metrics)
+    yield from ((TO_SITES, f"{it.name}: {it.details.replace('`', '')}") for it in disclosed.entries)
+    yield from (("all members see", each) for each in JOB_DISCLOSURES)
+    fit, least = site.fit(job), needed_bytes(genesis.schema.weights.layout.total)
+    if fit and fit.memory_bytes:
+        yield "memory", f"about {gib(fit.memory_bytes)}"
+    else:
+        yield "memory", f"at least {gib(least)}{', and the base model' * bool(genesis.lora)}"
+
+
+def _assignments(values: Mapping[str, object]) -> str:
+    return ", ".join(f"{name} = {toml_value(value)}" for name, value in values.items())
+
+
+def _data(site: Site, job: Job, spent: float) -> Iterator[Line]:
+    name, fit = job.terms.dataset, site.fit(job)
+    dataset = fit.dataset if fit else read_datasets(site.directory).get(name)
+    if dataset is None:
+        yield "data", f"dataset {name}, which this site has not registered"
+        return
+    yield "data", f"dataset {name}, which is {dataset.source}; a record is {dataset.unit}"
+    yield from (("data", each) for each in (fit.summary if fit else ()))
+    if job.terms.kind == "program":
+        by = " ".join(dataset.command) or "a program that you start"
+        yield "data", f"only this site's own program reads it: {by}"
+    if job.terms.epsilon:
+        limit = policy_for(site.settings.policy, dataset).max_epsilon
+        total = f"the dataset's budget is {limit:g}" if limit else "the dataset has no budget"
+        yield "budget", f"it costs epsilon {job.terms.epsilon:g}; other jobs use {spent:g}; {total}"
+
+
+def _sites(job: Job, facts: Mapping[str, Any]) -> Iterator[Line]:
+    for each in facts["sites"]:
+        was_late = bool(job.start) and each["decision"] == ACCEPTED and not each["takes_part"]
+        words = each["decision"], "not included" * was_late, each["outcome"], each["reason"]
+        yield "sites", f"{each['name']}: {'; '.join(filter(None, words))}"
+    terms, count = job.terms, len(job.participants)
+    if not job.start:
+        when = "all have answered" if terms.wait_s is None else f"{terms.wait_s:g} s have passed"
+        yield "start", f"once at least {terms.minimum} sites have accepted and {when}"
+    if terms.kind == "analysis":
+        yield "faults", "every site computes the result, and the job stops if one drops out"
+    elif count:
+        yield "faults", f"its {count} sites are its validators, and tolerate {_faulty(count)}"
+    else:
+        most = len(terms.sites) - sum(job.decision(each) == DECLINED for each in terms.sites)
+        least = f", and {terms.minimum} tolerate {_faulty(terms.minimum)}" * (most > terms.minimum)
+        yield "faults", f"its sites will be its validators; {most} tolerate {_faulty(most)}{least}"
+
+
+def _faulty(validators: int) -> str:
+    count = faults(max(1, validators))
+    return f"{count} faulty site{'s' * (count > 1)}" if count else "no faulty site"
+
+
+def _event(job: Job, record: Record[Body]) -> str:
+    match body := record.body:
+        case Propose():
+            what = "proposed it"
+        case Accept() | Decline():
+            what = "accepted" if isinstance(body, Accept) else "declined"
+        case Start():
+            what = f"started it with {len(body.accepted)} sites"
+        case End(root=str(root)):
+            result = f"checkpoint {body.height}, root" if body.height else "result"
+            what = f"{body.outcome} with {result} {root[:16]}"
+        case End():
+            what = body.outcome
+        case _:
+            what = "stopped it"
+    return f"{_time(record)}  {job.site_name(record.author)} {what}"
+
+
+def _next_step(site: Site, job: Job, state: str) -> Iterator[Line]:
+    if state != "proposed" or job.decision(site.id) != UNDECIDED:
+        return
+    where = f"{site.directory} {job.name}"
+    try:
+        review(site, job)
+    except UserError as error:
+        yield "next", f"this site cannot accept: {error}"
+    else:
+        if site.fit(job) is None:
+            yield (
+                "next",
+                f"`shoal job check {where}` tests whether the data fits, and sends nothing",
+            )
+        yield "next", f"`shoal job accept {where}` agrees to all of the above"
+    yield "next", f"`shoal job decline {where}` refuses"

@@ -1,0 +1,144 @@
+"""The files of a job that sites send each other, and who may have which."""
+
+import asyncio
+import hashlib
+import re
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Sequence
+from functools import partial
+from itertools import count
+from pathlib import Path
+
+import numpy as np
+
+from shoal.node.common.atomic_files import TEMPORARY, settle, sync
+from shoal.node.common.errors import PeerError, UnreachableError
+from shoal.node.common.signals import Watch
+from shoal.node.common.threads import aside
+from shoal.node.jobs.board import Board
+from shoal.node.jobs.draft import ANCHOR, DRAFT, TOKENIZER, TOKENIZER_BYTES_MAX, read_draft
+from shoal.node.jobs.job import Job
+from shoal.node.network.job_messages import DATA_BYTES_MAX
+from shoal.node.network.job_service import FILE_WAIT_S
+from shoal.node.storage.genesis import DOCUMENT_BYTES_MAX, Genesis
+
+PAUSE_S, PAUSE_MAX_S = 0.05, 10.0
+_TOKENIZER_FILE = re.compile(rf"{TOKENIZER}(/[^/.\0][^/\0]*){{1,2}}")
+_SUMMAND = re.compile(r"sums/\d{1,4}-\d{1,2}")
+
+
+def may_read(job: Job, site: str, name: str, departed: Collection[str]) -> bool:
+    """Whether a site may have a file. Weights and sums are only for those that take part."""
+    if _is_private(name):
+        return site in job.participants and site not in job.dropouts(departed)
+    return site in job.terms.sites and bool(name == DRAFT or _TOKENIZER_FILE.fullmatch(name))
+
+
+async def serve(board: Board, caller: str, job_id: str, name: str) -> AsyncGenerator[bytes, None]:
+    """Yield a file in pieces, after a wait if it is about to exist; raises PeerError."""
+    watch = Watch(board.changed, board.written)
+    try:
+        async with asyncio.timeout(FILE_WAIT_S):
+            # The caller may have learned of the job, or of its start, before this node.
+            while not ((job := await board.find(job_id)) and (job.start or not _is_private(name))):
+                await watch.wait()
+            if not may_read(job, caller, name, board.departed):
+                raise PeerError("not-a-participant", "this site may not have that file")
+            path = board.site.place(job) / name
+            while _SUMMAND.fullmatch(name) and not path.exists():
+                await watch.wait()
+        with path.open("rb") as file:
+            while data := await aside(partial(file.read, DATA_BYTES_MAX), None):
+                yield data
+    except OSError:
+        raise PeerError("no-such-file", "this node does not have that file") from None
+
+
+def _is_private(name: str) -> bool:
+    return bool(name == ANCHOR or _SUMMAND.fullmatch(name))
+
+
+async def download(
+    board: Board,
+    job: Job,
+    name: str,
+    sources: Sequence[str],
+    *,
+    bytes_max: int,
+    check: Callable[[Path], object] = lambda path: None,
+) -> None:
+    """Store a file of a job from the first source that has it, for however long that takes.
+
+    `check` raises PeerError for a wrong file.
+    """
+    path = board.site.place(job) / name
+    partial_file = path.with_name(path.name + TEMPORARY)
+
+    def keep() -> None:
+        check(partial_file)
+        settle(partial_file, path)
+
+    for attempt in count():
+        if path.exists():
+            return
+        path.parent.mkdir(parents=True, exist_ok=True)
+        try:
+            client = board.client(sources[attempt % len(sources)])
+            await _store(partial(client.file, job.id, name), partial_file, bytes_max)
+            await aside(keep, None)
+        except (UnreachableError, PeerError):
+            await asyncio.sleep(min(PAUSE_S * 2 ** min(attempt // len(sources), 8), PAUSE_MAX_S))
+
+
+async def _store(
+    fetch: Callable[[Callable[[bytes], Awaitable[None]]], Awaitable[None]],
+    path: Path,
+    bytes_max: int,
+) -> None:
+    with path.open("wb") as file:
+
+        async def take(data: bytes) -> None:
+            if file.tell() + len(data) > bytes_max:
+                raise PeerError("oversized", "the file is larger than the job allows")
+            file.write(data)
+
+        await fetch(take)
+        file.flush()
+        await aside(lambda: sync(file.fileno()), None)
+
+
+def _require_hash(digest: bytes, path: Path) -> None:
+    with path.open("rb") as file:
+        if hashlib.file_digest(file, "sha256").digest() != digest:
+            raise PeerError("wrong-hash", "the file has another hash than the job states")
+
+
+async def fetch_draft(board: Board, job: Job) -> None:
+    """Get what a site needs to decide on a model: its draft and its tokenizer, but no weights.
+
+    Raises UserError if the draft is invalid.
+    """
+    place, proposer = board.site.place(job), job.proposal.author
+    if job.terms.draft is None or proposer == board.site.id:
+        return
+    others = job.terms.sites.keys() - {board.site.id, proposer}
+    sources = [proposer, *sorted(others & board.present)]
+    check = partial(_require_hash, bytes.fromhex(job.terms.draft))
+    await download(board, job, DRAFT, sources, bytes_max=DOCUMENT_BYTES_MAX, check=check)
+    genesis, left = await aside(partial(read_draft, job, place), None), TOKENIZER_BYTES_MAX
+    (place / TOKENIZER).mkdir(exist_ok=True)
+    for name, digest in genesis.tokenizer_hashes.items():
+        path, check = f"{TOKENIZER}/{name}", partial(_require_hash, digest)
+        await download(board, job, path, sources, bytes_max=left, check=check)
+        left -= (place / path).stat().st_size
+
+
+async def fetch_weights(board: Board, job: Job, genesis: Genesis) -> None:
+    """Get the initial weights of a job that this site takes part in."""
+    proposer = job.proposal.author
+    others = sorted(job.participants.keys() - {board.site.id, proposer})
+
+    def check(path: Path) -> None:
+        genesis.read_anchor(np.fromfile(path, np.uint8).data)
+
+    size = 4 * genesis.schema.layout.total
+    await download(board, job, ANCHOR, [proposer, *others], bytes_max=size, check=check)

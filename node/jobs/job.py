@@ -1,0 +1,215 @@
+"""A job as its records describe it, and the rules for further records. No I/O."""
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from typing import TypeVar, cast
+
+from shoal.consensus.quorum import quorum
+from shoal.gossip.masking.groups import MEMBERS_MIN
+from shoal.node.common.terminal import printable
+from shoal.node.jobs.records import Accept, Body, Decline, End, Propose, Record, Start, Stop
+
+# The records of one type that a site may add to a job, such as changes of its decision.
+REPEATS_MAX = 8
+# The only refusal that another record can remove.
+INCOMPLETE = "it refers to an acceptance that this node does not know"
+ACCEPTED, DECLINED, UNDECIDED, NOT_ASKED = "accepted", "declined", "undecided", "not asked"
+
+B = TypeVar("B", bound=Body)
+
+
+@dataclass(frozen=True)
+class Job:
+    """`name` is unique on this node. `records` are in order of arrival, with the proposal first."""
+
+    name: str
+    records: Sequence[Record[Body]]
+
+    @property
+    def proposal(self) -> Record[Propose]:
+        """The record that created the job."""
+        return cast(Record[Propose], self.records[0])
+
+    @property
+    def id(self) -> str:
+        """The id of its proposal."""
+        return self.proposal.id
+
+    @property
+    def terms(self) -> Propose:
+        """What was proposed."""
+        return self.proposal.body
+
+    @property
+    def history(self) -> list[Record[Body]]:
+        """The records in the order that all members agree on."""
+        return sorted(self.records, key=lambda each: (each.order, each.id))
+
+    def _all(self, says: type[B]) -> list[Record[B]]:
+        return [cast(Record[B], each) for each in self.records if isinstance(each.body, says)]
+
+    @cached_property
+    def start(self) -> Record[Start] | None:
+        """The first start to arrive, so that a second one cannot change a running job."""
+        return next(iter(self._all(Start)), None)
+
+    @cached_property
+    def stop(self) -> Record[Stop] | None:
+        """The proposer's order to end the job."""
+        return next(iter(self._all(Stop)), None)
+
+    @cached_property
+    def decisions(self) -> dict[str, Record[Body]]:
+        """Each site's latest acceptance or refusal."""
+        return {it.author: it for it in self.history if isinstance(it.body, Accept | Decline)}
+
+    @cached_property
+    def ends(self) -> dict[str, Record[End]]:
+        """How each site's part has ended."""
+        return {each.author: each for each in reversed(self._all(End))}
+
+    @cached_property
+    def participants(self) -> dict[str, Record[Accept]]:
+        """The sites that the job started with, in ascending order, and their acceptances."""
+        chosen = self._acceptances(self.start.body) if self.start else []
+        return {each.author: each for each in sorted(chosen, key=lambda each: each.author)}
+
+    def _acceptances(self, start: Start) -> list[Record[Accept]]:
+        return [each for each in self._all(Accept) if each.id in start.accepted]
+
+    def decision(self, site: str) -> str:
+        """Return a site's decision as a word."""
+        if (record := self.decisions.get(site)) is None:
+            return UNDECIDED if site in self.terms.sites else NOT_ASKED
+        return ACCEPTED if isinstance(record.body, Accept) else DECLINED
+
+    def site_name(self, site: str) -> str:
+        """Return a site's name with the start of its id, since names need not be unique."""
+        own = (each.name for each in self.records if each.author == site)
+        return printable(f"{next(own, self.terms.sites.get(site, ''))} ({site[:8]})".strip())
+
+    def site_names(self, sites: Collection[str]) -> str:
+        """Return the names of several sites as a list for a sentence."""
+        return ", ".join(sorted(map(self.site_name, sites)))
+
+    def refusal(self, record: Record[Body]) -> str:
+        """Return why a record cannot be added to this job, or ""."""
+        body, author = record.body, record.author
+        if author not in self.terms.sites:
+            return "this site was not asked to take part"
+        if record.order <= self.proposal.order:
+            return "it precedes the proposal"
+        if sum(each.author == author for each in self._all(type(body))) >= REPEATS_MAX:
+            return f"a site may add at most {REPEATS_MAX} such records to a job"
+        if isinstance(body, Start | Stop) and author != self.proposal.author:
+            return f"only the proposer, {self.site_name(self.proposal.author)}, may do that"
+        if isinstance(body, Accept) and self.terms.draft and not (self.terms.size or body.size):
+            return "an acceptance must state the size of the data"
+        return self._start_refusal(body, record.order) if isinstance(body, Start) else ""
+
+    def _start_refusal(self, start: Start, order: int) -> str:
+        chosen = self._acceptances(start)
+        if len(chosen) < len(start.accepted):
+            return INCOMPLETE
+        if len({each.author for each in chosen if each.order < order}) < len(chosen):
+            return "it must follow one acceptance of each site"
+        is_enough = len(chosen) >= self._minimum(chosen)
+        return "" if is_enough else "too few sites have accepted"
+
+    def _minimum(self, chosen: Collection[Record[Accept]]) -> int:
+        for_masks = MEMBERS_MIN if self.terms.is_secure else 1
+        return max(self.terms.minimum, for_masks, *(each.body.minimum for each in chosen))
+
+    def ready(self, departed: Collection[str]) -> list[Record[Accept]]:
+        """Return the most acceptances with which the job can start, or none if it cannot yet."""
+        latest = {each.id for site, each in self.decisions.items() if site not in departed}
+        chosen = [each for each in self._all(Accept) if each.id in latest]
+        chosen.sort(key=lambda each: each.body.minimum)
+        while chosen and len(chosen) < self._minimum(chosen):
+            chosen.pop()
+        return chosen
+
+    def absences(self) -> list[str]:
+        """Return each site that was asked and has not accepted, with its reason."""
+        absent = (it for it in self.terms.sites if it not in (self.participants or self._willing))
+        return sorted(
+            f"{self.site_name(it)}: {self.reason(it) or self.decision(it)}" for it in absent
+        )
+
+    @property
+    def _willing(self) -> set[str]:
+        return {each for each in self.decisions if self.decision(each) == ACCEPTED}
+
+    def shortfall(self, departed: Collection[str]) -> str:
+        """Return why the proposer should give the job up, or ""."""
+        declined = (each for each in self.decisions.values() if isinstance(each.body, Decline))
+        misfits = sorted(it.author for it in declined if cast(Decline, it.body).is_misfit)
+        # Leaving a site out over a misspelt column would change a study without anyone's decision.
+        if misfits and self.terms.kind == "analysis" and self.terms.wait_s is None:
+            reason = f"{self.site_name(misfits[0])}: {self.reason(misfits[0])}"
+            return f"{reason}. With --min-sites, an analysis runs without such sites"
+        if self.undecided(departed) or self.ready(departed):
+            return ""
+        return "; ".join(("too few sites have accepted", *self.absences()))
+
+    def undecided(self, departed: Collection[str]) -> list[str]:
+        """Return the members that have not answered."""
+        return [it for it in self.terms.sites if it not in self.decisions and it not in departed]
+
+    def dropouts(self, departed: Collection[str]) -> set[str]:
+        """Return the participants that have withdrawn, failed, or left the mesh before the end."""
+
+        def has_dropped_out(site: str) -> bool:
+            if site in self.ends:
+                return not self.has_finished(site)
+            since = self.participants[site].order
+            has_withdrawn = any(it.author == site and it.order > since for it in self._all(Decline))
+            return has_withdrawn or site in departed
+
+        return set(filter(has_dropped_out, self.participants))
+
+    def obstacle(self, departed: Collection[str]) -> str:
+        """Return why the job cannot start or continue, or ""."""
+        proposer = self.site_name(self.proposal.author)
+        if self.stop:
+            return printable(self.stop.body.reason) or f"{proposer} stopped it"
+        if not self.start:
+            return f"{proposer} has left the mesh" if self.proposal.author in departed else ""
+        dropouts, count = self.dropouts(departed), len(self.participants)
+        # The sums of an analysis are comparable only if they all cover the same rows.
+        spare = 0 if self.terms.kind == "analysis" else count - quorum(count)
+        if len(dropouts) <= min(spare, count - self._minimum(self.participants.values())):
+            return ""
+        first = min(dropouts, key=lambda site: (self._last_order(site), site))
+        reason = self.reason(first)
+        return f"it cannot continue without {self.site_name(first)}{f': {reason}' * bool(reason)}"
+
+    def _last_order(self, site: str) -> int:
+        return max(each.order for each in self.records if each.author == site)
+
+    def reason(self, site: str) -> str:
+        """Return the reason that a site gave for declining or failing, or ""."""
+        bodies = (it.body for it in (self.decisions.get(site), self.ends.get(site)) if it)
+        reasons = (each.reason for each in bodies if isinstance(each, Decline | End))
+        return printable(next(filter(None, reasons), ""))
+
+    def has_finished(self, site: str) -> bool:
+        """Whether a site has run the job to its end."""
+        return site in self.ends and self.ends[site].body.outcome == "finished"
+
+    def is_over(self, departed: Collection[str]) -> bool:
+        """Whether no site runs the job, or waits to."""
+        return not any(self.is_active_at(each, departed) for each in self.participants)
+
+    def is_active_at(self, site: str, departed: Collection[str]) -> bool:
+        """Whether the job is running or queued at a site."""
+        if site not in self.participants or site in self.ends:
+            return False
+        return site not in self.dropouts(departed) and not self.obstacle(departed)
+
+    def epsilon_at(self, site: str) -> float:
+        """Return the privacy budget that a site has reserved for the job, or spent on it."""
+        if self.start:
+            return self.terms.epsilon if site in self.participants else 0.0
+        return self.terms.epsilon if self.decision(site) == ACCEPTED and not self.stop else 0.0

@@ -1,0 +1,52 @@
+"""Find the job that a command or a program means."""
+
+from pathlib import Path
+from typing import NamedTuple
+
+from shoal.node.common.errors import UserError
+from shoal.node.jobs.description import progress_of
+from shoal.node.jobs.job import Job
+from shoal.node.jobs.site import Site
+from shoal.node.storage.genesis import load_document
+
+NAMES_SHOWN = 10
+
+
+class Chosen(NamedTuple):
+    """A job that this site takes part in."""
+
+    name: str
+    state: str
+
+
+def chosen_job(directory: Path, name: str | None, *, only_if_sole: bool = False) -> Chosen | None:
+    """Return the named job, or else the only one of a mesh without a model; raises UserError.
+
+    With `only_if_sole`, several jobs or none give None instead of an error.
+    """
+    if name is None and not load_document(directory / "genesis")[0].has_no_model:
+        return None
+    site = Site.load(directory)
+    if name is not None:
+        return _chosen(site, site.job(name))
+    with site.store() as store:
+        jobs = [each for each in store.jobs() if site.id in each.participants]
+    if len(jobs) == 1:
+        return _chosen(site, jobs[0])
+    if only_if_sole:
+        return None
+    names = ", ".join(each.name for each in jobs[-NAMES_SHOWN:])
+    raise UserError(
+        f"{directory} has {len(jobs)} jobs; choose one with --job, such as {names}"
+        if jobs
+        else f"{directory} has no model, and has not run a job yet"
+    )
+
+
+def _chosen(site: Site, job: Job) -> Chosen:
+    with site.store() as store:
+        state = progress_of(site, job, store.progress(job)).state
+    if site.id not in job.participants:
+        why = "this site takes no part in it" if job.start else "it has not started"
+        raise UserError(f"job {job.name} has no result here, because {why}")
+    return Chosen(job.name, state)

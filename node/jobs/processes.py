@@ -1,0 +1,52 @@
+"""The processes that the daemon starts for jobs. Each one ends when its input is closed."""
+
+import asyncio
+import os
+import signal
+import sys
+from asyncio.subprocess import PIPE, Process
+from collections.abc import AsyncIterator, Awaitable
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+STOP_S = 20.0
+
+
+@asynccontextmanager
+async def running(
+    module: str, *arguments: str | Path, answers: bool = False
+) -> AsyncIterator[Process]:
+    """Run a module until the block ends. With `answers`, its output can be read."""
+    process = await asyncio.create_subprocess_exec(
+        *(sys.executable, "-P", "-m", module, *arguments),
+        stdin=PIPE,
+        stdout=PIPE if answers else None,
+        # Ctrl-C then reaches only the daemon, which stops its jobs in order.
+        start_new_session=True,
+    )
+    try:
+        yield process
+    finally:
+        assert process.stdin is not None
+        process.stdin.close()
+        try:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(STOP_S):
+                    await process.wait()
+        finally:
+            # This also ends a site's own program.
+            with suppress(ProcessLookupError, PermissionError):
+                os.killpg(process.pid, signal.SIGKILL)
+
+
+async def first_of(*work: Awaitable[Any]) -> Any:
+    """Return the result of whichever finishes first, after cancelling the others."""
+    tasks = [*map(asyncio.ensure_future, work)]
+    try:
+        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        return next(each for each in tasks if each.done()).result()
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)

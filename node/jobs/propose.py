@@ -1,0 +1,209 @@
+"""Propose a job to the members of a mesh. All calls block, and raise UserError."""
+
+import asyncio
+import hashlib
+import shutil
+import tempfile
+import time
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, TypeVar
+
+from shoal.analysis.request import Request
+from shoal.gossip.masking.groups import MEMBERS_MIN
+from shoal.node.common.atomic_files import settle, write_durably
+from shoal.node.common.errors import UnreachableError, UserError
+from shoal.node.common.memory import needed_bytes
+from shoal.node.jobs.consent import acceptance, check_table, require_budget, require_permitted
+from shoal.node.jobs.datasets import Dataset, require_name
+from shoal.node.jobs.draft import DRAFT, SHARED_SETTINGS, draft_of, facts_of
+from shoal.node.jobs.job import Job
+from shoal.node.jobs.records import SITES_MAX, Propose
+from shoal.node.jobs.site import JOBS, Fit, Site, keep_fit
+from shoal.node.jobs.store import Store
+from shoal.node.network.channels import own_channel
+from shoal.node.network.job_service import JobClient, MemberSite
+from shoal.node.settings.access import Access
+from shoal.node.settings.node_settings import CONFIG_NAME
+from shoal.node.settings.presets import flatten
+from shoal.node.settings.toml_file import read_toml
+from shoal.node.storage.genesis import load_document
+
+# With a stated minimum, how long the remaining sites may still answer.
+WAIT_S = 30.0
+WAIT_S_MAX = 1e6
+
+T = TypeVar("T")
+
+
+def ask_daemon(site: Site, call: Callable[[JobClient], Awaitable[T]]) -> T:
+    """Call the site's own daemon; raises UnreachableError if it is not running."""
+
+    async def work() -> T:
+        async with own_channel(site.settings.node.listen, site.identity, time.time()) as channel:
+            return await call(JobClient(channel))
+
+    try:
+        # In a thread, because a notebook already runs an event loop.
+        with ThreadPoolExecutor(1) as thread:
+            return thread.submit(lambda: asyncio.run(work())).result()
+    except UnreachableError:
+        raise UnreachableError(
+            f"the node does not answer; start it with `shoal run {site.directory}`"
+        ) from None
+
+
+def wake_daemon(site: Site) -> bool:
+    """Make the daemon notice new records. Returns whether it is running."""
+    with suppress(UnreachableError):
+        ask_daemon(site, JobClient.push)
+        return True
+    return False
+
+
+@dataclass(frozen=True)
+class Asking:
+    """Whom a proposal asks, and how many of them must accept."""
+
+    name: str
+    dataset: str
+    # The sites' names by their ids.
+    sites: Mapping[str, str]
+    minimum: int | None
+    wait_s: float | None
+    notes: Sequence[str]
+
+    def terms(self, least: int = 0, **facts: Any) -> Propose:
+        """Return the proposal for a job with these facts that needs at least `least` sites."""
+        count, least = len(self.sites), max(least, MEMBERS_MIN if facts["is_secure"] else 1)
+        minimum = self.minimum or max(min(2, count), least)
+        if minimum < least or minimum > count:
+            why = " for secure aggregation" if facts["is_secure"] and least == MEMBERS_MIN else ""
+            raise UserError(
+                f"the job needs at least {max(least, minimum)} sites{why}, but "
+                + (f"only {count} can be asked" if minimum > count else f"--min-sites is {minimum}")
+            )
+        wait_s = WAIT_S if self.wait_s is None and self.minimum else self.wait_s
+        return Propose(
+            name=self.name,
+            dataset=self.dataset,
+            sites=dict(self.sites),
+            minimum=minimum,
+            wait_s=wait_s,
+            **facts,
+        )
+
+
+def asking(
+    site: Site,
+    name: str,
+    dataset: str,
+    sites: Sequence[str] = (),
+    minimum: int | None = None,
+    wait_s: float | None = None,
+) -> Asking:
+    """Check the frame of a proposal before any data is read. `sites` are names or id prefixes."""
+    require_name(name, "job")
+    site.dataset(dataset)
+    if not (minimum is None or minimum >= 1) or not 0 <= (wait_s or 0) <= WAIT_S_MAX:
+        raise UserError(
+            f"--min-sites must be positive, and --wait at most {WAIT_S_MAX:.0f} seconds"
+        )
+    with site.store() as store:
+        _require_new(store, site, name)
+    members = ask_daemon(site, JobClient.sites)
+    if site.identity.node_id not in {each.node_id for each in members}:
+        raise UserError("this node is not a member of its mesh yet")
+    named = {site.identity.node_id, *(_member_named(members, each).node_id for each in sites)}
+    chosen = [each for each in members if each.node_id in named or not sites]
+    notes = [
+        f"member {each.node_id.hex()[:8]} is not asked, because its version of Shoal has no jobs; "
+        "its operator needs to update Shoal"
+        for each in chosen
+        if each.is_outdated
+    ]
+    asked = {each.node_id.hex(): each.name for each in chosen if not each.is_outdated}
+    if len(asked) > SITES_MAX:
+        raise UserError(f"a job can ask at most {SITES_MAX} sites; choose them with --sites")
+    return Asking(name, dataset, asked, minimum, None if wait_s is None else float(wait_s), notes)
+
+
+def _require_new(store: Store, site: Site, name: str) -> None:
+    if (found := store.named(name)) and found.name == name:
+        raise UserError(f"the mesh already has a job {name}; choose another name")
+    store.require_capacity(site.id)
+
+
+def _member_named(members: Sequence[MemberSite], text: str) -> MemberSite:
+    by_id = [it for it in members if len(text) >= 4 and it.node_id.hex().startswith(text.lower())]
+    # A member chooses its own name, which could imitate an id.
+    found = by_id or [each for each in members if each.name == text]
+    if len(found) != 1:
+        raise UserError(
+            f'"{text}" matches {"several members" if found else "no member"}; give the name of a '
+            "running node, or the start of its id (see `shoal peers`)"
+        )
+    return found[0]
+
+
+@contextmanager
+def staging(site: Site) -> Iterator[Path]:
+    """Yield a directory in which to prepare a job, on the same disk as the jobs."""
+    (site.directory / JOBS).mkdir(exist_ok=True)
+    with tempfile.TemporaryDirectory(prefix=".new-", dir=site.directory / JOBS) as directory:
+        yield Path(directory)
+
+
+def propose_model(site: Site, ask: Asking, node: Path, fit: Fit, given: Mapping[str, Any]) -> Job:
+    """Propose the model of a one-node mesh that was created in `staging`.
+
+    `given` has the settings that the user chose, by dotted name.
+    """
+    genesis, _ = load_document(node / "genesis")
+    if genesis.access != Access():
+        raise UserError("[access] does not apply to a job, whose model only its sites receive")
+    draft, size = draft_of(genesis, ask.name), genesis.initial_members[0].shard_tokens
+    terms = ask.terms(
+        genesis.parameters.min_members,
+        **facts_of(genesis),
+        draft=hashlib.sha256(draft).hexdigest(),
+        train={key: given[f"train.{key}"] for key in SHARED_SETTINGS if f"train.{key}" in given},
+        size=size if genesis.privacy else 0,
+    )
+    require_permitted(site, terms, genesis)
+    settings = flatten({"train": read_toml(node / CONFIG_NAME)["train"]})
+    for each in (CONFIG_NAME, "identity.key", "genesis/genesis.json"):
+        (node / each).unlink()
+    write_durably(node / DRAFT, draft)
+    memory = fit.memory_bytes or needed_bytes(genesis.schema.weights.layout.total)
+    return _publish(
+        site, terms, node, fit._replace(size=size, settings=settings, memory_bytes=memory)
+    )
+
+
+def propose_analysis(site: Site, ask: Asking, request: Request, *, is_secure: bool) -> Job:
+    """Propose an analysis of a table, after checking this site's own."""
+    terms = ask.terms(kind="analysis", is_secure=is_secure, analysis=request.to_json())
+    dataset: Dataset = require_permitted(site, terms, None)
+    fit = check_table(site, request, dataset)
+    with staging(site) as directory:
+        return _publish(site, terms, directory / "job", fit)
+
+
+def _publish(site: Site, terms: Propose, files: Path, fit: Fit) -> Job:
+    """Store a proposal with its files and this site's acceptance, all or nothing."""
+    keep_fit(files, fit)
+    with site.store(writes=True) as store:
+        _require_new(store, site, terms.name)
+        require_budget(store, site, terms)
+        proposal = site.say(store, None, terms)
+        job = Job(terms.name, [proposal])
+        site.say(store, job, acceptance(site, terms, fit))
+        # A proposal that was interrupted may have left its files.
+        shutil.rmtree(site.place(job), ignore_errors=True)
+        settle(files, site.place(job))
+    wake_daemon(site)
+    return site.job(job.id)

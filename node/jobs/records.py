@@ -1,0 +1,195 @@
+"""The signed statements about a job: its proposal, the decisions, its start and its end. No I/O.
+
+A record is JSON text with its author's signature, and its id is the hash of that text. A job's id
+is that of its proposal. `order` is a logical clock: it exceeds that of every record that the author
+had seen, so sorting by it gives all members the same history, with causes before their effects.
+"""
+
+import hashlib
+from dataclasses import dataclass
+from typing import Annotated, Any, Generic, Literal, TypeVar
+
+from pydantic import BaseModel, ConfigDict, Field, ValidationError
+
+from shoal.consensus.quorum import VALIDATORS_MAX
+from shoal.node.common.errors import PeerError
+from shoal.node.identity.identity import Identity, verify
+from shoal.node.settings.node_settings import JobKind
+
+DOMAIN = b"SHOAL-JOB-RECORD\x01"
+TEXT_BYTES_MAX = 32 * 1024
+# Every site of a job is one of its validators.
+SITES_MAX = VALIDATORS_MAX
+REASON_MAX = 1000
+NAME_PATTERN = r"[a-z0-9][a-z0-9_-]{0,47}"
+NAME_RULE = "use up to 48 lowercase letters, digits, hyphens and underscores"
+
+Outcome = Literal["finished", "failed", "stopped"]
+_Hex = Annotated[str, Field(pattern="^[0-9a-f]{64}$")]
+_Name = Annotated[str, Field(pattern=f"^{NAME_PATTERN}$")]
+_SiteName = Annotated[str, Field(max_length=64)]
+_Reason = Annotated[str, Field(max_length=REASON_MAX)]
+_Count = Annotated[int, Field(ge=0, lt=1 << 48)]
+_Amount = Annotated[float, Field(ge=0, le=1e6)]
+
+
+class _Strict(BaseModel):
+    # Most nodes never see a job, so the validators are built on first use.
+    model_config = ConfigDict(frozen=True, extra="forbid", strict=True, defer_build=True)
+
+
+class Propose(_Strict):
+    """Asks sites to run a job. A site checks these facts against the draft before it accepts."""
+
+    says: Literal["propose"] = "propose"
+    name: _Name
+    kind: JobKind
+    dataset: _Name
+    # The sites that are asked, with the names by which the proposer knows them.
+    sites: Annotated[dict[_Hex, _SiteName], Field(min_length=1, max_length=SITES_MAX)]
+    minimum: Annotated[int, Field(ge=1, le=SITES_MAX)]
+    # How long the others may still answer once the minimum has accepted; None: until all have.
+    wait_s: _Amount | None = None
+    is_secure: bool = False
+    is_large: bool = False
+    epsilon: _Amount = 0.0
+    # For a model: the hash of its draft (draft.py), the [train] settings for all sites, and the
+    # dataset size that all of them announce, or 0 if each states its own.
+    draft: _Hex | None = None
+    train: dict[str, bool | int | float] = {}
+    size: _Count = 0
+    # For an analysis: its request.
+    analysis: dict[str, Any] | None = None
+
+
+class Accept(_Strict):
+    """Agrees to a job, if at least `minimum` sites take part."""
+
+    says: Literal["accept"] = "accept"
+    minimum: _Count = 0
+    size: _Count = 0
+    # For an analysis: the site's disclosure control.
+    limits: dict[str, Any] | None = None
+
+
+class Decline(_Strict):
+    """Refuses a job, or withdraws an earlier acceptance."""
+
+    says: Literal["decline"] = "decline"
+    reason: _Reason = ""
+    # The site would have accepted, but its data does not fit.
+    is_misfit: bool = False
+
+
+class Start(_Strict):
+    """The proposer fixes the sites that take part, by the ids of their acceptances."""
+
+    says: Literal["start"] = "start"
+    accepted: Annotated[list[_Hex], Field(min_length=1, max_length=SITES_MAX)]
+
+
+class Stop(_Strict):
+    """The proposer ends the job at all sites."""
+
+    says: Literal["stop"] = "stop"
+    reason: _Reason = ""
+
+
+class End(_Strict):
+    """A site's part is over. `root` is that of its last checkpoint, or the hash of its result."""
+
+    says: Literal["end"] = "end"
+    outcome: Outcome
+    reason: _Reason = ""
+    height: _Count = 0
+    root: _Hex | None = None
+
+
+Body = Propose | Accept | Decline | Start | Stop | End
+B_co = TypeVar("B_co", bound=Body, covariant=True)
+
+
+class _Content(_Strict):
+    mesh: _Hex
+    job: _Hex | None
+    author: _Hex
+    name: _SiteName
+    order: _Count
+    time_s: Annotated[int, Field(ge=0, lt=1 << 36)]
+    body: Annotated[Body, Field(discriminator="says")]
+
+
+@dataclass(frozen=True, slots=True)
+class Record(Generic[B_co]):
+    """A parsed record. Ids are in hex, and `name` is the author's own name for its node."""
+
+    id: str
+    mesh: str
+    job: str
+    author: str
+    name: str
+    order: int
+    time_s: int
+    body: B_co
+    text: str
+    signature: bytes
+
+    @property
+    def is_signed(self) -> bool:
+        """Whether its author has signed it."""
+        return verify(bytes.fromhex(self.author), DOMAIN + self.text.encode(), self.signature)
+
+    def to_json(self) -> dict[str, str]:
+        """Return the form in which a genesis or a certificate holds it."""
+        return {"text": self.text, "signature": self.signature.hex()}
+
+
+def id_of(text: str) -> str:
+    """Return the id of the record with this text."""
+    return hashlib.sha256(DOMAIN + text.encode()).hexdigest()
+
+
+def parse_record(text: str, signature: bytes) -> Record[Body]:
+    """Parse a record of any origin, without checking its signature; raises PeerError."""
+    if len(text.encode()) > TEXT_BYTES_MAX:
+        raise PeerError("job-record", f"a record may have at most {TEXT_BYTES_MAX} bytes")
+    try:
+        it = _Content.model_validate_json(text)
+    except ValidationError as error:
+        first = error.errors(include_url=False)[0]
+        raise PeerError(
+            "job-record", f"{'.'.join(map(str, first['loc']))}: {first['msg']}"
+        ) from None
+    if isinstance(it.body, Propose) != (it.job is None):
+        raise PeerError("job-record", "every record except a proposal must name its job")
+    own = id_of(text)
+    return Record(
+        own,
+        it.mesh,
+        it.job or own,
+        it.author,
+        it.name,
+        it.order,
+        it.time_s,
+        it.body,
+        text,
+        signature,
+    )
+
+
+def signed_record(
+    identity: Identity,
+    body: Body,
+    *,
+    mesh: str,
+    job: str | None,
+    name: str,
+    order: int,
+    time_s: int,
+) -> Record[Body]:
+    """Sign a statement about a job, or a proposal if `job` is None; raises PeerError."""
+    author = identity.node_id.hex()
+    text = _Content(
+        mesh=mesh, job=job, author=author, name=name, order=order, time_s=time_s, body=body
+    ).model_dump_json()
+    return parse_record(text, identity.sign(DOMAIN + text.encode()))

@@ -1,0 +1,149 @@
+"""A node directory as the place where jobs are decided and stored. All calls block."""
+
+import json
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, NamedTuple, Self
+
+from shoal.node.common.atomic_files import write_durably
+from shoal.node.common.errors import PeerError, UserError
+from shoal.node.identity.identity import Identity
+from shoal.node.jobs.datasets import Dataset, read_datasets
+from shoal.node.jobs.job import Job
+from shoal.node.jobs.records import Body, Record, signed_record
+from shoal.node.jobs.store import Store, transaction
+from shoal.node.settings.node_settings import Settings, load_settings
+from shoal.node.storage.genesis import load_document
+
+JOBS = "jobs"
+FIT_FILE = "site.json"
+# Why a job failed here. Other sites never learn that.
+FAILURE_FILE = "failure.txt"
+# The summary and the metrics of a finished run, which its process writes last.
+OUTCOME_FILE = "outcome.json"
+
+
+class Fit(NamedTuple):
+    """What a site found when it checked its data against a job, and how it would run the job."""
+
+    dataset: Dataset
+    summary: Sequence[str] = ()
+    size: int = 0
+    # [train] settings by dotted name.
+    settings: Mapping[str, Any] = {}
+    memory_bytes: int = 0
+
+
+@dataclass(frozen=True)
+class Site:
+    """This node's identity and settings, and the id of its mesh in hex."""
+
+    settings: Settings
+    identity: Identity
+    mesh: str
+
+    @classmethod
+    def load(cls, directory: Path) -> Self:
+        """Open a node directory; raises UserError."""
+        return cls.of(load_settings(directory))
+
+    @classmethod
+    def of(cls, settings: Settings) -> Self:
+        """Open the node directory that these settings name; raises UserError."""
+        home = settings.node.directory
+        genesis, _ = load_document(home / "genesis")
+        if genesis.job:
+            raise UserError(f"{home} belongs to a job; pass its node, {home.parent.parent}")
+        return cls(settings, Identity.load(home / "identity.key"), genesis.mesh_id.hex())
+
+    @property
+    def directory(self) -> Path:
+        """The node directory."""
+        return self.settings.node.directory
+
+    @property
+    def id(self) -> str:
+        """The node's id in hex."""
+        return self.identity.node_id.hex()
+
+    def place(self, job: Job) -> Path:
+        """Return a job's directory, which is a node directory once a model is trained in it."""
+        return self.directory / JOBS / job.name
+
+    @contextmanager
+    def store(self, *, writes: bool = False) -> Iterator[Store]:
+        """Open the records for one transaction."""
+        with transaction(self.directory, writes=writes) as store:
+            yield store
+
+    def job(self, name: str) -> Job:
+        """Return the job with this name or id; raises UserError."""
+        with self.store() as store:
+            if found := store.named(name):
+                return found
+        raise UserError(
+            f"{self.directory} knows no job {name}; see `shoal job list {self.directory}`"
+        )
+
+    def dataset(self, name: str) -> Dataset:
+        """Return a registered dataset; raises UserError."""
+        if found := read_datasets(self.directory).get(name):
+            return found
+        raise UserError(
+            f"this site has no dataset {name}; register it with `shoal dataset add "
+            f"{self.directory} {name} SOURCE`"
+        )
+
+    def say(self, store: Store, job: Job | None, body: Body) -> Record[Body]:
+        """Sign and store a statement about a job, or a proposal; raises UserError."""
+        try:
+            record = signed_record(
+                self.identity,
+                body,
+                mesh=self.mesh,
+                job=job.id if job else None,
+                name=self.settings.node.name,
+                order=store.last_order() + 1,
+                time_s=int(time.time()),
+            )
+        except PeerError as error:
+            raise UserError(f"this cannot be recorded: {error}") from None
+        store.add(record)
+        return record
+
+    def fit(self, job: Job) -> Fit | None:
+        """Return the result of the latest successful check of this site's data."""
+        return read_fit(self.place(job))
+
+
+def read_fit(place: Path) -> Fit | None:
+    """Return what `keep_fit` has stored."""
+    try:
+        content = json.loads((place / FIT_FILE).read_bytes())
+    except (FileNotFoundError, ValueError):
+        return None
+    return Fit(**content | {"dataset": Dataset(**content["dataset"])})
+
+
+def keep_fit(place: Path, fit: Fit) -> None:
+    """Store the result of a check in a job's directory."""
+    place.mkdir(parents=True, exist_ok=True)
+    content = fit._asdict() | {"dataset": fit.dataset._asdict()}
+    write_durably(place / FIT_FILE, json.dumps(content, indent=1).encode(), private=True)
+
+
+def keep_outcome(place: Path, summary: Sequence[str], validation: Mapping[str, Any]) -> None:
+    """Mark a job's training as finished."""
+    content = {"summary": summary, "validation": validation}
+    write_durably(place / OUTCOME_FILE, json.dumps(content, indent=1).encode())
+
+
+def read_outcome(place: Path) -> dict[str, Any]:
+    """Return what `keep_outcome` has stored, or {}."""
+    try:
+        return dict(json.loads((place / OUTCOME_FILE).read_bytes()))
+    except (FileNotFoundError, ValueError):
+        return {}

@@ -1,0 +1,299 @@
+"""Takes each job of the mesh through its life on this node, and answers other sites about it.
+
+    proposed -> its draft arrives -> the site decides -> started -> queued -> running -> ended
+
+Every step can be repeated, and follows from the stored records, so a restart resumes all jobs.
+"""
+
+import asyncio
+from collections import Counter
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager, suppress
+from functools import partial
+
+import structlog
+
+from shoal.consensus.ledger.ledger import Ledger
+from shoal.node.common.addresses import split_address
+from shoal.node.common.clock import now_ms
+from shoal.node.common.errors import PeerError, UserError
+from shoal.node.common.signals import Signal, Watch
+from shoal.node.common.threads import aside
+from shoal.node.jobs import analysis_run, exchange, files
+from shoal.node.jobs.board import Board
+from shoal.node.jobs.consent import accepts_automatically, decide
+from shoal.node.jobs.job import NOT_ASKED, UNDECIDED, Job
+from shoal.node.jobs.model_run import ModelRun, last_checkpoint
+from shoal.node.jobs.processes import first_of, running
+from shoal.node.jobs.records import REASON_MAX, End, Start, Stop
+from shoal.node.jobs.scheduling import blocker
+from shoal.node.jobs.site import FAILURE_FILE, Site
+from shoal.node.network.job_service import MemberSite, Pushed, Signed, Streams
+from shoal.node.network.links import Links
+from shoal.training.process import release_memory
+
+log = structlog.get_logger()
+
+AGAIN_S, PROBE_S = 10.0, 2.0
+# How long a connection waits for a job's process to listen. Its caller gives up after 5 s.
+LISTEN_WAIT_S, LISTEN_POLL_S = 4.0, 0.05
+# Sites end a job within seconds of each other. One that still calls after this has missed the end,
+# and the job's process then runs again until it has had no connection for IDLE_S.
+LATE_S, IDLE_S = 20.0, 60.0
+
+
+class Supervisor:
+    """The jobs of one node."""
+
+    def __init__(
+        self, site: Site, links: Links, ledger: Callable[[], Ledger], ledger_changed: Signal
+    ) -> None:
+        self.board = Board(site, links, ledger)
+        self._me, self._ledger_changed = site.id, ledger_changed
+        self._runs: dict[str, ModelRun] = {}
+        self._connections: Counter[str] = Counter()
+        self._late = asyncio.Queue[Job]()
+        # Reading data for a decision takes as much memory as training on it may.
+        self._checking = {"training": asyncio.Lock(), "analysis": asyncio.Lock()}
+
+    async def run(self) -> None:
+        """Run until cancelled. A fault of a job never stops the node."""
+        board, tasks = self.board, dict[str, asyncio.Task[None]]()
+        watch = Watch(board.changed)
+        with _logged():
+            await board.refresh()
+        async with asyncio.TaskGroup() as group:
+            group.create_task(exchange.spread(board))
+            group.create_task(self._follow_mesh())
+            group.create_task(self._serve_late_sites(group))
+            while True:
+                had_jobs = bool(tasks)
+                tasks = {job_id: task for job_id, task in tasks.items() if not task.done()}
+                for job_id in board.jobs.keys() - tasks.keys():
+                    tasks[job_id] = group.create_task(self._tend(board.jobs[job_id]))
+                    tasks[job_id].add_done_callback(lambda _: board.changed.notify())
+                if had_jobs and not tasks:
+                    release_memory()
+                await watch.wait()
+
+    async def _follow_mesh(self) -> None:
+        watch = Watch(self._ledger_changed, self.board.links.changed)
+        while True:
+            await watch.wait()
+            if self.board.last:
+                self.board.changed.notify()
+
+    async def _tend(self, job: Job) -> None:
+        board = self.board
+        with _logged(job):
+            job = await first_of(self._live(job), self._prepare(job))
+            await aside(partial(analysis_run.keep_certificate, job, board.site.place(job)), None)
+            await board.close(job)
+            return
+        await asyncio.sleep(AGAIN_S)
+
+    async def _live(self, job: Job) -> Job:
+        """Return the job once it is over at all sites."""
+        board = self.board
+        if job.proposal.author == self._me:
+            await self._start(job)
+        job = await board.until(job, lambda it: it.start or it.obstacle(board.departed))
+        if self._me in job.participants and self._me not in job.ends:
+            await board.say(job, await self._take_part(job))
+        # Other sites' jobs decide how long this site's are queued.
+        job = await board.until(job, lambda it: it.is_over(board.departed))
+        if obstacle := job.obstacle(board.departed):
+            await board.note(job, "stopped", obstacle)
+        return job
+
+    async def _prepare(self, job: Job) -> None:
+        """Fetch a proposal's draft, and decide on it if the policy says so. Never returns."""
+        board, site = self.board, self.board.site
+        if job.decision(self._me) != NOT_ASKED and self._me not in job.ends:
+            try:
+                await files.fetch_draft(board, job)
+                job = board.jobs[job.id]
+                if job.decision(self._me) == UNDECIDED and not (job.start or job.stop):
+                    is_automatic = accepts_automatically(site.settings.policy, job)
+                    await board.note(job, "proposed", "checking the data" * is_automatic)
+                    if is_automatic:
+                        await board.note(job, "proposed", await self._decide(job))
+            except UserError as error:
+                await board.note(job, "proposed", str(error))
+        await asyncio.Event().wait()
+
+    async def _decide(self, job: Job) -> str:
+        site = self.board.site
+        if job.terms.kind == "program":
+            # Only the site's program reads such data.
+            why = await aside(partial(decide, site, job), None)
+        else:
+            async with self._checking[job.terms.kind]:
+                why = await self._decide_in_process(job)
+        await self.board.refresh()
+        return why
+
+    async def _decide_in_process(self, job: Job) -> str:
+        async with running("shoal.node.jobs.deciding", job.id, answers=True) as process:
+            assert process.stdin is not None and process.stdout is not None
+            settings = self.board.site.settings.model_dump_json(exclude_unset=True)
+            process.stdin.write(settings.encode() + b"\n")
+            why = (await process.stdout.read()).decode(errors="replace").strip()
+            return "the check of the data crashed; see the log" if await process.wait() else why
+
+    async def _start(self, job: Job) -> None:
+        """As the proposer, start the job when enough sites have accepted."""
+        board, loop, ready_at = self.board, asyncio.get_running_loop(), None
+        watch = Watch(board.changed)
+        while not ((job := board.jobs[job.id]).start or job.stop):
+            ready, undecided = job.ready(board.departed), job.undecided(board.departed)
+            ready_at = (ready_at or loop.time()) if ready else None
+            left_s = None
+            if ready_at and job.terms.wait_s is not None:
+                left_s = ready_at + job.terms.wait_s - loop.time()
+            if why := job.shortfall(board.departed):
+                await board.say(job, Stop(reason=why[:REASON_MAX]))
+            elif ready and (not undecided or (left_s is not None and left_s <= 0)):
+                await board.say(job, Start(accepted=[each.id for each in ready]))
+            else:
+                await watch.wait(left_s)
+
+    async def _take_part(self, job: Job) -> End:
+        """Run a job here, and return how it has ended."""
+        board, place = self.board, self.board.site.place(job)
+        over = board.until(job, lambda it: not it.is_active_at(self._me, board.departed))
+        try:
+            end: End | Job = await first_of(over, self._run_in_turn(job))
+        except UserError as error:
+            place.mkdir(parents=True, exist_ok=True)
+            (place / FAILURE_FILE).write_text(f"{error}\n", encoding="utf-8")
+            shared = error.shared if isinstance(error, analysis_run.AnalysisFailed) else ""
+            end = End(outcome="failed", reason=shared[:REASON_MAX] or "it failed at that site")
+        if isinstance(end, Job):
+            end = End(outcome="stopped")
+        if job.terms.kind == "analysis":
+            return end
+        height, root = await aside(partial(last_checkpoint, place), None)
+        return End(outcome=end.outcome, reason=end.reason, height=height, root=root)
+
+    async def _run_in_turn(self, job: Job) -> End:
+        board = self.board
+
+        def ahead(it: Job, *, everywhere: bool) -> Job | None:
+            sites = board.present if everywhere else {self._me}
+            return blocker(it, board.jobs.values(), sites, board.departed)
+
+        watch = Watch(board.changed)
+        # The other sites of a job that has run before will not wait for this one.
+        is_new = not (board.site.place(job) / "safety.db").exists()
+        while True:
+            while earlier := ahead(board.jobs[job.id], everywhere=is_new):
+                await board.note(job, "queued", f"waiting for job {earlier.name}")
+                await watch.wait()
+            # An earlier job whose start arrives late interrupts this one.
+            overtaken = board.until(job, partial(ahead, everywhere=False))
+            if isinstance(end := await first_of(self._run(job), overtaken), End):
+                return end
+
+    async def _run(self, job: Job) -> End:
+        board = self.board
+        if (fit := board.site.fit(job)) is None:
+            raise UserError(f"the files of job {job.name} are missing from {board.site.place(job)}")
+        if job.terms.kind == "analysis":
+            return End(outcome="finished", root=await analysis_run.run(board, job, fit))
+        self._runs[job.id] = ModelRun(board, job, fit)
+        try:
+            await self._runs[job.id].train()
+        finally:
+            del self._runs[job.id]
+        return End(outcome="finished")
+
+    async def _serve_late_sites(self, group: asyncio.TaskGroup) -> None:
+        while True:
+            job = await self._late.get()
+            if job.id not in self._runs and (fit := self.board.site.fit(job)):
+                self._runs[job.id] = ModelRun(self.board, job, fit)
+                group.create_task(self._serve_late(job))
+
+    async def _serve_late(self, job: Job) -> None:
+        board = self.board
+
+        async def idle() -> None:
+            while True:
+                await asyncio.sleep(IDLE_S)
+                if not self._connections[job.id]:
+                    return
+
+        try:
+            with _logged(job):
+                over = board.until(job, lambda it: it.is_over(board.departed))
+                await first_of(self._runs[job.id].serve(), idle(), over)
+        finally:
+            del self._runs[job.id]
+
+    # --- what other sites ask for (job_service.JobHost) -------------------------------------------
+
+    async def receive(self, caller: bytes, records: Sequence[Signed]) -> Pushed:
+        """Store the records that are new and valid."""
+        try:
+            return await exchange.receive(self.board, records)
+        except UserError as error:
+            log.error("job.store-failed", why=str(error))
+            raise PeerError("job-store", "this node cannot store records") from None
+
+    async def sites(self, caller: bytes) -> list[MemberSite]:
+        """Return the members, for this node's operator."""
+        board = self.board
+        if caller.hex() != self._me:
+            raise PeerError("not-the-operator", "only this node's own key may list its sites")
+        linked = board.links.connected
+        answers = await asyncio.gather(*(exchange.probe(board, each, PROBE_S) for each in linked))
+        known = dict(zip(linked, answers, strict=True))
+        known[caller] = board.site.settings.node.name, False
+        return [MemberSite(it, *known.get(it, ("", False))) for it in board.ledger().members]
+
+    def read_file(self, caller: bytes, job: str, name: str) -> AsyncGenerator[bytes, None]:
+        """Yield a job's file in pieces."""
+        return files.serve(self.board, caller.hex(), job, name)
+
+    @asynccontextmanager
+    async def connection(self, caller: bytes, job: str) -> AsyncIterator[Streams]:
+        """Connect another site of a job to this site's process for it."""
+        try:
+            async with asyncio.timeout(LISTEN_WAIT_S):
+                reader, writer = await self._connect(caller.hex(), job)
+        except TimeoutError:
+            raise PeerError("job-not-running", "the job is not running on this node") from None
+        self._connections[job] += 1
+        try:
+            yield reader, writer
+        finally:
+            self._connections -= Counter([job])
+            writer.close()
+
+    async def _connect(self, caller: str, job_id: str) -> Streams:
+        board = self.board
+        while True:
+            if (job := board.jobs.get(job_id)) and job.start:
+                if not job.is_active_at(caller, board.departed) and not job.has_finished(caller):
+                    raise PeerError("not-a-participant", "this site does not take part in the job")
+                if (run := self._runs.get(job_id)) and run.listen:
+                    with suppress(OSError):
+                        return await asyncio.open_connection(*split_address(run.listen))
+                elif self._is_missed_by(job, caller):
+                    self._late.put_nowait(job)
+            await asyncio.sleep(LISTEN_POLL_S)
+
+    def _is_missed_by(self, job: Job, caller: str) -> bool:
+        is_late = job.has_finished(self._me) and caller not in job.ends
+        return is_late and now_ms() / 1000 > job.ends[self._me].time_s + LATE_S
+
+
+@contextmanager
+def _logged(job: Job | None = None) -> Iterator[None]:
+    try:
+        yield
+    except (UserError, OSError) as error:
+        log.error("job.error", job=job and job.name, why=str(error))
+    except Exception:
+        log.exception("job.crashed", job=job and job.name)

@@ -1,0 +1,202 @@
+"""The service `Jobs` (proto/jobs.proto): its servicer and its client, with checked messages."""
+
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from contextlib import AbstractAsyncContextManager, aclosing, contextmanager, suppress
+from typing import Any, NamedTuple, Protocol
+
+import grpc
+
+from shoal.consensus.ledger.ledger import MEMBERS_MAX
+from shoal.node.common.errors import PeerError, UnreachableError
+from shoal.node.network.authorization import Gate
+from shoal.node.network.job_messages import (
+    DATA_BYTES_MAX,
+    FileRequest,
+    JobBytes,
+    PushReply,
+    PushRequest,
+    SitesReply,
+    SitesRequest,
+    jobs_stub,
+)
+from shoal.node.network.message_screen import sound
+from shoal.proto import jobs_pb2_grpc
+
+CALL_S = 10.0
+# A file may be awaited this long, and each of its pieces may take as long again.
+FILE_WAIT_S = 20.0
+
+Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
+Signed = tuple[str, bytes]
+
+
+class Pushed(NamedTuple):
+    """The fields of PushReply."""
+
+    digest: bytes
+    deferred: bool
+    name: str
+
+
+class MemberSite(NamedTuple):
+    """A member, and whether its version of Shoal is too old for jobs."""
+
+    node_id: bytes
+    name: str
+    is_outdated: bool
+
+
+class OutdatedError(UnreachableError):
+    """The peer's version of Shoal has no jobs."""
+
+
+class JobHost(Protocol):
+    """What the servicer needs of a node. Methods raise PeerError to refuse a caller."""
+
+    async def receive(self, caller: bytes, records: Sequence[Signed]) -> Pushed:
+        """Store the records that are new and valid."""
+
+    async def sites(self, caller: bytes) -> Sequence[MemberSite]:
+        """Return the members."""
+
+    def read_file(self, caller: bytes, job: str, name: str) -> AsyncGenerator[bytes, None]:
+        """Yield a job's file in pieces."""
+
+    def connection(self, caller: bytes, job: str) -> AbstractAsyncContextManager[Streams]:
+        """Connect to this node's process for a job."""
+
+
+class JobsServicer(jobs_pb2_grpc.JobsServicer):
+    """The service for other members; the gate turns a PeerError into a refusal."""
+
+    def __init__(self, host: JobHost, gate: Gate) -> None:
+        self._host, self._gate = host, gate
+
+    async def Push(self, request: PushRequest, context: Any) -> PushReply:
+        """Take records."""
+        records = [(each.text, each.signature) for each in sound(request).records]
+        pushed = await self._host.receive(self._gate.caller(context).node_id, records)
+        return PushReply(**pushed._asdict())
+
+    async def Sites(self, request: SitesRequest, context: Any) -> SitesReply:
+        """List the members."""
+        sound(request)
+        reply = SitesReply()
+        for each in (await self._host.sites(self._gate.caller(context).node_id))[:MEMBERS_MAX]:
+            reply.sites.add(**each._asdict())
+        return reply
+
+    async def File(self, request: FileRequest, context: Any) -> AsyncIterator[JobBytes]:
+        """Stream a file."""
+        caller = self._gate.caller(context).node_id
+        async with aclosing(self._host.read_file(caller, sound(request).job, request.name)) as file:
+            async for data in file:
+                yield JobBytes(data=data)
+
+    async def Connect(self, request_iterator: Any, context: Any) -> None:  # type: ignore[override]
+        """Carry one connection."""
+        if (first := await context.read()) is grpc.aio.EOF:
+            return
+        caller = self._gate.caller(context).node_id
+        async with self._host.connection(caller, sound(first).job) as streams:
+            await context.write(JobBytes())
+            await _carry(context.read, context.write, streams)
+
+
+def serve_jobs(server: grpc.aio.Server, host: JobHost, gate: Gate) -> None:
+    """Register the service; `server` is the members' port, behind the gate."""
+    jobs_pb2_grpc.add_JobsServicer_to_server(JobsServicer(host, gate), server)
+
+
+async def _carry(
+    read: Callable[[], Awaitable[Any]], write: Callable[[Any], Awaitable[None]], streams: Streams
+) -> None:
+    """Copy bytes between a call and a connection until either of them ends."""
+    reader, writer = streams
+
+    async def outwards() -> None:
+        while data := await reader.read(DATA_BYTES_MAX):
+            await write(JobBytes(data=data))
+
+    async def inwards() -> None:
+        while (message := await read()) is not grpc.aio.EOF:
+            writer.write(sound(message).data)
+            await writer.drain()
+
+    tasks = asyncio.create_task(outwards()), asyncio.create_task(inwards())
+    try:
+        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+
+@contextmanager
+def _as_unreachable() -> Iterator[None]:
+    try:
+        yield
+    except grpc.aio.AioRpcError as error:
+        if error.code() is grpc.StatusCode.UNIMPLEMENTED:
+            raise OutdatedError("its version of Shoal has no jobs; update it") from None
+        raise UnreachableError(f"{error.code().name}: {error.details()}") from None
+    except (PeerError, TimeoutError, asyncio.InvalidStateError, grpc.aio.UsageError) as error:
+        raise UnreachableError(str(error) or "no answer in time") from None
+    except asyncio.CancelledError:
+        # gRPC also raises this in the calls of a channel that is closed.
+        if (task := asyncio.current_task()) and task.cancelling():
+            raise
+        raise UnreachableError("the connection was closed") from None
+
+
+class JobClient:
+    """Calls one node. Methods raise UnreachableError."""
+
+    def __init__(self, channel: grpc.aio.Channel) -> None:
+        self._stub = jobs_stub(channel)
+
+    async def push(self, records: Sequence[Signed] = (), timeout_s: float = CALL_S) -> Pushed:
+        """Send records."""
+        request = PushRequest()
+        for text, signature in records:
+            request.records.add(text=text, signature=signature)
+        with _as_unreachable():
+            reply = sound(await self._stub.Push(request, timeout=timeout_s))
+        return Pushed(reply.digest, reply.deferred, reply.name)
+
+    async def sites(self) -> list[MemberSite]:
+        """Ask this node's own daemon for the members."""
+        with _as_unreachable():
+            reply = sound(await self._stub.Sites(SitesRequest(), timeout=CALL_S))
+        return [MemberSite(each.node_id, each.name, each.is_outdated) for each in reply.sites]
+
+    async def file(self, job: str, name: str, take: Callable[[bytes], Awaitable[None]]) -> None:
+        """Pass the pieces of a file to `take`, which may raise PeerError."""
+        with _as_unreachable():
+            call = self._stub.File(FileRequest(job=job, name=name))
+            try:
+                while True:
+                    async with asyncio.timeout(2 * FILE_WAIT_S):
+                        message: Any = await call.read()
+                    if message is grpc.aio.EOF:
+                        return
+                    await take(sound(message).data)
+            finally:
+                call.cancel()
+
+    async def connect(self, job: str, streams: Streams, connected: Callable[[], None]) -> None:
+        """Carry a local connection to the node's process for a job, until it ends."""
+        with _as_unreachable():
+            call = self._stub.Connect()
+            try:
+                async with asyncio.timeout(CALL_S):
+                    # If the node has refused already, reading reports why.
+                    with suppress(asyncio.InvalidStateError):
+                        await call.write(JobBytes(job=job))
+                    if not isinstance(await call.read(), JobBytes):
+                        raise UnreachableError("the connection was closed")
+                connected()
+                await _carry(call.read, call.write, streams)
+            finally:
+                call.cancel()

@@ -1,0 +1,120 @@
+"""Who agreed to a job: the signed records in a job's genesis, or in an analysis's certificate."""
+
+import hashlib
+import json
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+
+from shoal.node.common.errors import one_line
+from shoal.node.verify.content import signed
+from shoal.node.verify.formats import MIB, Refused, hash_of, read_file
+
+CERTIFICATE, RESULT = "certificate.json", "result.json"
+_DOMAIN = b"SHOAL-JOB-RECORD\x01"
+_CERTIFICATE_BYTES_MAX, _RESULT_BYTES_MAX = 8 * MIB, 256 * MIB
+_MALFORMED = (ValueError, LookupError, TypeError, AttributeError, OverflowError, RecursionError)
+
+Record = Mapping[str, Any]
+
+
+@dataclass(frozen=True, slots=True)
+class Agreement:
+    """A proposal, the acceptances that the job started with, and all records that were given."""
+
+    proposal: Record
+    accepted: Sequence[Record]
+    records: Sequence[Record]
+
+    def to_json(self) -> dict[str, Any]:
+        """The agreement as JSON."""
+        terms = self.proposal["body"]
+        return {
+            "id": self.proposal["id"],
+            "name": terms["name"],
+            "mesh": self.proposal["mesh"],
+            "dataset": terms["dataset"],
+            "proposer": self.proposal["author"],
+            "agreed": [
+                {"node_id": each["author"], "name": each["name"], "at": each["at"]}
+                for each in self.accepted
+            ],
+        }
+
+    def lines(self) -> list[str]:
+        """The agreement as text."""
+        facts, proposal = self.to_json(), self.proposal
+        lines = [
+            f"job        {facts['name']} on dataset {facts['dataset']}, in mesh {facts['mesh']}",
+            f"proposed   by {proposal['author']} ({proposal['name']}) at {proposal['at']}",
+            f"agreed     {len(self.accepted)} sites signed their acceptance:",
+            *(f"             {it['author']} ({it['name']}) at {it['at']}" for it in self.accepted),
+        ]
+        return [*map(one_line, lines)]
+
+
+def _record(entry: Mapping[str, str]) -> Record:
+    text = entry["text"].encode()
+    record = json.loads(text)
+    author, signature = bytes.fromhex(record["author"]), bytes.fromhex(entry["signature"])
+    if not signed(author, _DOMAIN + text, signature):
+        raise Refused("job-signature", f"a record is not signed by its author, {author.hex()}")
+    at = f"{datetime.fromtimestamp(record['time_s'], UTC):%Y-%m-%d %H:%M:%S} UTC"
+    return {**record, "id": hash_of(_DOMAIN, text).hex(), "at": at}
+
+
+def _saying(records: Sequence[Record], word: str) -> list[Record]:
+    return [each for each in records if each["body"]["says"] == word]
+
+
+def _agreement(entries: Sequence[Mapping[str, str]]) -> Agreement:
+    records = [*map(_record, entries)]
+    (proposal,), (start,) = _saying(records, "propose"), _saying(records, "start")
+    whose = {(each["mesh"], each["job"] or each["id"]) for each in records}
+    if whose != {(proposal["mesh"], proposal["id"])} or start["author"] != proposal["author"]:
+        raise Refused("job-records", "the records do not all belong to one job of one proposer")
+    accepted = [it for it in _saying(records, "accept") if it["id"] in start["body"]["accepted"]]
+    sites = {each["author"] for each in accepted}
+    if not len(sites) == len(start["body"]["accepted"]) >= proposal["body"]["minimum"]:
+        raise Refused("job-acceptances", "the job started without the acceptances that it needs")
+    found = Agreement(proposal, sorted(accepted, key=lambda each: each["author"]), records)
+    found.lines()
+    return found
+
+
+def agreement_in(document: bytes) -> Agreement | None:
+    """Check the records in a genesis against the rest of it; None if it is not a job's."""
+    content = json.loads(document)
+    if "job" not in content:
+        return None
+    try:
+        found, members = _agreement(content.pop("job")), content.pop("founders")
+        draft = (json.dumps(content, indent=1, sort_keys=True) + "\n").encode()
+        if hashlib.sha256(draft).hexdigest() != found.proposal["body"]["draft"]:
+            raise Refused(
+                "job-model", "the sites agreed to another model than the one in genesis.json"
+            )
+        if sorted(each["id"] for each in members) != [each["author"] for each in found.accepted]:
+            raise Refused("job-members", "the members in genesis.json are not those that accepted")
+    except _MALFORMED as error:
+        raise Refused("job-records", f"genesis.json has malformed records: {error!r}") from None
+    return found
+
+
+def verify_result(directory: Path, trust: bytes | None = None) -> tuple[Agreement, str]:
+    """Check that every site of an analysis has signed result.json. Returns its hash too."""
+    entries = read_file(directory, CERTIFICATE, _CERTIFICATE_BYTES_MAX)
+    digest = hashlib.sha256(read_file(directory, RESULT, _RESULT_BYTES_MAX)).hexdigest()
+    try:
+        found = _agreement(json.loads(entries))
+        ends = _saying(found.records, "end")
+        signers = {each["author"] for each in ends if each["body"]["root"] == digest}
+    except _MALFORMED as error:
+        raise Refused("job-records", f"{CERTIFICATE} has malformed records: {error!r}") from None
+    if trust is not None and found.proposal["mesh"] != trust.hex():
+        raise Refused("wrong-mesh", f"the result belongs to mesh {found.proposal['mesh']}")
+    if missing := [each["name"] for each in found.accepted if each["author"] not in signers]:
+        raise Refused("result-signatures", f"this result is not signed by {', '.join(missing)}")
+    return found, digest
