@@ -48,7 +48,7 @@ _OF_MESH = {
     "status": "address",
 }
 # These work on a job's files. The others talk to its process.
-_OFFLINE = {*_OF_MODEL} - {"checkpoints", "explain", "parameters", "restore"}
+_OFFLINE = {*_OF_MODEL, "dashboard"} - {"checkpoints", "explain", "parameters", "restore"}
 
 
 _HELP = "The job to use, if the mesh has several."
@@ -106,7 +106,7 @@ def _resolve(given: str | Path, name: str | None, command: str) -> str | Path:
         if name is None and command == "status":
             return given
         raise UserError(
-            f"job {found.name} is {found.state}, not running;"
+            f"{'job' if name else 'the only job,'} {found.name}{'' if name else ','} is {found.state}, not running;"
             f" see `shoal job show {given} {found.name}`"
         )
     if name is None:

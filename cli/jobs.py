@@ -89,7 +89,7 @@ def split_names(text: str) -> list[str]:
 def state_line(facts: Mapping[str, Any]) -> str:
     """Return a job's state in one line."""
     return printable(
-        ": ".join(filter(None, (f"job {facts['name']}", facts["state"], facts["detail"])))
+        "; ".join(filter(None, (f"job {facts['name']}: {facts['state']}", facts["detail"])))
     )
 
 

@@ -97,6 +97,10 @@ def _run_node(
 
     with kept_in(path.parent if path.is_file() else path):
         loaded = load_settings(path, overrides)
+        if (place := loaded.node.directory).parent.name == "jobs" and (
+            place.parents[1] / "jobs.db"
+        ).is_file():
+            raise UserError(f"{place} is a job, which its node runs: shoal run {place.parents[1]}")
         with training_child(loaded.train) as child:
             after_fork()
             with loading():

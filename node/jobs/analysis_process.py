@@ -108,8 +108,7 @@ def main() -> None:
         except SiteError as error:
             tell({"local": error.local, "shared": error.shared})
         except AnalysisError as error:
-            # This follows from the sums, which all sites know.
-            tell({"local": str(error), "shared": str(error)})
+            tell({"local": str(error), "shared": str(error), "is_general": True})
 
 
 if __name__ == "__main__":

@@ -10,9 +10,11 @@ from typing import Any
 from shoal.node.common.atomic_files import write_durably
 from shoal.node.common.errors import UserError
 from shoal.node.jobs.board import Board
+from shoal.node.jobs.consent import require_current_policy
 from shoal.node.jobs.files import download
 from shoal.node.jobs.job import Job
 from shoal.node.jobs.processes import running
+from shoal.node.jobs.records import REASON_MAX, End
 from shoal.node.jobs.site import Fit
 from shoal.node.jobs.summands import BYTES_MAX, CERTIFICATE, RESULT, file_name
 
@@ -23,11 +25,11 @@ PATIENCE_S = 3.0
 
 
 class AnalysisFailed(UserError):
-    """An analysis cannot go on. `shared` tells the other sites why, without any of the data."""
+    """An analysis cannot go on. `end` tells the other sites why, without any of the data."""
 
-    def __init__(self, local: str, shared: str) -> None:
+    def __init__(self, local: str, shared: str, is_general: bool = False) -> None:
         super().__init__(local)
-        self.shared = shared
+        self.end = End(outcome="failed", reason=shared[:REASON_MAX], is_general=is_general)
 
 
 def plan_of(job: Job) -> dict[str, Any]:
@@ -50,6 +52,7 @@ def plan_of(job: Job) -> dict[str, Any]:
 async def run(board: Board, job: Job, fit: Fit) -> str:
     """Return the hash of the result; raises UserError."""
     site = board.site
+    require_current_policy(site, job)
     order = {
         "plan": plan_of(job),
         "place": str(site.place(job)),

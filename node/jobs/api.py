@@ -148,7 +148,9 @@ class Jobs:
                 self.site.dataset(ask.dataset), facts["data"], memory_bytes=facts["memory_bytes"]
             )
             given = {**request.preset.settings, **request.flags}
-            return self._facts(propose_model(self.site, ask, directory / "node0", fit, given), True)
+            return self._facts(
+                propose_model(self.site, ask, directory / "node0", fit, given, request.model), True
+            )
 
     def own_request(self, ask: Asking, request: "MeshRequest") -> "MeshRequest":
         """Return the request for a mesh in which this site alone trains on the job's dataset."""
@@ -192,7 +194,7 @@ class Jobs:
             except ValueError as error:
                 raise UserError(str(error)) from None
             fit = Fit(self.site.dataset(dataset))
-            return self._facts(propose_model(self.site, ask, node, fit, {}), True)
+            return self._facts(propose_model(self.site, ask, node, fit, {}, model), True)
 
     def propose_analysis(
         self,

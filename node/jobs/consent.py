@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from shoal.analysis.errors import AnalysisError
-from shoal.analysis.request import Request
+from shoal.analysis.request import Limits, Request
 from shoal.node.common.errors import UserError
 from shoal.node.common.memory import needed_bytes, require_memory
 from shoal.node.jobs.datasets import Dataset
@@ -97,12 +97,27 @@ def require_permitted(site: Site, terms: Propose, genesis: Genesis | None) -> Da
             "privacy",
             AGAINST_POLICY,
         )
-    masks = Privacy(mode="none", aggregation="masked") if terms.is_secure else None
     try:
-        require_policy(site.settings.policy, genesis.privacy if genesis else masks, of="job")
+        require_policy(
+            site.settings.policy, genesis.privacy if genesis else _masks(terms), of="job"
+        )
     except UserError as error:
         raise Unacceptable(error, AGAINST_POLICY) from None
     return dataset
+
+
+def _masks(terms: Propose) -> Privacy | None:
+    return Privacy(mode="none", aggregation="masked") if terms.is_secure else None
+
+
+def require_current_policy(site: Site, job: Job) -> None:
+    """Refuse to run an analysis under a policy that has become stricter since its acceptance."""
+    policy = site.settings.policy
+    require_policy(policy, _masks(job.terms), of="job")
+    agreed = Limits.from_json(job.participants[site.id].body.limits or {})
+    is_stricter = Limits.strictest([agreed, limits_of(policy)]) != agreed
+    if is_stricter or len(job.participants) < policy.min_members:
+        raise UserError("the node's policy is stricter than it was when the job was accepted")
 
 
 def review(site: Site, job: Job) -> tuple[Dataset, Genesis | None]:

@@ -6,7 +6,6 @@ import re
 from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
-from urllib.parse import quote
 
 from shoal.node.common.atomic_files import write_durably
 from shoal.node.common.errors import DamagedError, UserError
@@ -53,7 +52,7 @@ def new_dataset(
             "{weights} and {result}, the files that it reads and writes in each round"
         )
     if record:
-        source += f"{'&' if '?' in source else '?'}record={quote(record, safe=': ')}"
+        source += f"{'&' if '?' in source else '?'}record={record}"
     return Dataset(source, float(epsilon), [*command], os.getcwd() if command else "")
 
 

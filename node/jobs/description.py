@@ -6,7 +6,7 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any
 
-from shoal.consensus.quorum import faults
+from shoal.consensus.quorum import faults, quorum
 from shoal.node.common.errors import UserError
 from shoal.node.common.memory import gib, needed_bytes
 from shoal.node.common.terminal import printable
@@ -42,7 +42,7 @@ def progress_of(site: Site, job: Job, noted: Progress) -> Progress:
         is_stopped = end.body.outcome == "stopped"
         return Progress(end.body.outcome, (obstacle or "this site has withdrawn") * is_stopped)
     if site.id not in job.participants and any(map(job.has_finished, job.ends)):
-        return Progress("finished", "without this site")
+        return Progress("finished", "this site took no part")
     if obstacle:
         return Progress("stopped", obstacle)
     if not job.start:
@@ -52,7 +52,7 @@ def progress_of(site: Site, job: Job, noted: Progress) -> Progress:
             "proposed", own or f"waiting for {job.site_names(waiting or [job.proposal.author])}"
         )
     if site.id not in job.participants:
-        return Progress("running", "without this site")
+        return Progress("running", "this site takes no part")
     return noted if noted.state in ("queued", "running") else Progress("queued")
 
 
@@ -170,6 +170,11 @@ def _model(site: Site, job: Job, genesis: Genesis) -> Iterator[Line]:
     what = f"adapters of {genesis.lora.base}" if genesis.lora else f"{name!s:.60}"
     trained = genesis.schema.trainable.layout.total
     yield "model", f"{what} for {purpose}, with {trained:,} trained parameters"
+    if job.terms.origin and not genesis.lora:
+        yield (
+            "model",
+            f"the proposer sends its initial weights, and says they are {job.terms.origin}",
+        )
     if labels := workload.labels:
         more = f" and {len(labels) - LABELS_SHOWN} more" * (len(labels) > LABELS_SHOWN)
         yield "model", f"its labels are {', '.join(labels[:LABELS_SHOWN])}{more}"
@@ -178,8 +183,11 @@ def _model(site: Site, job: Job, genesis: Genesis) -> Iterator[Line]:
     end = "until it is stopped"
     if genesis.budget:
         end = "until its privacy budget is spent"
-    elif mesh.rounds or mesh.ends:
-        end = f"for {mesh.rounds} rounds" if mesh.rounds else "for a fixed number of epochs"
+    elif mesh.rounds:
+        end = f"for {mesh.rounds} rounds"
+    elif mesh.ends:
+        is_stated = mesh.epochs > 0 and not workload.needs_program
+        end = f"for {mesh.epochs:.3g} epochs" if is_stated else "for a fixed number of examples"
     settings = f"; {_assignments(job.terms.train)}" * bool(job.terms.train)
     rate = f"learning rate {mesh.learning_rate:g}"
     yield "training", f"strategy {genesis.recipe.strategy}, {rate}, {end}{settings}"
@@ -236,8 +244,8 @@ def _sites(job: Job, facts: Mapping[str, Any]) -> Iterator[Line]:
 
 
 def _faulty(validators: int) -> str:
-    count = faults(max(1, validators))
-    return f"{count} faulty site{'s' * (count > 1)}" if count else "no faulty site"
+    validators = max(1, validators)
+    return f"{validators - quorum(validators)} offline and {faults(validators)} Byzantine"
 
 
 def _event(job: Job, record: Record[Body]) -> str:

@@ -183,6 +183,8 @@ class Job:
             return ""
         first = min(dropouts, key=lambda site: (self._last_order(site), site))
         reason = self.reason(first)
+        if first in self.ends and self.ends[first].body.is_general:
+            return reason
         return f"it cannot continue without {self.site_name(first)}{f': {reason}' * bool(reason)}"
 
     def _last_order(self, site: str) -> int:

@@ -27,6 +27,7 @@ from shoal.node.jobs.store import Store
 from shoal.node.network.channels import own_channel
 from shoal.node.network.job_service import JobClient, MemberSite
 from shoal.node.settings.access import Access
+from shoal.node.settings.hub import PREFIX
 from shoal.node.settings.node_settings import CONFIG_NAME
 from shoal.node.settings.presets import flatten
 from shoal.node.settings.toml_file import read_toml
@@ -157,10 +158,12 @@ def staging(site: Site) -> Iterator[Path]:
         yield Path(directory)
 
 
-def propose_model(site: Site, ask: Asking, node: Path, fit: Fit, given: Mapping[str, Any]) -> Job:
+def propose_model(
+    site: Site, ask: Asking, node: Path, fit: Fit, given: Mapping[str, Any], model: object
+) -> Job:
     """Propose the model of a one-node mesh that was created in `staging`.
 
-    `given` has the settings that the user chose, by dotted name.
+    `given` has the settings that the user chose, by dotted name, and `model` is as in `--model`.
     """
     genesis, _ = load_document(node / "genesis")
     if genesis.access != Access():
@@ -172,6 +175,9 @@ def propose_model(site: Site, ask: Asking, node: Path, fit: Fit, given: Mapping[
         draft=hashlib.sha256(draft).hexdigest(),
         train={key: given[f"train.{key}"] for key in SHARED_SETTINGS if f"train.{key}" in given},
         size=size if genesis.privacy else 0,
+        origin=str(model)
+        if isinstance(model, str | Path) and str(model).startswith(PREFIX)
+        else "",
     )
     require_permitted(site, terms, genesis)
     settings = flatten({"train": read_toml(node / CONFIG_NAME)["train"]})

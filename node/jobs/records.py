@@ -58,6 +58,8 @@ class Propose(_Strict):
     draft: _Hex | None = None
     train: dict[str, bool | int | float] = {}
     size: _Count = 0
+    # The Hub name of the pretrained model. It is only shown, since the weights come with the job.
+    origin: Annotated[str, Field(max_length=256)] = ""
     # For an analysis: its request.
     analysis: dict[str, Any] | None = None
 
@@ -101,6 +103,8 @@ class End(_Strict):
     says: Literal["end"] = "end"
     outcome: Outcome
     reason: _Reason = ""
+    # The reason lies in the sums of an analysis, and not with this site.
+    is_general: bool = False
     height: _Count = 0
     root: _Hex | None = None
 

@@ -136,7 +136,9 @@ class Supervisor:
     async def _decide_in_process(self, job: Job) -> str:
         async with running("shoal.node.jobs.deciding", job.id, answers=True) as process:
             assert process.stdin is not None and process.stdout is not None
-            settings = self.board.site.settings.model_dump_json(exclude_unset=True)
+            settings = self.board.site.settings.model_dump_json(
+                exclude_unset=True, exclude={"node": {"proxy"}}
+            )
             process.stdin.write(settings.encode() + b"\n")
             why = (await process.stdout.read()).decode(errors="replace").strip()
             return "the check of the data crashed; see the log" if await process.wait() else why
@@ -167,8 +169,9 @@ class Supervisor:
         except UserError as error:
             place.mkdir(parents=True, exist_ok=True)
             (place / FAILURE_FILE).write_text(f"{error}\n", encoding="utf-8")
-            shared = error.shared if isinstance(error, analysis_run.AnalysisFailed) else ""
-            end = End(outcome="failed", reason=shared[:REASON_MAX] or "it failed at that site")
+            # Other error text may name files or records, so it stays here.
+            end = End(outcome="failed", reason="it failed at that site")
+            end = error.end if isinstance(error, analysis_run.AnalysisFailed) else end
         if isinstance(end, Job):
             end = End(outcome="stopped")
         if job.terms.kind == "analysis":

@@ -1,0 +1,214 @@
+"""Jobs on real nodes whose operators decide by hand: who gets what, and what can be proved."""
+
+import asyncio
+import json
+import shutil
+import time
+
+import grpc
+import numpy as np
+import pandas as pd
+import pytest
+import statsmodels.formula.api as smf
+
+import shoal
+from shoal.node.common.errors import UnreachableError
+from shoal.node.identity.certificates import issue_leaf
+from shoal.node.network.channels import open_channel
+from shoal.node.network.job_service import JobClient
+from shoal.node.verify.agreement import agreement_in
+from shoal.node.verify.formats import Refused
+from shoal.proto.inspect_pb2 import ListJobsRequest
+from shoal.proto.inspect_pb2_grpc import InspectStub
+from testing.consortium import Consortium, say
+from tests.training.base_models import write_base
+
+pytestmark = [pytest.mark.timeout(600), pytest.mark.xdist_group("jobs")]
+
+
+@pytest.fixture(scope="module")
+def sites(tmp_path_factory):
+    with Consortium.create(tmp_path_factory.mktemp("jobs"), 4) as running:
+        yield running
+
+
+@pytest.fixture(scope="module")
+def first(sites):
+    """A finished job that the last site has declined."""
+    sites.propose("first")
+    sites.accept("first", 1, 2)
+    sites.reach("first", "proposed")
+    say("job", "decline", sites.directories[3], "first", "--reason", "no approval")
+    assert "job first: finished" in say("job", "wait", sites.directories[0], "first")
+    sites.reach("first", "finished")
+    return sites.facts(0, "first")
+
+
+def call_as(sites, caller, callee, call):
+    async def work():
+        own, other = sites.jobs[caller].site, sites.jobs[callee].site
+        leaf = issue_leaf(own.identity, time.time())
+        async with open_channel(
+            other.settings.node.listen, other.identity.node_id, leaf
+        ) as channel:
+            return await call(JobClient(channel))
+
+    return asyncio.run(work())
+
+
+def fetch(sites, caller, job, name):
+    pieces = []
+
+    async def take(data):
+        pieces.append(data)
+
+    call_as(sites, caller, 0, lambda client: client.file(job, name, take))
+    return b"".join(pieces)
+
+
+def test_the_sites_that_accepted_end_with_one_model(sites, first):
+    roots = sites.roots(3, "first")
+    assert len(roots) == 3 and len({*roots}) == 1
+    proof = sites.json("verify", sites.directories[1], "--job", "first")
+    assert proof["root"] == roots[0] and proof["validators"] == 3
+    assert sorted(it["name"] for it in proof["job"]["agreed"]) == ["node0", "node1", "node2"]
+    history = sites.facts(3, "first")["records"]
+    assert len(history) == 9
+    sites.until(lambda: all(sites.facts(it, "first")["records"] == history for it in range(3)))
+
+
+def test_a_site_that_declined_has_no_weights_and_cannot_ask_for_them(sites, first):
+    place = sites.directories[3] / "jobs" / "first"
+    assert [it.name for it in place.rglob("*") if it.is_file()] == ["draft.json"]
+    assert fetch(sites, 1, first["id"], "genesis/anchor.bin") == bytes(8)
+    for caller, name in (
+        (3, "genesis/anchor.bin"),
+        (1, "checkpoints/3/model.safetensors"),
+        (1, "identity.key"),
+        (1, "genesis/tokenizer/../../site.json"),
+    ):
+        with pytest.raises(UnreachableError, match="may not have that file"):
+            fetch(sites, caller, first["id"], name)
+    with pytest.raises(UnreachableError, match="only this node's own key"):
+        call_as(sites, 1, 0, JobClient.sites)
+    assert "takes no part" in say("verify", sites.directories[3], "--job", "first", code=2)
+
+
+def test_the_description_is_the_same_over_grpc(sites, first):
+    text = say("job", "show", sites.directories[3], "first")
+    for part in ("asked by", "each update", "declined; no approval", "and 0 Byzantine"):
+        assert part in text
+    with grpc.insecure_channel(sites.jobs[3].site.settings.node.inspect_listen) as channel:
+        (job,) = InspectStub(channel).ListJobs(ListJobsRequest(job="first"), timeout=30).jobs
+    assert (job.state, job.decision) == ("finished", "declined")
+    assert [it.takes_part for it in job.sites] == [True, True, True, False]
+    assert job.description[:6] == text.splitlines()[:6]
+
+
+def test_a_changed_agreement_is_refused(sites, first):
+    document = (sites.jobs[0].directory("first") / "genesis" / "genesis.json").read_bytes()
+    changes = {
+        "job-model": lambda it: it["parameters"].update(learning_rate=1.0),
+        "job-members": lambda it: it["founders"].pop(),
+        "job-acceptances": lambda it: it["job"].pop(1),
+        "job-signature": lambda it: it["job"][1].update(signature="00" * 64),
+        "job-records": lambda it: it["job"].pop(),
+    }
+    for reason, change in changes.items():
+        change(content := json.loads(document))
+        with pytest.raises(Refused) as refusal:
+            agreement_in(json.dumps(content).encode())
+        assert refusal.value.reason == reason
+
+
+def test_a_minimum_starts_a_job_without_the_silent_sites_and_stop_ends_it(sites, first):
+    sites.propose("endless", rounds=0, min_sites=2, wait=0.5)
+    sites.accept("endless", 2)
+    place = sites.jobs[0].directory("endless")
+    sites.until(lambda: any(place.glob("checkpoints/*/model.safetensors")))
+    status = sites.json("status", sites.directories[0], "--job", "endless")
+    assert status["consensus"]["members"] == 2
+    sites.reach("endless", "running")
+    assert "already started" in say("job", "accept", sites.directories[1], "endless", code=2)
+    assert "choose one with --job" in say("verify", sites.directories[0], code=2)
+    assert "stop it first" in say("job", "remove", sites.directories[0], "endless", code=2)
+    job = sites.facts(0, "endless")["id"]
+    with pytest.raises(UnreachableError, match="does not take part"):
+        call_as(sites, 1, 0, lambda client: client.connect(job, (None, None), lambda: None))
+    say("job", "stop", sites.directories[0], "endless")
+    assert all(sites.roots(0, "endless"))
+    sites.until(lambda: not any(each.children() for each in sites.running.values()))
+    assert "stopped it" in say("job", "wait", sites.directories[2], "endless", code=1)
+    say("job", "remove", sites.directories[0], "endless")
+    assert [it.name for it in place.rglob("*")] == ["genesis", "draft.json"]
+
+
+def test_a_job_that_too_few_accept_says_who_declined(sites):
+    sites.propose("unwanted", sites=["node1"])
+    sites.reach("unwanted", "proposed")
+    assert sites.facts(2, "unwanted")["decision"] == "not asked"
+    sites.jobs[1].decline("unwanted", "busy")
+    with pytest.raises(shoal.UserError, match=r"too few sites have accepted; node1 \(\w+\): busy"):
+        sites.jobs[0].wait("unwanted")
+
+
+def test_adapters_need_a_base_model_that_the_operator_allows_and_budgets_add_up(sites):
+    write_base(base := sites.place / "base")
+    for index in range(2):
+        (folder := sites.place / f"texts{index}").mkdir()
+        for number in range(40):
+            (folder / f"{number}.txt").write_text(f"Site {index} wrote story {number}. " * 8)
+        sites.jobs[index].add_dataset("texts", folder, epsilon=10)
+    frame = ("--dataset", "texts", "--sites", "node1", "--model", base, "--lora")
+    private = ("epsilon=6", "delta=1e-3", "lot=8", "steps=6")
+    options = [word for it in private for word in ("--set", f"privacy.{it}")]
+    options += ["--set", "train.sequence=16"]
+    node, other = sites.directories[:2]
+    assert "differential privacy" in say("job", "propose", node, "plain", *frame, code=2)
+    say("job", "propose", node, "private", *frame, *options)
+    sites.until(lambda: "--base" in say("job", "accept", other, "private", code=2))
+    assert "can run job private" in say("job", "check", other, "private", "--base", base)
+    assert sites.facts(0, "private")["state"] == "proposed"
+    sites.accept("private", 1, base=base)
+    assert "has spent epsilon" in say("job", "wait", other, "private")
+    assert "6 of 10" in say("dataset", "list", other)
+    assert "its budget of 10" in say("job", "propose", node, "more", *frame, *options, code=2)
+    assert sites.json("generate", other, "--job", "private", "--prompt", "Site", "--tokens", 2)
+
+
+def test_an_analysis_equals_the_pooled_fit_and_can_be_verified_offline(sites, tmp_path):
+    formula = "y ~ a + b + sex"
+    options = {"dataset": "table", "formula": formula, "family": "binomial"}
+    name = sites.jobs[1].propose_analysis("fit", **options)["name"]
+    sites.accept(name, 0, 2, 3)
+    found = sites.jobs[1].result(name, report=tmp_path / "report.html").frames()["coefficients"]
+    rows = pd.concat(pd.read_csv(sites.place / f"site{index}.csv") for index in range(4))
+    pooled = smf.logit(formula, rows).fit(disp=0, tol=1e-12)
+    assert np.allclose(sorted(found.estimate), sorted(pooled.params), atol=1e-8)
+    assert np.allclose(sorted(found.std_error), sorted(pooled.bse), atol=1e-8)
+    assert "node3" in (tmp_path / "report.html").read_text()
+
+    copy = shutil.copytree(sites.jobs[1].directory(name), tmp_path / "copy")
+    assert sites.json("verify", copy)["recomputed"]
+    words = np.frombuffer((copy / "sums" / "0-0").read_bytes()[64:], "<i8")
+    assert (np.abs(words) > 1 << 52).mean() > 0.95, "a summand is masked"
+    (copy / "sums" / "1-2").write_bytes((copy / "sums" / "1-1").read_bytes())
+    assert "result-sums" in say("verify", copy, code=4)
+    shutil.rmtree(copy / "sums")
+    assert not sites.json("verify", copy / "result.json")["recomputed"]
+    (copy / "result.json").write_bytes((copy / "result.json").read_bytes() + b" ")
+    assert "result-signatures" in say("verify", copy, code=4)
+
+
+def test_a_site_learns_that_its_table_does_not_fit_and_a_result_names_absent_sites(sites):
+    wrong = sites.place / "wrong.csv"
+    wrong.write_text((sites.place / "site3.csv").read_text().replace("a,b,", "a,secret,", 1))
+    for index in range(4):
+        sites.register(index, "other", wrong if index == 3 else sites.place / f"site{index}.csv")
+    name = sites.jobs[0].propose_analysis("stats", dataset="other", columns=["a", "b"])["name"]
+    sites.accept(name, 1, 2)
+    sites.reach(name, "proposed")
+    assert '"b"' in say("job", "accept", sites.directories[3], name, code=2)
+    sites.jobs[3].decline(name)
+    text = say("job", "wait", sites.directories[0], name)
+    assert "600 rows" in text and "does not include node3" in text

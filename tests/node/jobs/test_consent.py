@@ -1,0 +1,154 @@
+"""What a site refuses, whatever a proposer claims."""
+
+import hashlib
+import json
+from dataclasses import replace
+
+import pytest
+
+import shoal
+from shoal.node.jobs import consent
+from shoal.node.jobs.draft import DRAFT, draft_of, facts_of
+from shoal.node.jobs.records import Stop
+from shoal.node.jobs.site import Fit
+from shoal.node.storage.genesis import document_bytes, load_document
+from testing.consortium import write_table
+from tests.node.jobs.made_up import IDS, lone_site, proposal, record
+
+
+@pytest.fixture
+def jobs(tmp_path):
+    found = lone_site(tmp_path / "mesh")
+    found.add_dataset("table", write_table(tmp_path / "table.csv", 0))
+    return found
+
+
+def receive(jobs, name="trial", edit=lambda content: None, **changes):
+    """Store another member's proposal of the node's own model."""
+    site = jobs.site
+    genesis, _ = load_document(site.directory / "genesis")
+    edit(content := json.loads(draft_of(genesis, name)))
+    draft = document_bytes(content)
+    terms = facts_of(genesis) | {"draft": hashlib.sha256(draft).hexdigest(), "name": name}
+    with site.store(writes=True) as store:
+        store.add(proposal(**terms | {"sites": {IDS[0]: "", site.id: ""}} | changes))
+    (path := jobs.directory(name) / DRAFT).parent.mkdir(parents=True)
+    path.write_bytes(draft)
+    return site.job(name)
+
+
+def with_policy(jobs, **values):
+    settings = jobs.site.settings
+    policy = settings.policy.model_copy(update=values)
+    return replace(jobs.site, settings=settings.model_copy(update={"policy": policy}))
+
+
+@pytest.mark.parametrize(
+    "lie",
+    [
+        {"is_secure": True},
+        {"epsilon": 1.0},
+        {"kind": "training"},
+        {"train": {"enabled": False}},
+        {"draft": "00" * 32},
+        {"edit": lambda it: it["access"].update(public_model=True)},
+        {"edit": lambda it: it.update(job=[])},
+        {"edit": lambda it: it.update(format=99)},
+    ],
+    ids=range(8),
+)
+def test_a_proposal_that_differs_from_its_draft_is_invalid(jobs, lie):
+    receive(jobs, **lie)
+    with pytest.raises(shoal.UserError, match="is invalid"):
+        jobs.accept("trial")
+    assert any("is invalid" in each for each in jobs.show("trial")["description"])
+
+
+def test_a_decision_is_stored_once_while_the_node_is_down(jobs):
+    receive(jobs)
+    assert jobs.accept("trial")["decision"] == jobs.accept("trial")["decision"] == "accepted"
+    assert len(jobs.show("trial")["records"]) == 2
+
+
+def test_the_policy_overrides_a_job_and_tells_others_no_details(jobs):
+    job = receive(jobs)
+    assert "secure_aggregation" in consent.decide(with_policy(jobs, secure_aggregation=True), job)
+    assert jobs.site.job("trial").reason(jobs.site.id) == consent.AGAINST_POLICY
+
+
+def test_automatic_decisions_follow_the_kind_and_the_proposer_and_yield_to_the_operator(jobs):
+    job = receive(jobs)
+    for values, expected in (
+        ({}, False),
+        ({"accept_jobs": ["analysis"]}, False),
+        ({"accept_jobs": ["program"]}, True),
+        ({"accept_jobs": ["program"], "accept_from": [IDS[1]]}, False),
+    ):
+        policy = with_policy(jobs, **values).settings.policy
+        assert consent.accepts_automatically(policy, job) == expected
+    jobs.decline("trial")
+    assert consent.decide(jobs.site, job) == "" and jobs.show("trial")["decision"] == "declined"
+
+
+def test_code_that_a_job_names_is_not_imported_without_the_operator(jobs):
+    job = receive(jobs, edit=lambda it: it["recipe"].update(strategy="absent_module:Rule"))
+    assert "--strategy absent_module:Rule" in consent.decide(jobs.site, job)
+    assert jobs.show("trial")["decision"] == "undecided"
+
+
+@pytest.mark.parametrize(
+    ("allowed", "name", "expected"),
+    [
+        ([], "org/model", ""),
+        (["other/*"], "org/model", ""),
+        (["*"], "local-directory", ""),
+        (["hub:org/*"], "org/model", "hub:org/model"),
+        (["/models/model"], "org/model", "/models/model"),
+    ],
+)
+def test_only_an_allowed_base_model_is_used(monkeypatch, allowed, name, expected):
+    monkeypatch.setattr(consent, "base_setting", str)
+    assert consent._allowed_base(allowed, name) == expected
+
+
+def test_budgets_add_up_and_a_job_that_never_starts_returns_its_share(jobs, tmp_path):
+    jobs.add_dataset("table", tmp_path / "table.csv", epsilon=0.3)
+    site, fit = jobs.site, Fit(jobs.site.dataset("table"), size=1)
+    *first, last = (receive(jobs, f"job{n}", epsilon=0.1) for n in range(4))
+    for job in (*first, *first):
+        consent.accept(site, job, fit)
+    with pytest.raises(shoal.UserError, match=r"exceed its budget of 0\.3"):
+        consent.accept(site, last, fit)
+    jobs.remove_dataset("table")
+    jobs.add_dataset("table", tmp_path / "table.csv", epsilon=0.3)
+    assert jobs.datasets()[0]["spent"] == pytest.approx(0.3)
+    with site.store(writes=True) as store:
+        store.add(record(0, Stop(), first[0].id, 99))
+    consent.accept(site, last, fit)
+
+
+def test_the_description_reads_no_data_and_shows_text_as_text(jobs, tmp_path):
+    job = receive(jobs, sites={IDS[0]: "", IDS[1]: "\x1b[2J\nforged line", jobs.site.id: ""})
+    (tmp_path / "table.csv").unlink()
+    lines = jobs.show(job.name)["description"]
+    assert all(each.isprintable() for each in lines) and "shoal job accept" in lines[-2]
+
+
+@pytest.mark.parametrize(
+    ("name", "source", "options", "message"),
+    [
+        ("Table", "table.csv", {}, "lowercase"),
+        ("table", "absent.csv", {}, "does not exist"),
+        ("table", "table.csv", {"epsilon": float("nan")}, "between 0"),
+        ("table", "table.csv", {"command": ["python", "train.py"]}, "must contain"),
+    ],
+)
+def test_a_wrong_dataset_is_refused(jobs, tmp_path, name, source, options, message):
+    with pytest.raises(shoal.UserError, match=message):
+        jobs.add_dataset(name, tmp_path / source, **options)
+
+
+def test_the_unit_of_privacy_becomes_part_of_the_source(jobs, tmp_path):
+    jobs.add_dataset("table", tmp_path / "table.csv", record="patient")
+    (found,) = jobs.datasets()
+    assert found["source"].endswith("table.csv?record=patient") and "patient" in found["unit"]

@@ -1,0 +1,81 @@
+"""Which records a node stores, and what it says about a store that it cannot use."""
+
+import sqlite3
+from contextlib import closing
+
+import pytest
+
+from shoal.node.common.errors import DamagedError, UserError
+from shoal.node.jobs.exchange import add_received
+from shoal.node.jobs.records import Accept, Stop
+from shoal.node.jobs.store import FILE_NAME, OPEN_MAX, ORDER_STEP_MAX, transaction
+from tests.node.jobs.made_up import IDS, KEYS, MESH, proposal, record, started
+
+MEMBERS = [each.node_id for each in KEYS[:4]]
+
+
+def receive(place, *records):
+    with transaction(place, writes=True) as store:
+        return add_received(store, [(it.text, it.signature) for it in records], MESH, MEMBERS)
+
+
+def names(place):
+    with transaction(place) as store:
+        return [each.name for each in store.jobs()]
+
+
+def test_reading_creates_no_file(tmp_path):
+    assert names(tmp_path) == [] and not any(tmp_path.iterdir())
+
+
+def test_records_are_stored_once_and_early_ones_are_deferred(tmp_path):
+    records = started(0, 1).records
+    assert receive(tmp_path, *records[::-1]) == (True, [])
+    assert receive(tmp_path, records[-1]) == (True, [])
+    assert receive(tmp_path, *records, *records) == (False, [])
+    with transaction(tmp_path) as store:
+        assert store.named(records[0].id[:6]).records == records
+
+
+def test_forged_and_foreign_records_are_not_stored(tmp_path):
+    own = proposal()
+    with transaction(tmp_path, writes=True) as store:
+        assert add_received(store, [(own.text, bytes(64)), ("{", b"")], MESH, MEMBERS)[1]
+    assert receive(tmp_path, record(0, own.body, None, 1, mesh="cd" * 32))[1]
+    assert receive(tmp_path, proposal(by=4, sites={IDS[4]: ""})) == (True, [])
+    assert receive(tmp_path, proposal(order=ORDER_STEP_MAX + 1)) == (True, [])
+    assert receive(tmp_path, proposal(draft=None), proposal(sites={IDS[1]: ""}))[1]
+    assert names(tmp_path) == []
+
+
+def test_two_proposals_of_one_name_get_two_names(tmp_path):
+    receive(tmp_path, proposal(), other := proposal(by=1))
+    assert names(tmp_path) == ["trial", f"trial.{other.id[:6]}"]
+
+
+def test_open_proposals_are_limited_for_each_member(tmp_path):
+    *allowed, extra = (proposal(name=f"job{n}") for n in range(OPEN_MAX + 1))
+    assert receive(tmp_path, *allowed, proposal(by=1)) == (False, [])
+    assert receive(tmp_path, extra) == (True, [])
+    assert receive(tmp_path, record(0, Stop(), allowed[0].id, 2), extra) == (False, [])
+
+
+def test_a_closed_job_opens_with_its_next_record(tmp_path):
+    receive(tmp_path, own := proposal())
+    with transaction(tmp_path, writes=True) as store:
+        store.close(before := store.job(own.id))
+        assert not store.open_jobs()
+        store.add(record(1, Accept(size=1), own.id, 2))
+        store.close(before)
+        assert len(store.open_jobs()) == 1
+
+
+def test_a_damaged_or_newer_store_is_named(tmp_path):
+    receive(tmp_path, proposal())
+    with closing(sqlite3.connect(tmp_path / FILE_NAME)) as database:
+        database.execute("PRAGMA user_version = 99")
+    with pytest.raises(UserError, match="update Shoal"):
+        names(tmp_path)
+    (tmp_path / FILE_NAME).write_bytes(b"not a database" * 100)
+    with pytest.raises(DamagedError, match="delete it"):
+        names(tmp_path)
