@@ -78,6 +78,7 @@ nav:
       - Prepare data: data.md
       - Train language models: models.md
       - Train other tasks: tasks.md
+      - Analyse tables: statistics.md
       - Read and change the recipe: recipe.md
       - Choose a strategy: strategies.md
       - Deal with a harmful member: harm.md

@@ -10,7 +10,9 @@ from shoal.training.data.column_names import plain
 
 # A longer text is never the name of a category.
 CATEGORY_CHARACTERS_MAX = 255
-_MISSING = re.compile(r"|[?.\-–—]|#?n/?a|n\.a\.|<na>|nan|nat|null|#null!|\\n")  # noqa: RUF001
+_MISSING = re.compile(r"|[?.]|#?n/?a|n\.a\.|<na>|nan|nat|null|#null!|\\n")
+# A dash marks a missing value, unless its column also has grades such as "+" and "++".
+DASHES = ("-", "\N{EN DASH}", "\N{EM DASH}", "\N{MINUS SIGN}")
 _TRUTH = {
     **dict.fromkeys(("yes", "y", "true", "t", "ja", "j", "wahr", "oui", "vrai", "sí", "si"), 1.0),
     **dict.fromkeys(("sì", "sim", "tak", "да", "是", "はい"), 1.0),

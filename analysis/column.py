@@ -8,7 +8,15 @@ from typing import Any, Self
 import numpy as np
 from numpy.typing import NDArray
 
-from shoal.analysis.cells import Style, category_key, number_spelling, read_cell, spelling, truth
+from shoal.analysis.cells import (
+    DASHES,
+    Style,
+    category_key,
+    number_spelling,
+    read_cell,
+    spelling,
+    truth,
+)
 from shoal.analysis.errors import SiteError
 from shoal.analysis.fixed_point import VALUE_MAX
 from shoal.analysis.query import Floats, Integers
@@ -181,4 +189,6 @@ class _ColumnBuilder:
         if (rows := np.abs(numbers) > VALUE_MAX).any():
             fault = f'the column "{name}" has a number beyond {VALUE_MAX:g}'
             raise SiteError(fault, f"{fault} on line {lines[rows][0]}")
+        if not any(text.startswith("+") for text in self._texts):
+            codes[np.isin(codes, [self._texts.get(each, -1) for each in DASHES])] = -1
         return Column(numbers, codes, [*self._texts])

@@ -49,7 +49,11 @@ def number(value: float | None, digits: int = 4) -> str:
     """Format a number with at least this many significant digits."""
     if value is None:
         return HIDDEN
-    return f"{value:,.0f}" if 10 ** (digits - 1) <= abs(value) < 1e15 else f"{value:.{digits}g}"
+    if 10 ** (digits - 1) <= abs(value) < 1e15:
+        return f"{value:,.0f}"
+    # A rounded number keeps its zeros, so that 1.0002 does not look like exactly 1.
+    short = f"{value:.{digits}g}"
+    return short if float(short) == value else f"{value:#.{digits}g}".removesuffix(".")
 
 
 def describe_metrics(metrics: Mapping[str, float]) -> str:
@@ -60,9 +64,10 @@ def describe_metrics(metrics: Mapping[str, float]) -> str:
     )
 
 
-def summary_sections(summary: Summary, rows: int, least: int) -> list[Section]:
+def summary_sections(summary: Summary, by: str, rows: int, least: int) -> list[Section]:
     """Return the first table of a study."""
-    lines = [["", "all", *summary.groups], ["rows", *map(number, (rows, *summary.group_rows))]]
+    header = ["", "all", *(f"{by} = {group}" for group in summary.groups)]
+    lines = [header, ["rows", *map(number, (rows, *summary.group_rows))]]
     for column in summary.columns:
         lines += _column_rows(column)
     notes = _hidden_note(lines, least)
@@ -155,10 +160,10 @@ def validation_section(validation: Validation, rows: str) -> Section:
     return Section("Validation", header + groups, [note])
 
 
-def survival_sections(survival: Survival, least: int) -> list[Section]:
+def survival_sections(survival: Survival, by: str, least: int) -> list[Section]:
     """Return each group's median survival, and the log-rank test."""
     found = tables.of_survival(survival)
-    rows = [["group", "rows", "events", "median survival", "95% interval"]]
+    rows = [[by, "rows", "events", "median survival", "95% interval"]]
     for each in found["groups"]:
         median, lower, upper = (
             "not reached" if each[name] is None else number(each[name])

@@ -13,7 +13,9 @@ def mean_of(family: str, linear: Floats) -> Floats:
     """Apply the inverse link. For a Cox model this is the relative hazard."""
     if family == GAUSSIAN:
         return linear
-    return np.exp(-np.logaddexp(0, -linear) if family == BINOMIAL else np.minimum(linear, 700))
+    if family == BINOMIAL:
+        return 1 / (1 + np.exp(np.minimum(-linear, 700)))
+    return np.exp(np.minimum(linear, 700))
 
 
 def deviances(family: str, outcome: Floats, linear: Floats) -> Floats:

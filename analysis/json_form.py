@@ -1,6 +1,7 @@
 """Convert dataclasses to JSON values, and back with a strict check of every type."""
 
 import sys
+from collections.abc import Callable
 from dataclasses import MISSING, fields, is_dataclass
 from functools import cache
 from types import UnionType
@@ -8,7 +9,7 @@ from typing import Any, Self, get_args, get_origin, get_type_hints
 
 from shoal.analysis.errors import AnalysisError
 
-_hints = cache(get_type_hints)
+_hints: Callable[[type], dict[str, Any]] = cache(get_type_hints)
 
 
 class JsonForm:

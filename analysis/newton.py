@@ -78,7 +78,7 @@ class Problem:
     dispersion: Callable[[float], float]
     # The order of magnitude of the information's diagonal at the start.
     typical_information: float
-    # Whether the likelihood can rise without bound, as it can in all but linear regression.
+    # Whether the likelihood can rise without bound, which a ridge penalty prevents.
     can_diverge: bool
     # A value above this proves that the outcome is predicted perfectly.
     perfect_value: float
@@ -118,15 +118,15 @@ def maximise(problem: Problem) -> Steps[Optimum]:
         gradient = found.gradient - product(penalty, point)
         step = product(covariance, gradient)
         decrements.append(total(step * gradient) / dispersion)
-        is_noise = _is_stalled(decrements, 1e-12, ratio=0.9)
+        is_noise = _is_stalled(decrements[-2:], 1e-10, ratio=0.5)
         if decrements[-1] < _DECREMENT_MAX or np.abs(step).max() < _STEP_MIN or is_noise:
             degrees = size - total(covariance * penalty)
             return Optimum(point + step, covariance, found.value, start_value, degrees, iteration)
         # Near a finite optimum the decrement falls quadratically; with separation, by a factor e.
         is_diverging = (
-            _is_stalled(decrements, 1e-7, ratio=0.2) or found.value > problem.perfect_value
+            _is_stalled(decrements[-4:], 1e-7, ratio=0.2) or found.value > problem.perfect_value
         )
-        if problem.can_diverge and is_diverging and not penalties:
+        if problem.can_diverge and is_diverging:
             raise _separation(problem, step)
         before = found.value - quadratic_form(penalty, point) / 2
         for _ in range(ITERATIONS_MAX // 2):
@@ -146,9 +146,8 @@ def maximise(problem: Problem) -> Steps[Optimum]:
 
 
 def _is_stalled(decrements: list[float], below: float, ratio: float) -> bool:
-    last = decrements[-4:]
-    is_slow = all(later > ratio * earlier for earlier, later in pairwise(last))
-    return len(last) == 4 and last[-1] < below and is_slow
+    is_slow = all(later > ratio * earlier for earlier, later in pairwise(decrements))
+    return len(decrements) > 1 and decrements[-1] < below and is_slow
 
 
 def _matrix(penalties: Sequence[Penalty], size: int) -> Floats:

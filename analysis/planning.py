@@ -25,7 +25,7 @@ from shoal.analysis.request import BINOMIAL, SURVIVAL, Request
 from shoal.analysis.site_data import Selection, SiteData
 from shoal.analysis.study import Study
 
-PIECES_MAX = 32
+PIECES_MAX = 64
 
 
 @dataclass(frozen=True)
@@ -214,7 +214,7 @@ def _with_splines(study: Study, planned: Plan, first: Mapping[Variable, Sketch])
     allowed = [
         pieces
         for pieces, (size, refused) in enumerate(zip(sizes, refusals, strict=True), start=2)
-        if not refused and size <= PARAMETERS_MAX and pieces**3 <= rows
+        if not refused and size <= PARAMETERS_MAX and 10 * pieces**2 <= rows
     ]
     if not allowed:
         study.warnings.append("there are too few rows for smooth effects, so all are linear")

@@ -136,15 +136,23 @@ def find_knots(
             ]
         )
     bins = distribution.bins()
-    share = max(least, _rows_per_piece(bins, pieces))
     first, last = (distribution.bracket(rank)[0] for rank in (least - 1, moments.count - least))
-    knots, passed = [first], 0
-    for lower, _, count in bins:
-        if first < lower < last and count and passed >= share and len(knots) < pieces:
+    inner = [(lower, count) for lower, _, count in bins if first <= lower < last and count]
+    share = max(least, math.ceil(_rows_per_piece(bins, pieces) / 2))
+    while len(knots := _spaced(inner, share, least)) >= pieces:
+        share += 1 + share // 20
+    return tuple(float(each * distribution.unit) for each in sorted({first, *knots, last}))
+
+
+def _spaced(bins: list[tuple[int, int]], share: int, least: int) -> list[int]:
+    """Put a knot after every `share` rows, and at each value that alone has as many."""
+    knots, passed = [], 0
+    for lower, count in bins:
+        if passed >= least and max(passed, count) >= share:
             knots.append(lower)
             passed = 0
-        passed += count if lower >= first else 0
-    return tuple(float(each * distribution.unit) for each in sorted({*knots, last}))
+        passed += count
+    return knots
 
 
 def _divided(lower: int, upper: int, parts: int) -> list[int]:

@@ -1,5 +1,6 @@
 """Read a site's table with the readers that training uses."""
 
+import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, islice
@@ -17,6 +18,8 @@ from shoal.training.errors import TrainingError
 
 ROWS_MAX = 100_000_000
 _BATCH_ROWS = 4096
+# How R and pandas name the column of row numbers that they write.
+_ROW_INDEX = re.compile(r"|Unnamed: \d+|__index_level_\d+__")
 
 
 class _Part(NamedTuple):
@@ -68,7 +71,7 @@ class _Reader:
     def _others(self, part: _Part) -> list[str]:
         if not self._with_others:
             return []
-        header = [name for name, _ in part.header if name.strip()]
+        header = [name for name, _ in part.header if not _ROW_INDEX.fullmatch(name.strip())]
         if len(header) > COLUMNS_MAX:
             raise SiteError(f"the table has more than {COLUMNS_MAX} columns; choose some of them")
         taken = {each for name in self._names for each in find_column(name, header)}

@@ -80,6 +80,8 @@ def fit(study: Study) -> Steps[tuple[Fit, int, int]]:
             "the estimates are penalised, so their standard errors, intervals and p-values are "
             "approximate"
         )
+    if statistics.get("r_squared") == 1:
+        study.warnings.append("the fit is exact, so its standard errors are meaningless")
     if request.family == POISSON and statistics["deviance"] > 2 * statistics["residual_degrees"]:
         study.warnings.append(
             "the counts vary more than a Poisson model assumes, so the intervals are too narrow"
@@ -135,9 +137,9 @@ def _problem(
             max(-2 * value / outcome.count, 1e-14) if family == GAUSSIAN else 1
         ),
         typical_information=float(outcome.total) if family == COX and not request.ridge else 0.0,
-        can_diverge=family != GAUSSIAN,
+        can_diverge=family != GAUSSIAN and not request.ridge,
         # A misclassified row alone costs log(2).
-        perfect_value=-0.5 if family == BINOMIAL else math.inf,
+        perfect_value=-0.5 if family == BINOMIAL and not request.additive else math.inf,
     )
 
 
@@ -174,8 +176,8 @@ def _statistics(
         statistics["null_deviance"] = unit * optimum.start_value
         statistics["residual_degrees"] = rows - degrees
     if family == GAUSSIAN:
-        if optimum.value > -1e-20 * rows:
-            raise AnalysisError("the terms determine the outcome exactly; remove one of them")
+        # An exact fit leaves only the resolution of the sums.
+        deviance = max(deviance, -unit * 1e-22)
         statistics["residual_sd"] = math.sqrt(deviance / (rows - degrees))
         statistics["r_squared"] = 1 - optimum.value / optimum.start_value
         likelihood = -rows / 2 * (logarithm(math.tau * deviance / rows) + 1)

@@ -85,6 +85,12 @@ class Request(JsonForm):
         calls = ((name, re.fullmatch(r"C\((.+)\)", name)) for name in self.columns)
         return [Variable(call[1], CATEGORICAL) if call else Variable(name) for name, call in calls]
 
+    @property
+    def grouping(self) -> str:
+        """The name of what divides summary statistics or survival curves into groups, or ""."""
+        variables = self.parsed.predictors if self.kind == SURVIVAL else []
+        return variables[0].name if variables else self.by
+
     def describe(self) -> str:
         """Return one line that says what is computed."""
         if self.kind == STATS:
@@ -105,7 +111,9 @@ class Request(JsonForm):
 
     def disclosures(self) -> list[str]:
         """Return what the members, and anyone who obtains the recorded sums, can learn."""
-        rounded = f"rounded up to multiples of {self.time_step:g}" if self.time_step else "exact"
+        rounded = (
+            f"rounded up to multiples of {self.time_step:g}" if self.time_step else "not rounded"
+        )
         applies = {
             "Each site reveals the names of all its columns.": (
                 self.kind == STATS and not self.columns
@@ -116,8 +124,9 @@ class Request(JsonForm):
             "The name of a category is sent only if all sites together have at least the minimum "
             "cell count. Rarer categories enter the sums as hashes, against which a guessed name "
             "can be tested.": True,
-            "Each site reveals whether a column holds numbers or text, and whether its scale or "
-            "its categories differ from those of the other sites.": True,
+            "Each site reveals whether a column holds numbers or text, whether its scale or its "
+            "categories differ from those of the other sites, and whether it lacks a value that "
+            "the formula names.": True,
             "The sums reveal the means, variances and histograms of numeric columns, with narrow "
             "bins around quantiles. A bin may hold a single row.": (
                 self.kind == STATS or self.additive
@@ -126,8 +135,8 @@ class Request(JsonForm):
             "once for each iteration.": self.kind == FIT,
             "The term for the site reveals each site's own number of rows and the totals of its "
             "columns and its outcome, even with secure aggregation.": self.site_term,
-            f"The sums reveal every event time ({rounded}) with its number of events, which is "
-            "often one.": self.kind == SURVIVAL or self.common_baseline,
+            f"The sums reveal all event times, {rounded}, and the number of events at each, which "
+            "is often one.": self.kind == SURVIVAL or self.common_baseline,
             "The curves reveal the event times and the number at risk in each group, whatever "
             "the minimum cell count is.": self.kind == SURVIVAL,
             "The common baseline hazard needs sums over the rows at risk at each event time. The "

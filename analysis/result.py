@@ -61,11 +61,11 @@ class Result(JsonForm):
 
     def sections(self) -> list[Section]:
         """Return the tables as they are shown to a reader."""
-        least = self.limits.min_cell_count
+        by, least = self.request.grouping, self.limits.min_cell_count
         return [
-            *(summary_sections(self.summary, self.rows_used, least) if self.summary else []),
+            *(summary_sections(self.summary, by, self.rows_used, least) if self.summary else []),
             *(fit_sections(self.fit) if self.fit else []),
-            *(survival_sections(self.survival, least) if self.survival else []),
+            *(survival_sections(self.survival, by, least) if self.survival else []),
         ]
 
     def text(self) -> str:

@@ -36,6 +36,13 @@ _QUESTIONS: dict[str, Callable[..., Integers]] = {
 }
 
 
+def answer_query(data: SiteData, query: Query) -> Integers:
+    """Return the concatenated answers to the questions of a query."""
+    answer = integers(*(_QUESTIONS[each.name](data, **each.arguments) for each in query.questions))
+    assert len(answer) == query.length and np.abs(answer).max() < MAGNITUDE_LIMIT
+    return answer
+
+
 class Site:
     """A site's table, under the site's policy. All methods may raise SiteError.
 
@@ -61,11 +68,7 @@ class Site:
     def answer(self, query: Query) -> Integers:
         """Return `query.length` integers, each of a magnitude below MAGNITUDE_LIMIT."""
         self.check()
-        answer = integers(
-            *(_QUESTIONS[each.name](self._data, **each.arguments) for each in query.questions)
-        )
-        assert len(answer) == query.length and np.abs(answer).max() < MAGNITUDE_LIMIT
-        return answer
+        return answer_query(self._data, query)
 
     @cached_property
     def _data(self) -> SiteData:

@@ -22,7 +22,7 @@ def of_summary(summary: Summary) -> dict[str, list[Row]]:
     used = {name for c in summary.columns for each in c.statistics for name in each.quantiles or ()}
     for column in summary.columns:
         for group, each in zip((ALL, *summary.groups), column.statistics, strict=True):
-            place = {"column": column.name, "group": group}
+            place: Row = {"column": column.name, "group": group}
             columns.append(
                 place
                 | {"count": each.count, "missing": each.missing, "mean": each.mean, "sd": each.sd}

@@ -184,7 +184,10 @@ def _cox(rows: Any, formula: str, event: str, *, is_stratified: bool) -> Any:
 def _differences(result: Result, pooled: Any) -> dict[str, float]:
     """Return the largest absolute differences from a fit of statsmodels."""
     names = [
-        name.replace("[T.Y]", "").replace("[T.", "[").replace("C(cp)", "cp").replace("Intercept", "(Intercept)")
+        name.replace("[T.Y]", "")
+        .replace("[T.", "[")
+        .replace("C(cp)", "cp")
+        .replace("Intercept", "(Intercept)")
         for name in pooled.model.exog_names
     ]
     found = result.frames()["coefficients"].set_index("term")

@@ -1,6 +1,8 @@
 """`shoal data`: preview the training data."""
 
+import codecs
 import json
+import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -49,7 +51,9 @@ def data(
 
         found = preview(source, model, sequence=sequence, examples=examples, task=task)
     if as_json:
-        print(json.dumps(found.facts, indent=2, ensure_ascii=False), flush=True)
+        # Escapes keep the output valid JSON under a locale that is not UTF-8.
+        is_utf8 = codecs.lookup(sys.stdout.encoding or "utf-8").name == "utf-8"
+        print(json.dumps(found.facts, indent=2, ensure_ascii=not is_utf8), flush=True)
         return
     from shoal.node.common.terminal import make_console
 

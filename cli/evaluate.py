@@ -6,7 +6,9 @@ from typing import Annotated
 
 import typer
 
+from shoal.analysis.result_file import is_result
 from shoal.cli.options import AsJson, Device, answer
+from shoal.node.common.errors import UserError
 from shoal.node.common.progress import progress_bar
 
 
@@ -15,7 +17,8 @@ def evaluate(
         Path,
         typer.Argument(
             help="A checkpoint or a transformers model, also as hub:NAME. Given a node directory, "
-            "the command evaluates that node's best checkpoint."
+            "the command evaluates that node's best checkpoint. The result of `shoal fit` also "
+            "works."
         ),
     ],
     data: Annotated[
@@ -52,6 +55,11 @@ def evaluate(
 
     Example: shoal evaluate runs/mesh/node0 --data test.csv
     """
+    if is_result(checkpoint):
+        if base or task or sequence:
+            raise UserError("--base, --task and --sequence do not apply to a regression model")
+        _evaluate_fit(checkpoint, data, as_json=as_json)
+        return
     from shoal.node.settings.hub import local_model
     from shoal.node.storage.checkpoint_dirs import is_certified, reading
 
@@ -68,6 +76,24 @@ def evaluate(
         # A model from the Hub keeps its name, instead of its path in the cache.
         result = result._replace(checkpoint=checkpoint)
     answer(result.as_plain(), result.lines(), as_json=as_json)
+
+
+def _evaluate_fit(path: Path, data: str, *, as_json: bool) -> None:
+    from shoal.analysis.display import validation_section
+    from shoal.analysis.evaluation import evaluate_model
+    from shoal.analysis.stored import read_fit
+    from shoal.node.common.terminal import printable
+
+    request, fit = read_fit(path)
+    found, skipped = evaluate_model(request, fit.model, data)
+    lines = [
+        f"Evaluated {request.describe()}",
+        *validation_section(found, f"rows of {data}").lines(),
+    ]
+    if skipped:
+        lines.append(f"Rows not scored, for a missing value or an unknown category: {skipped:,}")
+    facts = {"model": str(path), "data": data, **found.to_json(), "rows_skipped": skipped}
+    answer(facts, [*map(printable, lines)], as_json=as_json)
 
 
 def register(app: typer.Typer) -> None:

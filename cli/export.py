@@ -6,6 +6,7 @@ from typing import Annotated
 
 import typer
 
+from shoal.analysis.result_file import is_result
 from shoal.cli.options import AsJson, answer
 from shoal.node.common.errors import UserError
 from shoal.node.common.progress import progress_bar
@@ -22,7 +23,9 @@ class Precision(StrEnum):
 
 
 def export(
-    directory: Annotated[Path, typer.Argument(help="A node directory or a checkpoint.")],
+    directory: Annotated[
+        Path, typer.Argument(help="A node directory, a checkpoint, or the result of `shoal fit`.")
+    ],
     gguf: Annotated[
         Path | None, typer.Option(metavar="FILE", help="Write a GGUF file to this path.")
     ] = None,
@@ -33,6 +36,10 @@ def export(
             help="Write a complete model for from_pretrained to this directory, instead of a "
             "GGUF file.",
         ),
+    ] = None,
+    onnx: Annotated[
+        Path | None,
+        typer.Option(metavar="FILE", help="Write the model of `shoal fit` as an ONNX file."),
     ] = None,
     quantize: Annotated[Precision, typer.Option(help="Precision of the weights.")] = Precision.F32,
     base: Annotated[
@@ -56,7 +63,7 @@ def export(
     ] = None,
     as_json: AsJson = False,
 ) -> None:
-    """Export a checkpoint as a GGUF file or a transformers model.
+    """Export a checkpoint as a GGUF file or a transformers model, or a regression as ONNX.
 
     GGUF files work with llama.cpp, Ollama and LM Studio. The checkpoint is verified before it is
     exported. To check later that a GGUF file was made from it, run `shoal verify FILE --checkpoint
@@ -64,6 +71,14 @@ def export(
 
     Example: shoal export runs/mesh/node0 --gguf model.gguf --quantize q8_0
     """
+    if is_result(directory):
+        others = gguf or transformers or base or trust or adapters_alone
+        if onnx is None or others or quantize is not Precision.F32:
+            raise UserError("a regression model is exported with --onnx FILE and no other option")
+        _export_onnx(directory, onnx, as_json=as_json)
+        return
+    if onnx is not None:
+        raise UserError(f"--onnx needs the result of `shoal fit`, which {directory} is not")
     if transformers is not None:
         if gguf or adapters_alone or quantize is not Precision.F32:
             raise UserError(
@@ -95,6 +110,22 @@ def export(
     if found.modelfile is not None:
         lines += gguf_file.how_to_use(gguf, found.modelfile)
     answer(facts, lines, as_json=as_json)
+
+
+def _export_onnx(path: Path, file: Path, *, as_json: bool) -> None:
+    from shoal.analysis.stored import read_fit
+    from shoal.export.onnx_model import write_onnx
+    from shoal.node.common.terminal import printable
+
+    request, fit = read_fit(path)
+    inputs = write_onnx(fit.model, request.describe(), file)
+    lines = [
+        f"{file}: {request.describe()}",
+        f"Inputs: {', '.join(f'{name} ({kind})' for name, kind in inputs.items())}",
+        f"Output: {fit.model.output}",
+    ]
+    facts = {"file": str(file), "inputs": inputs, "output": fit.model.output}
+    answer(facts, [*map(printable, lines)], as_json=as_json)
 
 
 def _export_whole(

@@ -9,6 +9,7 @@ from typing import Annotated
 
 import typer
 
+from shoal.analysis.result_file import is_result
 from shoal.cli.export import Precision
 from shoal.cli.options import Device
 from shoal.node.common.addresses import DEFAULT_SERVE, is_loopback
@@ -28,7 +29,9 @@ class Engine(StrEnum):
 
 
 def serve(
-    directory: Annotated[Path, typer.Argument(help="A node directory or a checkpoint.")] = Path(),
+    directory: Annotated[
+        Path, typer.Argument(help="A node directory, a checkpoint, or the result of `shoal fit`.")
+    ] = Path(),
     listen: Annotated[
         str, typer.Option(help="The host:port on which to serve HTTP.")
     ] = DEFAULT_SERVE,
@@ -104,6 +107,13 @@ def serve(
     if quantize and engine is Engine.TORCH:
         raise UserError("--quantize requires llama.cpp; remove --engine torch")
     key = read_key(api_key_file, listen)
+    if is_result(directory):
+        if grpc or trust or base or also or quantize or average > 1 or engine is not Engine.AUTO:
+            raise UserError(
+                "only --listen, --api-key-file and --requests apply to a regression model"
+            )
+        _serve_fit(directory, listen, key, requests)
+        raise typer.Exit(OK)
     if grpc:
         read_key(api_key_file, grpc, "--grpc")
     mesh_id = trusted_mesh(trust) if trust is not None else None
@@ -177,6 +187,16 @@ def serve(
     )
     asyncio.run(service)
     raise typer.Exit(OK)
+
+
+def _serve_fit(path: Path, listen: str, key: str, requests: int) -> None:
+    from shoal.analysis.stored import read_fit
+    from shoal.node.common.log import configure_logging
+    from shoal.serving.serve_table import run
+
+    model = read_fit(path)[1].model
+    configure_logging(level="info", output_format="auto", node="serve")
+    asyncio.run(run(model, listen, key=key, requests_max=requests))
 
 
 def read_key(path: Path | None, listen: str, option: str = "--listen") -> str:

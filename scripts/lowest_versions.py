@@ -17,7 +17,7 @@ PLACE = HOME / ".venv-lowest"
 # These extras are for developers and are pinned to one version.
 NOT_FOR_USERS = ("dev", "docs", "fuzz")
 # Together these tests use every library: creating, training and serving a mesh, merging and
-# exporting adapters, all file formats, privacy and trackers.
+# exporting adapters, all file formats, privacy, trackers and statistics.
 TESTS = (
     "tests/integration/test_serving.py",
     "tests/training/tasks/test_builtin_tasks.py::test_adapters_open_in_peft_and_answer_as_their_users_expect",
@@ -26,6 +26,8 @@ TESTS = (
     "tests/node/telemetry/test_trackers.py",
     "tests/training/privacy/test_budget.py::test_the_noise_is_the_least_that_lasts",
     "tests/training/data/test_file_formats.py",
+    "tests/analysis/test_report.py",
+    "tests/analysis/test_prediction.py",
 )
 
 

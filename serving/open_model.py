@@ -8,6 +8,8 @@ from typing import Any
 
 import torch
 
+from shoal.analysis.result_file import is_result
+from shoal.analysis.stored import read_fit
 from shoal.node.common.errors import PeerError, UserError
 from shoal.node.storage.base_model import adapters_of, own_base, own_settings
 from shoal.node.storage.checkpoint_dirs import GGUF_WEIGHTS, reading
@@ -128,8 +130,11 @@ def _read_gguf(directory: Path) -> torch.nn.Module:
     return module
 
 
-def load(directory: str | Path, task: str | None = None) -> torch.nn.Module:
+def load(directory: str | Path, task: str | None = None) -> Any:
     """Load a checkpoint as a `torch.nn.Module` on the CPU, in evaluation mode.
+
+    Given the result of `shoal fit`, this returns the regression model instead, whose `predict`
+    takes a data frame, a list of dictionaries or the path of a table.
 
     Args:
         directory: A checkpoint directory, or a node directory for its best checkpoint (the newest
@@ -145,6 +150,8 @@ def load(directory: str | Path, task: str | None = None) -> torch.nn.Module:
         UserError, TrainingError: If the directory is not a checkpoint, or the task is missing or
             has another version.
     """
+    if is_result(Path(directory)):
+        return read_fit(Path(directory))[1].model
     with reading(Path(directory)) as place:
         settings = own_settings(place)
         task = task or (settings.train.task if settings else "")

@@ -1,11 +1,13 @@
 """`shoal data`: what a node would learn from, and the same summary where nodes are made."""
 
+import io
 import json
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from shoal.cli.data import data
 from shoal.cli.main import main
 from tests.training.base_models import write_base
 
@@ -80,3 +82,10 @@ def test_init_summarises_what_is_read_skipped_and_held_out(
     assert "2 conversations" in lines[0] and "in answers" in lines[0]
     assert "left out:" in lines[1] and "and 1 more, see `shoal data`" in lines[1]
     assert "holds out 1 of the conversations" in lines[2]
+
+
+def test_json_is_valid_under_an_ascii_locale(chats: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    output = io.BytesIO()
+    monkeypatch.setattr("sys.stdout", io.TextIOWrapper(output, "ascii"))
+    data(str(chats), examples=1, as_json=True)
+    assert json.loads(output.getvalue())["examples"][0][1]["text"] == " Yes 🐟␀"

@@ -36,6 +36,7 @@ _SUMMARY = re.compile(
     r"|durchschnitt|total general|moyenne|promedio|totale|totaal|suma|итого|合计|总计|合計"
 )
 _NUMBER = re.compile(r"[-+]?(\d+([.,]\d*)?|[.,]\d+)(e[-+]?\d+)?|\?|n/?an?|", re.IGNORECASE)
+_FULL_WIDTH = {ord(each) + 0xFEE0: each for each in "0123456789+-.,eE"}
 
 # Returns the columns that the caller needs, or raises NoColumns.
 Select = Callable[[Sequence[str]], list[str]]
@@ -170,7 +171,12 @@ def is_numeric(lines: Sequence[str]) -> bool:
 
 def is_number(cell: object) -> bool:
     """Return whether a cell holds a number, or marks a missing one."""
-    return cell is None or _NUMBER.fullmatch(str(cell).strip()) is not None
+    return cell is None or _NUMBER.fullmatch(narrow(str(cell)).strip()) is not None
+
+
+def narrow(text: str) -> str:
+    """Replace the full-width digits and signs that East Asian keyboards type."""
+    return text if text.isascii() else text.translate(_FULL_WIDTH)
 
 
 def conll_fields(line: str) -> list[str] | None:

@@ -23,6 +23,7 @@ from shoal.training.data.column_names import (
 from shoal.training.data.columns import cell, find_column, guess_label, pick_column
 from shoal.training.data.conversations import as_seen, format_names, parse_list
 from shoal.training.data.examples import Columns, Layout
+from shoal.training.data.layout import narrow
 from shoal.training.data.report import NoColumns
 from shoal.training.data.rows import Row
 from shoal.training.data.source import DataSource
@@ -142,7 +143,7 @@ class TextTable:
         if target == CLASS:
             return partial(cell, name=name), "the label"
         if target == SCORE:
-            cells = [each for each in self._cells(name) if "," in each]
+            cells = [each for each in map(narrow, self._cells(name)) if "," in each]
             separator = "," if not all(map(_THOUSANDS.fullmatch, cells)) else "."
             return lambda row: _with_decimal_point(cell(row, name), separator), "a numeric score"
         if len(names) > 1 or plain(name) in map(plain, labels):
@@ -276,7 +277,7 @@ class TextTable:
 def number_of(value: Any) -> float:
     """Return a cell as a finite number; raises ValueError."""
     with suppress(ValueError):
-        if math.isfinite(number := float(as_text(value))):
+        if math.isfinite(number := float(narrow(as_text(value)))):
             return number
     raise ValueError(f'the score "{as_text(value):.40}" is not a number')
 
@@ -306,12 +307,13 @@ def _is_sentence(text: str) -> bool:
 
 def _with_decimal_point(value: Any, separator: str) -> Any:
     """Rewrite 1.234,5 or 1,234.5 as 1234.5, given the decimal separator of the column."""
-    if not isinstance(value, str) or "," not in value:
+    if not isinstance(value, str) or "," not in (value := narrow(value)):
         return value
     return value.replace(".", "").replace(",", ".") if separator == "," else _any_number(value)
 
 
 def _any_number(text: str) -> str:
+    text = narrow(text)
     is_grouped = _THOUSANDS.fullmatch(text.strip()) or "," not in text
     return text.replace(",", "") if is_grouped else _with_decimal_point(text, ",")
 

@@ -1,0 +1,100 @@
+"""A result as one HTML page, which has no scripts and loads nothing."""
+
+from base64 import b64encode
+from collections.abc import Mapping
+from itertools import groupby
+
+from jinja2 import Environment, StrictUndefined
+
+from shoal.analysis.plots import figures
+from shoal.analysis.result import Result
+
+# Figures are images, because a browser runs nothing within an image.
+_PAGE = """<!doctype html>
+<html lang="en">
+<head>
+<meta charset="utf-8">
+<meta name="viewport" content="width=device-width, initial-scale=1">
+<meta http-equiv="Content-Security-Policy"
+      content="default-src 'none'; img-src data:; style-src 'unsafe-inline'">
+<title>{{ title }}</title>
+<style>
+body { font: 15px/1.5 system-ui, sans-serif; color: #222; background: #fff; max-width: 62rem;
+       margin: 2rem auto; padding: 0 1rem; }
+h1 { font-size: 1.4rem; line-height: 1.3; margin-bottom: .3rem; }
+h1, p, li, dd { overflow-wrap: anywhere; }
+h2 { font-size: 1.1rem; margin-top: 2rem; border-bottom: 1px solid #ddd; }
+.table { overflow-x: auto; }
+table { border-collapse: collapse; font-variant-numeric: tabular-nums; }
+th, td { padding: .15rem .8rem; text-align: right; white-space: pre; }
+tr > :first-child { text-align: left; }
+thead { border-bottom: 1px solid #222; }
+tbody tr:nth-child(even) { background: #f5f7f7; }
+tbody th { font-weight: normal; }
+tbody .heading th { font-weight: 600; }
+img { max-width: 100%; }
+.note, dt { color: #555; }
+.note { margin: .3rem 0; }
+.warning { background: #fff6e0; border-left: 4px solid #e0a000; padding: .4rem .8rem; }
+dl { display: grid; grid-template-columns: fit-content(40%) 1fr; gap: .2rem 1.2rem; }
+dd { margin: 0; }
+</style>
+</head>
+<body>
+<h1>{{ title }}</h1>
+<p class="note">{{ rows }}</p>
+{% for warning in result.warnings %}
+<p class="warning">Warning: {{ warning }}.</p>
+{% endfor %}
+{% for section in result.sections() %}
+<h2>{{ section.title }}</h2>
+{% if section.rows %}
+<div class="table"><table>
+<thead><tr>{% for cell in section.rows[0] %}<th>{{ cell }}</th>{% endfor %}</tr></thead>
+<tbody>
+{% for row in section.rows[1:] %}
+<tr{% if not row[1] %} class="heading"{% endif %}><th scope="row">{{ row[0] }}</th>
+{% for cell in row[1:] %}<td>{{ cell }}</td>{% endfor %}</tr>
+{% endfor %}
+</tbody>
+</table></div>
+{% endif %}
+{% for note in section.notes %}<p class="note">{{ note }}</p>{% endfor %}
+{% endfor %}
+{% for heading, group in images %}
+<h2>{{ heading }}</h2>
+{% for description, content in group %}
+<img alt="{{ description }}" src="data:image/svg+xml;base64,{{ content }}">
+{% endfor %}
+{% if heading == "Histograms" %}
+<p class="note">Small bins are merged. A grey bar also holds all values beyond it.</p>
+{% endif %}
+{% endfor %}
+<h2>Provenance</h2>
+<dl>
+{% for name, value in facts.items() %}<dt>{{ name }}</dt><dd>{{ value }}</dd>{% endfor %}
+</dl>
+<h2>What the analysis discloses</h2>
+<ul>
+{% for sentence in result.request.disclosures() %}<li>{{ sentence }}</li>{% endfor %}
+</ul>
+</body>
+</html>
+"""
+
+
+def html_report(result: Result, provenance: Mapping[str, str]) -> str:
+    """Return the page. `provenance` lists facts such as the mesh and the certificate."""
+    title, rows = result.heading()
+    images = [
+        (heading, [(text, b64encode(svg.encode()).decode()) for _, text, svg in group])
+        for heading, group in groupby(figures(result), key=lambda each: each[0])
+    ]
+    facts = {
+        "Sites": ", ".join(result.sites),
+        "Minimum cell count": str(result.limits.min_cell_count),
+        **provenance,
+    }
+    environment = Environment(autoescape=True, undefined=StrictUndefined, trim_blocks=True)
+    page = environment.from_string(_PAGE)
+    return page.render(result=result, title=title, rows=rows, images=images, facts=facts)

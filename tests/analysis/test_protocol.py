@@ -1,0 +1,123 @@
+"""Sums are exact, and a result follows from the recorded sums alone, on any machine."""
+
+import ast
+import contextlib
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from shoal.analysis import fixed_point, protocol
+from shoal.analysis.errors import AnalysisError
+from shoal.analysis.in_process import drive, run_in_process
+from shoal.analysis.query import MAGNITUDE_LIMIT, Query
+from shoal.analysis.request import Limits, Request
+from shoal.analysis.result import Result
+from shoal.analysis.sparse_counts import encode_counts, summed_counts
+from tests.analysis.cohort import SITES, cohort, write_sites
+
+REQUESTS = (
+    Request("stats", by="stage"),
+    Request("fit", "ill ~ age + stage", family="binomial", additive=True, validation=0.3),
+    Request("fit", "pressure ~ age * stage", family="gaussian", validation=0.3),
+    Request("fit", "Surv(time, died) ~ age", family="cox", common_baseline=True, validation=0.3),
+    Request("survival", "Surv(time, died) ~ stage"),
+)
+REPLAY = """
+import json, sys, numpy
+from shoal.analysis.in_process import drive
+from shoal.analysis.protocol import analyse
+from shoal.analysis.result import Result
+for result, record in json.load(sys.stdin):
+    def total(query):
+        recorded, sums = record.pop(0)
+        assert query.to_json() == recorded
+        return numpy.array(sums)
+    given = Result.from_json(result)
+    assert drive(analyse(given.request, given.sites, given.limits), total).to_json() == result
+"""
+
+
+@pytest.fixture(scope="module")
+def recorded(tmp_path_factory):
+    sites, records = write_sites(cohort(), tmp_path_factory.mktemp("sites")), [[] for _ in REQUESTS]
+    return [
+        (run_in_process(request, sites, record=record), record)
+        for request, record in zip(REQUESTS, records, strict=True)
+    ]
+
+
+def test_queries_and_results_survive_json(recorded):
+    for result, record in recorded:
+        assert Result.from_json(json.loads(json.dumps(result.to_json(), allow_nan=False))) == result
+        json.dumps(result.tables(), allow_nan=False)
+        for query, _ in record:
+            assert Query.from_json(json.loads(json.dumps(query.to_json()))) == query
+
+
+def test_other_kernels_and_hashes_replay_the_same_bits(recorded):
+    content = [
+        (result.to_json(), [(query.to_json(), sums.tolist()) for query, sums in record])
+        for result, record in recorded
+    ]
+    features = " ".join(np.show_config("dicts")["SIMD Extensions"].get("found", []))
+    other = {"NPY_DISABLE_CPU_FEATURES": features, "OPENBLAS_CORETYPE": "Nehalem"}
+    environment = os.environ | other | {"PYTHONHASHSEED": "7"}
+    command = [sys.executable, "-c", REPLAY]
+    subprocess.run(command, input=json.dumps(content), text=True, env=environment, check=True)
+
+
+@pytest.mark.parametrize(
+    "name", ["newton", "regression", "linear_algebra", "survival", "quantiles"]
+)
+def test_the_shared_arithmetic_avoids_blas_and_the_c_library(name):
+    for node in ast.walk(ast.parse(Path(protocol.__file__).with_stem(name).read_text())):
+        assert not isinstance(node, ast.MatMult)
+        assert getattr(node, "attr", "") not in ("linalg", "dot", "einsum", "exp", "log")
+
+
+@pytest.mark.filterwarnings("ignore::RuntimeWarning")
+def test_false_sums_end_in_a_result_or_a_message(recorded):
+    random = np.random.default_rng(0)
+
+    def replay(result, record):
+        wrong, step = random.integers(len(record)), iter(range(1000))
+
+        def total(query):
+            index = next(step)
+            sums = np.resize(record[min(index, len(record) - 1)][1], query.length)
+            if index == wrong:
+                sums[random.integers(len(sums), size=3)] += random.choice([-1, 7, -(2**50), 2**50])
+            return sums
+
+        found = drive(protocol.analyse(result.request, SITES, Limits()), total)
+        json.dumps(found.to_json(), allow_nan=False)
+
+    for result, record in recorded * 20:
+        with contextlib.suppress(AnalysisError):
+            replay(result, record)
+
+
+def test_reals_add_up_within_the_range_of_an_answer():
+    random = np.random.default_rng(0)
+    parts = random.normal(size=(8, 500)) * 10.0 ** random.integers(-6, 20, 500)
+    answers = np.array([*map(fixed_point.encode_reals, parts)])
+    assert np.abs(answers).max() < MAGNITUDE_LIMIT
+    found = fixed_point.decode_reals(answers.sum(0))
+    assert (np.abs(found - parts.sum(0)) <= 1e-14 * np.abs(parts).max(0)).all()
+
+
+@pytest.mark.parametrize(("keys", "expected"), [(0, 0), (5, 5), (900, 900), (900, 1), (3000, 900)])
+def test_unknown_keys_are_counted_exactly_up_to_a_limit(keys, expected):
+    random = np.random.default_rng(keys)
+    counts = {int(key): int(random.integers(1, 10**6)) for key in random.integers(2**63, size=keys)}
+
+    def total(query):
+        return 2 * encode_counts(counts, query.questions[0].arguments["width"])
+
+    found = drive(summed_counts(encode_counts, expected, 1000), total)
+    assert found == ({key: 2 * count for key, count in counts.items()} if keys <= 1000 else None)

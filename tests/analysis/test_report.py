@@ -1,0 +1,37 @@
+"""Reports are self-contained, and the names in them stay text."""
+
+import re
+from base64 import b64decode
+from xml.etree import ElementTree
+
+import pytest
+
+from shoal.analysis.in_process import run_in_process
+from shoal.analysis.report import html_report
+from shoal.analysis.request import Request
+from tests.analysis.cohort import cohort, write_sites
+
+MARKUP = "_<b>$\\x$ 期"
+
+
+@pytest.mark.parametrize(
+    ("request_", "headings"),
+    [
+        (Request("stats", columns=("age", "stage"), by="smoker"), ["Histograms", "Categories"]),
+        (
+            Request("fit", "ill ~ age + stage", family="binomial", additive=True, validation=0.3),
+            ["Forest plot", "Smooth effects", "Calibration"],
+        ),
+        (Request("survival", "Surv(time, died) ~ stage"), ["Survival curves"]),
+    ],
+)
+def test_a_report_shows_names_as_text(tmp_path, request_, headings):
+    rows = cohort().replace({"III": MARKUP, "II": "z\x1b[2J", "I": "0a"})
+    east, *others = write_sites(rows, tmp_path).values()
+    result = run_in_process(request_, {"<script>": east, "north": others[0], "west": others[1]})
+    assert MARKUP in result.text() and "\x1b" not in result.text()
+    page = html_report(result, {"<b>": "<script>"})
+    assert not re.search("<script|<b>|http:|https:", page) and "&lt;b&gt;" in page
+    assert all(f"<h2>{each}</h2>" in page for each in headings)
+    images = [ElementTree.fromstring(b64decode(each)) for each in re.findall('base64,(.*?)"', page)]
+    assert any(MARKUP in text for image in images for text in image.itertext())
