@@ -10,14 +10,16 @@ from typing import Any
 import numpy as np
 
 from shoal.analysis.event_times import EventTimes, follow_up, own_event_times
-from shoal.analysis.fixed_point import REAL_LENGTH, decode_reals, encode_reals
+from shoal.analysis.fixed_point import decode_reals, encode_reals
 from shoal.analysis.newton import Derivatives
 from shoal.analysis.query import Floats, Integers, Steps, ask, integers
 from shoal.analysis.scaling import Scaled
 from shoal.analysis.site_data import SiteData
 
 # The largest magnitude of the logarithm of a sum of hazards, in floating point and in fixed point.
-_LOCAL_RANGE, _COMMON_RANGE = 300, 30
+_LOCAL_RANGE, _COMMON_RANGE = 300, 70
+# One outlier can have a hazard that is many orders of magnitude above all others.
+_HAZARD_LIMBS = 6
 
 
 def stratified_derivatives(scaled: Scaled, point: Floats) -> Steps[Derivatives]:
@@ -43,15 +45,15 @@ def common_derivatives(scaled: Scaled, common: EventTimes, point: Floats) -> Ste
         "events": common.events.tolist(),
     }
     sets = len(common.times) + int((common.events > 1).sum())
-    sums = yield from ask(risk_set_sums, REAL_LENGTH * sets * (1 + len(point)), **model)
-    totals = decode_reals(sums).tolist()
+    sums = yield from ask(risk_set_sums, _HAZARD_LIMBS * sets * (1 + len(point)), **model)
+    totals = decode_reals(sums, _HAZARD_LIMBS).tolist()
     sums = yield from ask(share_sums, Derivatives.length(len(point)), totals=totals, **model)
     return Derivatives.decode(sums, len(point))
 
 
 def risk_set_sums(data: SiteData, **model: Any) -> Integers:
     """Answer with the sums over each risk set, and over the events at each tied time."""
-    return encode_reals(_common(data, **model).sums())
+    return encode_reals(_common(data, **model).sums(), limbs=_HAZARD_LIMBS)
 
 
 def share_sums(data: SiteData, totals: list[float], **model: Any) -> Integers:

@@ -11,10 +11,9 @@ import numpy as np
 from shoal.analysis.query import Floats, Integers, integers
 
 _LIMB_BITS = 48
-# Sums over standardised columns need only the range from 2**-72 to REAL_MAX.
-_UNITS = (2.0**24, 2.0**-24, 2.0**-72)
-REAL_LENGTH = len(_UNITS)
-REAL_MAX = 2.0**72
+# Sums over standardised columns need only the range from 1 / REAL_MAX to REAL_MAX.
+REAL_LENGTH = 3
+REAL_MAX = float(1 << (_LIMB_BITS * REAL_LENGTH // 2))
 # Moments are summed before the scale is known, so they have the range from 2**-384 to 2**384.
 _WIDE_LIMBS = 16
 _WIDE_ONE = 1 << (_LIMB_BITS * _WIDE_LIMBS // 2)
@@ -22,20 +21,27 @@ MOMENTS_LENGTH = 1 + 2 * _WIDE_LIMBS
 VALUE_MAX = 1e50
 
 
-def encode_reals(*parts: Floats | float) -> Integers:
-    """Encode numbers, which are clipped to REAL_MAX, as REAL_LENGTH integers each."""
-    rest = np.clip(np.concatenate([np.ravel(part) for part in parts]), -REAL_MAX, REAL_MAX)
-    limbs = []
-    for unit in _UNITS:
-        limbs.append(np.rint(rest / unit))
-        rest = rest - limbs[-1] * unit
-    return integers(*limbs)
+def encode_reals(*parts: Floats | float, limbs: int = REAL_LENGTH) -> Integers:
+    """Encode numbers with half of the limbs' bits after the point. Larger ones are clipped."""
+    largest = math.ldexp(_units(limbs)[0], _LIMB_BITS)
+    rest = np.clip(np.concatenate([np.ravel(part) for part in parts]), -largest, largest)
+    encoded = []
+    for unit in _units(limbs):
+        encoded.append(np.rint(rest / unit))
+        rest = rest - encoded[-1] * unit
+    return integers(*encoded)
 
 
-def decode_reals(sums: Integers) -> Floats:
+def decode_reals(sums: Integers, limbs: int = REAL_LENGTH) -> Floats:
     """Decode a sum of the results of `encode_reals`."""
-    high, middle, low = sums.reshape(REAL_LENGTH, -1) * np.array(_UNITS)[:, None]
-    return np.asarray(high + middle + low)
+    values = np.zeros(len(sums) // limbs)
+    for limb, unit in zip(sums.reshape(limbs, -1), _units(limbs), strict=True):
+        values += limb * unit
+    return values
+
+
+def _units(limbs: int) -> list[float]:
+    return [math.ldexp(1, _LIMB_BITS * (limbs - 2 * place - 2) // 2) for place in range(limbs)]
 
 
 @dataclass(frozen=True)

@@ -1,6 +1,6 @@
 """Compare analyses over several sites with the same analyses of the pooled rows.
 
-    python -m benchmarks.tables DATA
+    python -m benchmarks.tables DATA [--rows 1000 100000 1000000]
 
 DATA is a directory with these public datasets:
 
@@ -15,8 +15,11 @@ so real nodes can take its place.
 
 import argparse
 import json
+import subprocess
+import sys
 import tempfile
 from collections.abc import Callable, Mapping
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -44,6 +47,16 @@ ADULT_COLUMNS = (
 )
 # The estimates and standard errors in the saved test output of the R package survival.
 LUNG_IN_R = {"age": (0.017045, 0.009223), "sex": (-0.513219, 0.167458)}
+
+# Linux only: unlike ru_maxrss, VmHWM does not include the memory of the parent process.
+_ONE_SITE = """
+import json, re, sys, time
+from shoal.analysis.in_process import run_in_process
+from shoal.analysis.request import Request
+run_in_process(Request.from_json(json.loads(sys.argv[1])), {"site": sys.argv[2]})
+peak = re.search("VmHWM:.*?([0-9]+)", open("/proc/self/status").read())[1]
+print(round(time.process_time(), 2), int(peak) // 1024)
+"""
 
 
 def stroke_sites(data: Path, folder: Path) -> Sites:
@@ -199,6 +212,26 @@ def _differences(result: Result, pooled: Any) -> dict[str, float]:
     }
 
 
+def measure_growth(folder: Path, rows: int) -> Figures:
+    """Return the CPU time and peak memory of a fresh process that analyses one generated site."""
+    random = np.random.default_rng(0)
+    table = pd.DataFrame(random.normal(size=(rows, 5)).round(4), columns=[*"abcde"])
+    table["group"], table["time"] = random.choice([*"pqrs"], rows), random.exponential(size=rows)
+    table["y"] = (table.a + random.logistic(size=rows) > 0).astype(int)
+    path, terms = _written(folder, {"site": table})["site"], "a + b + c + d + e + group"
+    requests = {
+        "stats": Request("stats", by="group"),
+        "binomial": Request("fit", f"y ~ {terms}", family="binomial"),
+        "cox": Request("fit", f"Surv(time, y) ~ {terms}", family="cox"),
+    }
+    figures = {}
+    for name, request in requests.items():
+        command = [sys.executable, "-c", _ONE_SITE, json.dumps(request.to_json()), str(path)]
+        seconds, megabytes = map(float, subprocess.check_output(command).split())
+        figures[f"{rows:,} rows, {name}"] = {"CPU seconds": seconds, "peak MB": megabytes}
+    return figures
+
+
 COMPARISONS = {
     "stroke": compare_stroke,
     "heart": compare_heart,
@@ -211,11 +244,16 @@ def main() -> None:
     """Print the figures of each comparison as a line of JSON."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("data", type=Path)
-    parser.add_argument("--only", choices=COMPARISONS, nargs="+", default=COMPARISONS)
+    parser.add_argument("--only", choices=COMPARISONS, nargs="*", default=COMPARISONS)
+    parser.add_argument("--rows", type=int, nargs="+", default=[], help="also measure these sizes")
     arguments = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder:
-        for name in arguments.only:
-            figures = COMPARISONS[name](arguments.data, Path(folder, name), run_in_process)
+        comparisons = (
+            COMPARISONS[name](arguments.data, Path(folder, name), run_in_process)
+            for name in arguments.only
+        )
+        sizes = (measure_growth(Path(folder), rows) for rows in arguments.rows)
+        for figures in chain(comparisons, sizes):
             for label, each in figures.items():
                 print(json.dumps({"comparison": label, **each}), flush=True)
 

@@ -183,3 +183,14 @@ def test_a_time_step_hides_the_exact_times(tmp_path):
     request = Request("survival", "Surv(time, died) ~ 1", time_step=30)
     (curve,) = run_in_process(request, write_sites(cohort(), tmp_path)).survival.curves
     assert curve.times[:3] == (30, 60, 90)
+
+
+def test_a_common_baseline_copes_with_an_outlier(tmp_path):
+    rows = cohort()
+    rows.loc[0, ["age", "time", "died"]] = 1200, 0.5, 1
+    found, expected = (
+        coefficients(fitted(each, tmp_path, "Surv(time, died) ~ age", "cox", common_baseline=True))
+        for each in (rows, rows[1:])
+    )
+    # The first to die has nearly all of the hazard at that time, and so adds no information.
+    np.testing.assert_allclose(found, expected, rtol=1e-5)

@@ -64,6 +64,7 @@ UNTYPED = {
     "docs/your-program.md": "needs programs of one's own; tests/integration/test_own_programs.py "
     "and tests/training/client/test_join_training.py have some",
     "docs/tasks.md": "needs a pretrained encoder; tests/training/tasks types these commands",
+    "docs/statistics.md": "needs tables at several sites; tests/analysis computes its analyses",
     "docs/follow.md": "tests/integration/test_privacy.py types these commands",
 }
 PROGRAMS = re.compile(r"^\s*(\$ |shoal |make |docker |pip |python )", re.MULTILINE)

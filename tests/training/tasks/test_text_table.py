@@ -177,3 +177,11 @@ def test_unusable_data_is_named(tmp_path):
     with Path(source).open("a") as file:
         file.write("\nmy tent,n/a\nmy loom,inf")
     assert 'rows: the score "n/a" is not a number' in read(source)[-1].report.left_out[source]
+
+
+@pytest.mark.parametrize("score", ["3.5", '"3,5"'])
+def test_a_score_in_full_width_digits_is_read(tmp_path, score):
+    source = table(tmp_path, "text,score", "{a},{digit}.5")
+    with Path(source).open("a", encoding="utf-8") as file:
+        file.write("\nmy tent," + "".join(c if c == '"' else chr(ord(c) + 0xFEE0) for c in score))
+    assert not read(source)[-1].report.left_out
