@@ -2,6 +2,7 @@
 
 import sys
 from enum import StrEnum
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -20,6 +21,7 @@ from shoal.cli.jobs import (
     state_line,
 )
 from shoal.cli.options import AsJson
+from shoal.node.common.errors import UserError
 from shoal.node.common.progress import progress_bar, report_progress
 
 Name = Annotated[
@@ -52,6 +54,14 @@ class Family(StrEnum):
 def _analyse(
     directory: Path, kind: str, report: Path | None, as_json: bool, **options: Any
 ) -> None:
+    # Checked first, since other operators may take days to accept.
+    needed = ["scipy"] * (kind != "stats") + ["matplotlib"] * bool(report)
+    if missing := [each for each in needed if find_spec(each) is None]:
+        raise UserError(
+            f"this needs {missing[0]}; run `pip install '.[stats]'` in a clone of Shoal"
+        )
+    if report and not report.parent.is_dir():
+        raise UserError(f"--report: the directory {report.parent} does not exist")
     jobs = jobs_of(directory)
     with progress_bar("checking this site's table"):
         name = jobs.propose_analysis(kind, **options | {"sites": split_names(options["sites"])})[

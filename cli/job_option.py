@@ -105,9 +105,9 @@ def _resolve(given: str | Path, name: str | None, command: str) -> str | Path:
     if command not in _OFFLINE and found.state != "running":
         if name is None and command == "status":
             return given
+        which = f"job {found.name}" if name else f"the only job, {found.name},"
         raise UserError(
-            f"{'job' if name else 'the only job,'} {found.name}{'' if name else ','} is {found.state}, not running;"
-            f" see `shoal job show {given} {found.name}`"
+            f"{which} is {found.state}, not running; see `shoal job show {given} {found.name}`"
         )
     if name is None:
         print(f"note: using the only job, {found.name}", file=sys.stderr)

@@ -100,14 +100,15 @@ def print_result(jobs: "Jobs", name: str, report: Path | None, *, as_json: bool)
     job, result, notes, _ = done = finished(jobs.site, jobs.site.job(name))
     sites = [job.site_name(each) for each in job.participants]
     place, is_secure = jobs.site.place(job), job.terms.is_secure
-    facts = {"job": job.name, "directory": str(place), "sites": sites, "notes": notes}
-    facts |= {"secure_aggregation": is_secure}  # type: ignore[dict-item]
-    lines = [] if as_json else [result.text(), *(f"Warning: {each}." for each in notes)]
-    how = "with" if is_secure else "without"
-    lines.append(
-        f"Computed by {len(sites)} sites {how} secure aggregation; it is stored in {place}."
-    )
-    answer(facts | {"result": result.to_json()}, [*map(printable, lines)], as_json=as_json)
+    if as_json:
+        facts = {"job": job.name, "directory": str(place), "sites": sites, "notes": notes}
+        content = {"secure_aggregation": is_secure, "warnings": result.warnings}
+        rows = {"rows_used": result.rows_used, "rows_dropped": result.rows_dropped}
+        answer({**facts, **content, **rows, "tables": result.tables()}, [], as_json=True)
+    else:
+        how = f"{len(sites)} sites {'with' if is_secure else 'without'} secure aggregation"
+        lines = [result.text(), *(f"Warning: {each}." for each in notes)]
+        print(printable("\n".join([*lines, f"Computed by {how}, and stored in {place}."])))
     if report:
         done.write_report(report)
         print(f"The report is in {report}.", file=sys.stderr)

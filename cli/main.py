@@ -5,6 +5,7 @@ once and never loads torch.
 """
 
 import asyncio
+import io
 import json
 import sys
 from collections.abc import Sequence
@@ -295,6 +296,9 @@ async def _watch(address: str, member: Path | None, *, as_json: bool) -> None:
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command line; returns the exit code and never prints a traceback."""
     configure_grpc()
+    # Data and other members supply text that an ASCII locale cannot encode.
+    if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.errors == "strict":
+        sys.stdout.reconfigure(errors="backslashreplace")
     words = list(sys.argv[1:] if arguments is None else arguments)
     # `shoal join` needs the arguments to suggest a corrected command.
     return exit_code_of(

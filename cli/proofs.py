@@ -8,6 +8,7 @@ from typing import Annotated
 
 import typer
 
+from shoal.analysis.result_file import RESULT_FILE, is_result
 from shoal.cli.options import AsJson, StrategyClass, answer
 from shoal.node.common.errors import DamagedError, UserError
 from shoal.node.common.progress import progress_bar, report_progress
@@ -53,7 +54,6 @@ def verify(
     Example: shoal verify runs/mesh/node0/checkpoints/3 --trust runs/mesh/node0/genesis/genesis.json
     """
     from shoal.node.storage.checkpoint_dirs import BEST, complete_checkpoint, reading
-    from shoal.node.verify.agreement import RESULT
     from shoal.node.verify.compressed import FACTS
     from shoal.node.verify.verify import trusted_mesh, verify_checkpoint
 
@@ -64,7 +64,7 @@ def verify(
     if (directory / FACTS).is_file():
         _verify_compressed(directory, checkpoint, mesh_id, as_json=as_json)
         return
-    if directory.name == RESULT or (directory / RESULT).is_file():
+    if is_result(directory) and (directory.is_dir() or directory.name == RESULT_FILE):
         from shoal.node.jobs.analyses import verified_result
 
         place = directory.parent if directory.is_file() else directory

@@ -10,12 +10,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from shoal.analysis.errors import AnalysisError
 from shoal.analysis.request import COX, FIT, Request
+from shoal.analysis.result_file import RESULT_FILE
 from shoal.node.common.errors import PeerError, UserError
 from shoal.node.jobs.analysis_run import keep_certificate, plan_of
 from shoal.node.jobs.job import Job
 from shoal.node.jobs.records import Propose, parse_record
 from shoal.node.jobs.site import Site
-from shoal.node.verify.agreement import CERTIFICATE, RESULT, verify_result
+from shoal.node.verify.agreement import CERTIFICATE, verify_result
 from shoal.node.verify.formats import Refused
 
 if TYPE_CHECKING:
@@ -75,7 +76,7 @@ def finished(site: Site, job: Job) -> Finished:
     while not (job := site.job(job.id)).is_over(()) and time.monotonic() < deadline:
         time.sleep(POLL_S)
     try:
-        result = Result.from_json(json.loads((place / RESULT).read_bytes()))
+        result = Result.from_json(json.loads((place / RESULT_FILE).read_bytes()))
     except FileNotFoundError:
         raise UserError(f"this site has no result of job {job.name}") from None
     if not (place / CERTIFICATE).exists():
@@ -104,7 +105,7 @@ def verified_result(directory: Path, trust: bytes | None) -> tuple[dict[str, Any
     has_sums = (directory / "sums").is_dir()
     try:
         what = Request.from_json(agreement.proposal["body"]["analysis"]).describe()
-        is_same = not has_sums or _recomputed(directory) == (directory / RESULT).read_bytes()
+        is_same = not has_sums or _recomputed(directory) == (directory / RESULT_FILE).read_bytes()
     except (AnalysisError, PeerError, OSError) as error:
         raise Refused("result-sums", f"the result cannot be computed again: {error}") from None
     if not is_same:
@@ -112,7 +113,7 @@ def verified_result(directory: Path, trust: bytes | None) -> tuple[dict[str, Any
     facts = {"proved": True, "result": digest, "analysis": what, "recomputed": has_sums}
     sums = "signed by each site; they give this result" if has_sums else "not stored here"
     return facts | {"job": agreement.to_json(), "not_proved": [NOT_PROVED]}, [
-        f"proved     every site of the analysis computed and signed {directory / RESULT}",
+        f"proved     every site of the analysis computed and signed {directory / RESULT_FILE}",
         f"analysis   {what}",
         *agreement.lines(),
         f"result     SHA-256 {digest}",

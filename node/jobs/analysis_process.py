@@ -20,11 +20,12 @@ from numpy.typing import NDArray
 from shoal.analysis.errors import AnalysisError, SiteError
 from shoal.analysis.protocol import analyse
 from shoal.analysis.request import Limits, Request
+from shoal.analysis.result_file import RESULT_FILE
 from shoal.analysis.site import Site
 from shoal.node.common.atomic_files import write_durably
 from shoal.node.common.errors import PeerError
 from shoal.node.identity.identity import Identity
-from shoal.node.jobs.summands import RESULT, SUMS_MAX, Sum, file_name
+from shoal.node.jobs.summands import SUMS_MAX, Sum, file_name
 
 CHANGED = "its table has changed since the analysis began; propose the analysis again"
 
@@ -90,7 +91,7 @@ def _take_part(order: Mapping[str, Any], tell: Callable[[object], None]) -> str:
             sys.exit(1)
 
     result = compute(plan, place, exchange)
-    write_durably(place / RESULT, result)
+    write_durably(place / RESULT_FILE, result)
     return hashlib.sha256(result).hexdigest()
 
 

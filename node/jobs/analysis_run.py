@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from shoal.analysis.result_file import RESULT_FILE
 from shoal.node.common.atomic_files import write_durably
 from shoal.node.common.errors import UserError
 from shoal.node.jobs.board import Board
@@ -16,7 +17,8 @@ from shoal.node.jobs.job import Job
 from shoal.node.jobs.processes import running
 from shoal.node.jobs.records import REASON_MAX, End
 from shoal.node.jobs.site import Fit
-from shoal.node.jobs.summands import BYTES_MAX, CERTIFICATE, RESULT, file_name
+from shoal.node.jobs.summands import BYTES_MAX, file_name
+from shoal.node.verify.agreement import CERTIFICATE
 
 # A process that is killed starts again, from the stored summands.
 ATTEMPTS = 3
@@ -98,6 +100,6 @@ async def _fetch_summands(board: Board, job: Job, number: int, sites: Sequence[s
 
 def keep_certificate(job: Job, place: Path) -> None:
     """Store the records of an analysis beside its result, so that both can be verified offline."""
-    if job.terms.kind == "analysis" and (place / RESULT).is_file():
+    if job.terms.kind == "analysis" and (place / RESULT_FILE).is_file():
         content = json.dumps([each.to_json() for each in job.history], indent=1).encode()
         write_durably(place / CERTIFICATE, content)

@@ -154,7 +154,10 @@ def _analysis(site: Site, job: Job) -> Iterator[Line]:
     if job.terms.is_secure:
         yield "privacy", "secure aggregation: the sites see only sums over all of them"
     else:
-        yield "privacy", "no secure aggregation: the other sites see this site's own sums"
+        yield (
+            "privacy",
+            "no secure aggregation: each sum below is also revealed for this site alone",
+        )
     limits = limits_of(site.settings.policy).to_json()
     yield "privacy", f"no differential privacy; this site's limits are {_assignments(limits)}"
     yield from ((TO_SITES, each) for each in request.disclosures())

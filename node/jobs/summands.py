@@ -16,8 +16,6 @@ from shoal.node.common.errors import PeerError
 from shoal.node.identity.identity import SIGNATURE_BYTES, Identity, verify
 
 DOMAIN, MASK_DOMAIN = b"SHOAL-SUMMAND\x01", b"SHOAL-SUMMAND-MASK\x01"
-# The files of a finished analysis.
-RESULT, CERTIFICATE = "result.json", "certificate.json"
 VALUES_MAX, SUMS_MAX = 1 << 19, 1000
 BYTES_MAX = SIGNATURE_BYTES + 8 * VALUES_MAX
 

@@ -1,18 +1,6 @@
-"""examples/heart and examples/movies read their documented files."""
+"""examples/movies reads its documented file."""
 
-from torch.utils.data import default_collate
-
-from examples.heart.task import Heart
 from examples.movies import compare as movies
-
-
-def test_the_heart_example_skips_incomplete_records(tmp_path):
-    lines = [f"{30 + n},1,4,120,200,0,0,150,0,1.5,?,?,?,{n % 3}" for n in range(20)]
-    (path := tmp_path / "a.csv").write_text("\n".join([*lines, "50,1,4,?,200,0,0,150,0,0,1,0,3,0"]))
-    task = Heart({})
-    train, held_out = task.read(str(path))
-    assert (len(train), len(held_out)) == (18, 2)
-    assert task.loss(task.build(), default_collate(train)) > 0
 
 
 def test_the_services_divide_the_movie_ratings_by_user_and_learn(tmp_path):

@@ -1,0 +1,149 @@
+"""Jobs on real nodes of this machine that accept automatically.
+
+    python -m benchmarks.jobs many --jobs 100    the time to a first checkpoint, and idle memory
+    python -m benchmarks.jobs tables DATA        the comparisons of tables.py, and their times
+    python -m benchmarks.jobs rows 10000 100000  time and memory of analyses, by rows per site
+
+Each prints lines of JSON.
+"""
+
+import argparse
+import json
+import statistics
+import subprocess
+import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import asdict
+from pathlib import Path
+
+import psutil
+
+from benchmarks.tables import COMPARISONS, Sites, stroke_sites
+from shoal.analysis.request import Request
+from shoal.analysis.result import Result
+from shoal.node.settings.presets import Preset, apply_preset
+from testing.consortium import Consortium, write_table
+from testing.processes import command
+
+AUTOMATIC = ("--set", "policy.accept_jobs=program,analysis")
+IDLE_S, POLL_S, REPEATS = 20.0, 0.05, 3
+STROKE_MODEL = "POOR ~ AGE + RSBP + SEX + RCONSC + STYPE + RXASP + AGE:SEX"
+
+
+def _print(**figures: object) -> None:
+    print(json.dumps(figures), flush=True)
+
+
+def _idle_megabytes(sites: Consortium) -> list[float]:
+    """Return the resident memory of each daemon with all its processes."""
+    time.sleep(IDLE_S)
+    trees = ([psutil.Process(it.pid), *it.children()] for it in sites.running.values())
+    return [round(sum(it.memory_info().rss for it in tree) / 1e6, 1) for tree in trees]
+
+
+def many(place: Path, count: int) -> None:
+    """Run small NumPy jobs on four sites, one after another."""
+    with Consortium.create(place, 4, *AUTOMATIC) as sites:
+        before, seconds = _idle_megabytes(sites), []
+        # The first proposal loads PyTorch in this process, which is not the mesh's time.
+        from shoal.node.creation import api  # noqa: F401
+
+        for number in range(count):
+            began, name = time.monotonic(), f"job{number}"
+            sites.propose(name, by=number % 4)
+            while not (sites.directories[0] / "jobs" / name / "checkpoints" / "1").exists():
+                time.sleep(POLL_S)
+            seconds.append(round(time.monotonic() - began, 2))
+            sites.reach(name, "finished")
+        after = _idle_megabytes(sites)
+    _print(jobs=count, first_checkpoint_s=statistics.median(seconds), slowest_s=max(seconds))
+    ratio = max(late / early for early, late in zip(before, after, strict=True))
+    _print(idle_mb_before=before, idle_mb_after=after, largest_ratio=round(ratio, 3))
+
+
+@contextmanager
+def _sites_with(place: Path, tables: Sites) -> Iterator[Consortium]:
+    """Run one node for each table, under the table's name."""
+    place.mkdir(parents=True)
+    sites = Consortium.create(place, len(tables), *AUTOMATIC)
+    for index, (name, path) in enumerate(tables.items()):
+        apply_preset(Preset(), sites.directories[index], {"node.name": name})
+        sites.register(index, "table", path)
+    with sites:
+        yield sites
+
+
+def _timed(sites: Consortium, verb: str, *words: str) -> tuple[float, float]:
+    """Return a command's seconds, and the most megabytes that a site's process had."""
+    argv = command(verb, sites.directories[0], "--dataset", "table", *words)
+    began, peak = time.monotonic(), 0
+    daemon = psutil.Process(sites.running[1].pid)
+    with subprocess.Popen(argv, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE) as process:
+        while process.poll() is None:
+            with suppress(psutil.Error):
+                peak = max([peak, *(each.memory_info().rss for each in daemon.children())])
+            time.sleep(POLL_S * 4)
+        assert process.stderr and not process.returncode, process.communicate()[1]
+    return round(time.monotonic() - began, 1), round(peak / 1e6)
+
+
+def _compare_on_nodes(place: Path, data: Path, name: str) -> None:
+    with ExitStack() as stack:
+        meshes: list[Consortium] = []
+
+        def run(request: Request, files: Sites) -> Result:
+            if not meshes:
+                meshes.append(stack.enter_context(_sites_with(place / "nodes", files)))
+            jobs = meshes[0].jobs[0]
+            return jobs.result(jobs.propose_analysis(dataset="table", **asdict(request))["name"])
+
+        for label, figures in COMPARISONS[name](data, place, run).items():
+            _print(comparison=label, **figures)
+
+
+def tables(place: Path, data: Path) -> None:
+    """Compare with the pooled analyses, and time the commands on the stroke trial."""
+    for name in COMPARISONS:
+        _compare_on_nodes(place / name, data, name)
+    with _sites_with(place / "nodes", stroke_sites(data, place / "timed")) as sites:
+        for words in (
+            ("stats",),
+            ("stats", "--columns", "AGE,RSBP,SEX,RCONSC,STYPE", "--by", "RXASP"),
+            ("fit", STROKE_MODEL, "--family", "binomial"),
+        ):
+            _print(
+                command=" ".join(words), seconds=[_timed(sites, *words)[0] for _ in range(REPEATS)]
+            )
+
+
+def rows(place: Path, sizes: list[int]) -> None:
+    """Time both commands on eight sites with generated tables."""
+    for size in sizes:
+        files = {f"site{n}": write_table(place / f"{n}.csv", n, size) for n in range(8)}
+        with _sites_with(place / str(size), files) as sites:
+            for words in (("stats",), ("fit", "y ~ a + b + sex", "--family", "binomial")):
+                seconds, megabytes = _timed(sites, *words)
+                _print(command=words[0], rows_per_site=size, seconds=seconds, peak_mb=megabytes)
+
+
+def main() -> None:
+    """Run the benchmark that the arguments name."""
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    commands = parser.add_subparsers(dest="command", required=True)
+    commands.add_parser("many").add_argument("--jobs", type=int, default=100)
+    commands.add_parser("tables").add_argument("data", type=Path)
+    commands.add_parser("rows").add_argument("sizes", type=int, nargs="+")
+    arguments = parser.parse_args()
+    with tempfile.TemporaryDirectory() as place:
+        if arguments.command == "many":
+            many(Path(place), arguments.jobs)
+        elif arguments.command == "tables":
+            tables(Path(place), arguments.data)
+        else:
+            rows(Path(place), arguments.sizes)
+
+
+if __name__ == "__main__":
+    main()
