@@ -57,9 +57,7 @@ def _analyse(
     # Checked first, since other operators may take days to accept.
     needed = ["scipy"] * (kind != "stats") + ["matplotlib"] * bool(report)
     if missing := [each for each in needed if find_spec(each) is None]:
-        raise UserError(
-            f"this needs {missing[0]}; run `pip install '.[stats]'` in a clone of Shoal"
-        )
+        raise ModuleNotFoundError(name=missing[0])
     if report and not report.parent.is_dir():
         raise UserError(f"--report: the directory {report.parent} does not exist")
     jobs = jobs_of(directory)

@@ -20,6 +20,8 @@ from shoal.node.common.proxy import without_passwords
 # Newer versions of typer bundle their own click, so its usage errors have no stable import path.
 _USAGE_ERROR = cast(type[Exception], typer.BadParameter.__mro__[1])
 
+_OF_STATS = ("matplotlib", "onnx", "pandas", "scipy")
+
 
 def _format_warning(message: Warning | str, category: type[Warning], *where: Any) -> str:
     """A fallback is a message for the user, so it needs no source location."""
@@ -47,7 +49,8 @@ def exit_code_of(command: Callable[[], object]) -> int:
         if error.name is None or error.name.startswith("shoal"):
             return _explain_unexpected(error)
         needs = f"this command needs {error.name}, which is not installed here; "
-        needs += "run `pip install .` in a clone of Shoal"
+        what = "'.[stats]'" if error.name.partition(".")[0] in _OF_STATS else "."
+        needs += f"run `pip install {what}` in a clone of Shoal"
         return _print_error(needs, errors.BAD_INPUT)
     except BrokenPipeError:
         # The reader has gone (`shoal status | head`).

@@ -67,6 +67,12 @@ READERS = {
         "network/server",
         "settings/toml_file",
         "network/link_messages",
+        "network/job_messages",
+        "jobs/draft",
+        "jobs/job",
+        "jobs/records",
+        "jobs/store",
+        "jobs/summands",
     ),
     "training": ("models/weights_file",),
 }

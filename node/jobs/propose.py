@@ -19,7 +19,7 @@ from shoal.node.common.errors import UnreachableError, UserError
 from shoal.node.common.memory import needed_bytes
 from shoal.node.jobs.consent import acceptance, check_table, require_budget, require_permitted
 from shoal.node.jobs.datasets import Dataset, require_name
-from shoal.node.jobs.draft import DRAFT, SHARED_SETTINGS, draft_of, facts_of
+from shoal.node.jobs.draft import DRAFT, SHARED_SETTINGS, TOKENIZER_BYTES_MAX, draft_of, facts_of
 from shoal.node.jobs.job import Job
 from shoal.node.jobs.records import SITES_MAX, Propose
 from shoal.node.jobs.site import JOBS, Fit, Site, keep_fit
@@ -165,7 +165,9 @@ def propose_model(
 
     `given` has the settings that the user chose, by dotted name, and `model` is as in `--model`.
     """
-    genesis, _ = load_document(node / "genesis")
+    genesis, tokenizer = load_document(node / "genesis")
+    if sum(map(len, tokenizer.values())) > TOKENIZER_BYTES_MAX:
+        raise UserError(f"a job's tokenizer may have at most {TOKENIZER_BYTES_MAX >> 20} MiB")
     if genesis.access != Access():
         raise UserError("[access] does not apply to a job, whose model only its sites receive")
     draft, size = draft_of(genesis, ask.name), genesis.initial_members[0].shard_tokens
