@@ -10,7 +10,7 @@ import sys
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
@@ -48,6 +48,7 @@ from shoal.cli.options import (
     Target,
     answer,
 )
+from shoal.cli.site_jobs import node_of_job, site_jobs
 from shoal.node.common import errors
 from shoal.node.common.addresses import DEFAULT_INSPECT
 from shoal.node.common.grpc_environment import configure_grpc
@@ -103,23 +104,33 @@ def status(
     """Show the status of a running node.
 
     The output covers training progress, the mesh's validation metrics, checkpoints, peers, traffic,
-    the consensus state and rejected messages.
+    the consensus state and rejected messages. Given a node directory, it also lists the jobs.
 
     Example: shoal status runs/mesh/node0 --watch
     """
-    from shoal.cli.status_view import status_view
+    from shoal.cli.status_view import status_json, status_view
     from shoal.node.common.terminal import make_console
-    from shoal.node.telemetry.mesh_state import status_facts
     from shoal.node.telemetry.status_client import fetch_status
 
     if watch:
         asyncio.run(_watch(address, member, as_json=as_json))
         return
     reply = asyncio.run(fetch_status(address, member=member))
+    known = _jobs_at(address)
     if as_json:
-        print(json.dumps(status_facts(reply), indent=2, allow_nan=False))
+        print(json.dumps(status_json(reply, known), indent=2, allow_nan=False))
     else:
-        make_console().print(status_view(reply))
+        make_console().print(status_view(reply, known))
+
+
+def _jobs_at(address: str) -> list[dict[str, Any]]:
+    """Return the jobs of the site that a directory belongs to, and none for a network address."""
+    try:
+        return site_jobs(node_of_job(Path(address)) or Path(address))
+    except errors.UserError as error:
+        # Another user can read a node's status, but not its key.
+        print(f"note: the jobs cannot be listed: {error}", file=sys.stderr)
+        return []
 
 
 @app.command()
@@ -130,10 +141,15 @@ def checkpoints(address: Target = DEFAULT_INSPECT, as_json: AsJson = False) -> N
     """
     from shoal.cli.status_view import checkpoints_table
     from shoal.node.common.terminal import make_console
+    from shoal.node.telemetry.learning_state import has_no_model
     from shoal.node.telemetry.status_client import as_plain, fetch_status
     from shoal.node.telemetry.validation_text import unit_of
 
     reply = asyncio.run(fetch_status(address))
+    if has_no_model(reply):
+        raise errors.UserError(
+            "this mesh has no model; for the checkpoints of a job, pass a node directory and --job"
+        )
     if as_json:
         print(json.dumps([as_plain(each) for each in reply.checkpoints], indent=2))
     else:
@@ -274,22 +290,22 @@ async def _watch(address: str, member: Path | None, *, as_json: bool) -> None:
     """Refresh the full view; with --json print one object per line."""
     from rich.live import Live
 
-    from shoal.cli.status_view import status_view
+    from shoal.cli.status_view import status_json, status_view
     from shoal.node.common.terminal import fitted, make_console
-    from shoal.node.telemetry.mesh_state import status_facts
     from shoal.node.telemetry.status_client import watch_status
 
     console = make_console()
     if as_json or not console.is_terminal:
         async for reply in watch_status(address, member=member):
+            known = _jobs_at(address)
             if as_json:
-                print(json.dumps(status_facts(reply), allow_nan=False), flush=True)
+                print(json.dumps(status_json(reply, known), allow_nan=False), flush=True)
             else:
-                console.print(status_view(reply))
+                console.print(status_view(reply, known))
         return
     with Live(console=console, screen=True, auto_refresh=False) as live:
         async for reply in watch_status(address, member=member):
-            live.update(fitted(status_view(reply), console), refresh=True)
+            live.update(fitted(status_view(reply, _jobs_at(address)), console), refresh=True)
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

@@ -7,6 +7,7 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
+from shoal.node.common.addresses import without_job_addresses
 from shoal.node.common.terminal import printable
 from shoal.node.telemetry.status_client import ExplainReply, PeerReply
 
@@ -41,7 +42,8 @@ def life_table(peers: Sequence[PeerReply]) -> RenderableType:
     ]
     if not reasons:
         return table
-    return Group(table, Text(), Text(printable("\n".join(reasons)), style="yellow"))
+    text = printable(without_job_addresses("\n".join(reasons)))
+    return Group(table, Text(), Text(text, style="yellow"))
 
 
 def explain_view(reply: ExplainReply) -> RenderableType:

@@ -5,15 +5,23 @@ if the output is not a terminal.
 """
 
 from collections.abc import Sequence
+from typing import Any
 
 from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
+from shoal.node.common.addresses import is_job_address, without_job_addresses
 from shoal.node.common.terminal import duration, loss, new_table, printable, size
 from shoal.node.telemetry.harm_text import harm_lines
-from shoal.node.telemetry.learning_state import is_untrained, metrics_state, skipped_text
-from shoal.node.telemetry.mesh_state import mesh_state
+from shoal.node.telemetry.job_view import Facts, awaits_decision, current, note_of
+from shoal.node.telemetry.learning_state import (
+    has_no_model,
+    is_untrained,
+    metrics_state,
+    skipped_text,
+)
+from shoal.node.telemetry.mesh_state import mesh_state, status_facts
 from shoal.node.telemetry.status_client import (
     CheckpointReply,
     ExampleReply,
@@ -29,6 +37,7 @@ from shoal.node.telemetry.validation_text import (
 from shoal.node.telemetry.voters import voters
 from shoal.recipe.recipe import DELTA_LOG
 
+ENDED_JOBS_SHOWN = 5
 _LAG_WARNING_MS = 100.0
 _STYLES = {"good": "green", "plain": "", "warn": "bold yellow", "bad": "bold red"}
 _BY = {
@@ -38,8 +47,8 @@ _BY = {
 }
 
 
-def status_view(reply: StatusReply) -> RenderableType:
-    """The whole status of one node."""
+def status_view(reply: StatusReply, jobs: Sequence[Facts] = ()) -> RenderableType:
+    """The whole status of one node. `jobs` are those of its site."""
     _, sentence, tone = mesh_state(reply)
     state = Text(printable(sentence), style=_STYLES[tone])
     parts: list[RenderableType] = [_headline(reply), state]
@@ -49,14 +58,8 @@ def status_view(reply: StatusReply) -> RenderableType:
         parts.append(Text(advice, style="yellow"))
     for part in (
         _facts(reply),
-        *_members_table(reply),
-        *([examples_table(reply.examples)] if reply.examples else []),
-        checkpoints_table(
-            reply.checkpoints[-5:],
-            total=len(reply.checkpoints),
-            best=reply.best_height,
-            unit=unit_of(reply),
-        ),
+        *([jobs_table(jobs)] if jobs else []),
+        *([] if has_no_model(reply) else _model_tables(reply)),
         peers_table(reply.peers),
         _bytes_table(reply),
         _rejected_line(reply),
@@ -64,6 +67,35 @@ def status_view(reply: StatusReply) -> RenderableType:
     ):
         parts += [Text(), part]
     return Group(*parts)
+
+
+def status_json(reply: StatusReply, jobs: Sequence[Facts]) -> dict[str, Any]:
+    """Return what `status_view` shows, for --json."""
+    return status_facts(reply) | {"jobs": current(jobs, ENDED_JOBS_SHOWN)}
+
+
+def jobs_table(jobs: Sequence[Facts]) -> RenderableType:
+    """Return a table of the jobs that have not ended, and of the newest that have."""
+    shown = current(jobs, ENDED_JOBS_SHOWN)
+    table = new_table(f"jobs ({f'{len(shown)} of ' * (len(shown) < len(jobs))}{len(jobs)})")
+    for name in ("job", "dataset", "this site", "state", ""):
+        table.add_column(name, overflow="fold")
+    for job in shown:
+        decision = Text(job["decision"], style="bold yellow" if awaits_decision(job) else "")
+        table.add_row(job["name"], job["dataset"], decision, job["state"], Text(note_of(job)))
+    if not (asked := [job["name"] for job in jobs if awaits_decision(job)]):
+        return table
+    advice = f"waiting for your decision: {', '.join(asked)}; see `shoal job show DIR {asked[0]}`"
+    return Group(table, Text(advice, style="yellow"))
+
+
+def _model_tables(reply: StatusReply) -> list[RenderableType]:
+    total, best = len(reply.checkpoints), reply.best_height
+    return [
+        *_members_table(reply),
+        *([examples_table(reply.examples)] if reply.examples else []),
+        checkpoints_table(reply.checkpoints[-5:], total=total, best=best, unit=unit_of(reply)),
+    ]
 
 
 def _members_table(reply: StatusReply) -> list[RenderableType]:
@@ -134,7 +166,7 @@ def peers_table(peers: Sequence[PeerReply]) -> RenderableType:
         good = peer.state == "connected"
         table.add_row(
             printable(peer.node_id[:8]),
-            printable(peer.address),
+            "via the mesh" if is_job_address(peer.address) else printable(peer.address),
             Text(printable(peer.state), style="green" if good else "yellow"),
             f"{peer.round_trip_ms:.1f} ms" if good else "-",
             size(peer.sent_bytes),
@@ -144,13 +176,17 @@ def peers_table(peers: Sequence[PeerReply]) -> RenderableType:
             "validator" if peer.validator else "member",
         )
     errors = [f"{peer.node_id[:8]}: {peer.last_error}" for peer in peers if peer.last_error]
-    return Group(table, Text(printable("\n".join(errors)), style="yellow")) if errors else table
+    text = printable(without_job_addresses("\n".join(errors)))
+    return Group(table, Text(text, style="yellow")) if errors else table
 
 
 def _headline(reply: StatusReply) -> Text:
     text = Text(printable(reply.node) or "node", style="bold")
+    place = f" at {reply.address}: {reply.role} of mesh"
+    if is_job_address(reply.address):
+        place = f": {reply.role} of a job with mesh id"
     facts = (
-        f" {reply.node_id[:12]} at {reply.address}: {reply.role} of mesh {reply.mesh_id[:12]}, "
+        f" {reply.node_id[:12]}{place} {reply.mesh_id[:12]}, "
         f"Shoal {reply.version}, up {duration(reply.uptime_seconds)}"
     )
     return Text.assemble(text, printable(facts))
@@ -160,14 +196,18 @@ def _facts(reply: StatusReply) -> RenderableType:
     grid = Table.grid(padding=(0, 2))
     grid.add_column(style="dim")
     grid.add_column(overflow="fold")
-    grid.add_row("training", _training_facts(reply))
+    if has_no_model(reply):
+        grid.add_row("model", "none of its own; `shoal job list DIR` lists the mesh's jobs")
+    else:
+        grid.add_row("training", _training_facts(reply))
     if validation := validation_state(reply):
         grid.add_row("validation", Text(printable(validation)))
     if metrics := metrics_state(reply):
         grid.add_row("this node", Text(printable(metrics)))
     if reply.HasField("privacy"):
         grid.add_row("privacy", _privacy_facts(reply))
-    grid.add_row("gossip", _gossip_facts(reply))
+    if not has_no_model(reply):
+        grid.add_row("gossip", _gossip_facts(reply))
     grid.add_row("consensus", _consensus_facts(reply))
     grid.add_row("event loop", _loop_facts(reply))
     if reply.carried_connections or reply.reached_through:

@@ -943,7 +943,7 @@ class Training(_message.Message):
     state: _builtins.str
     """starting, training, finished, disabled, failed: MESSAGE; other"""
     device: _builtins.str
-    """members get no MESSAGE"""
+    """members get no MESSAGE; "no model" if the mesh only runs jobs"""
     parameters: _builtins.int
     round: _builtins.int
     """the last round that was published"""

@@ -19,6 +19,7 @@ from shoal import __version__
 from shoal.cli.doctor import (
     directory_checks,
     disk_checks,
+    job_checks,
     machine_checks,
     mesh_checks,
     network_facts,
@@ -37,6 +38,7 @@ from shoal.cli.doctor.findings import (
     problem,
 )
 from shoal.cli.doctor.time_limits import stretched
+from shoal.cli.site_jobs import node_of_job
 from shoal.node.common.errors import UserError
 from shoal.node.common.memory import memory_facts
 from shoal.node.common.open_files import attainable_limit
@@ -84,11 +86,18 @@ class Target:
     unknown: str = ""
     # Whether the settings loaded; if not, `settings` are the defaults.
     configured: bool = True
+    # For the directory of a job, that of its node.
+    node: Path | None = None
 
     @property
     def trains_task(self) -> bool:
         """Whether it trains a custom or built-in task rather than a language model."""
         return self.genesis is not None and bool(self.genesis.workload.task)
+
+    @property
+    def has_no_model(self) -> bool:
+        """Whether its mesh only runs jobs."""
+        return self.genesis is not None and self.genesis.has_no_model
 
     @property
     def parameters(self) -> int:
@@ -113,6 +122,7 @@ async def examine(
     limit_s = stretched(CHECKS_S_MAX)
     parts: list[Awaitable[list[Finding]]] = [
         _within(_disk_check_names(target), limit_s, _disk(target)),
+        _within(("datasets",), limit_s, _datasets(target)),
         *(_within((each,), limit_s, _start(target, here, each)) for each in _START),
         _within(("torch", "device"), limit_s + 1.0, _torch(target, limit_s)),
         _within(_HERE, limit_s, _here(target, clock, here)),
@@ -124,6 +134,10 @@ async def examine(
     if not target.configured:
         target.running = None
         findings = [_without_settings(each) for each in findings]
+    if target.has_no_model:
+        findings = [job_checks.without_model(each) for each in findings]
+    if target.node is not None:
+        findings = [job_checks.within_job(each, target.node) for each in findings]
     genesis = target.genesis
     return Report(
         directory=str(directory) if directory is not None else "",
@@ -191,6 +205,7 @@ def _read_directory(target: Target, directory: Path) -> list[Finding]:
     if not home.is_dir():
         why = f"the directory {home} does not exist"
         return [*findings, *(not_checked(each, why) for each in _PLACE[1:])]
+    target.node = node_of_job(home)
     key, target.identity = directory_checks.key_facts(home)
     findings.append(directory_checks.judge_key(key))
     with suppress(UserError):
@@ -270,12 +285,19 @@ async def _disk(target: Target) -> list[Finding]:
     ]
 
 
+async def _datasets(target: Target) -> list[Finding]:
+    if (home := target.node or target.directory) is None:
+        return [not_checked("datasets", target.unknown)]
+    return [await aside(lambda: job_checks.judge_datasets(home, needed=target.has_no_model), None)]
+
+
 async def _torch(target: Target, limit_s: float) -> list[Finding]:
     facts = await aside(lambda: torch_checks.torch_facts(limit_s), None)
-    device = target.settings.train.device
+    # Jobs train on the device that their node names.
+    device, trains = target.settings.train.device, target.trains or target.has_no_model
     return [
         torch_checks.judge_torch(facts),
-        torch_checks.judge_device(facts, device, target.parameters, trains=target.trains),
+        torch_checks.judge_device(facts, device, target.parameters, trains=trains),
     ]
 
 

@@ -23,6 +23,7 @@ CHECKS = (
     "genesis",
     "checkpoints",
     "data",
+    "datasets",
     "disk-space",
     "file-system",
     "fsync",

@@ -4,7 +4,9 @@ from collections.abc import Collection
 from pathlib import Path
 
 from shoal.cli.doctor.findings import Finding, fine, problem, warning
+from shoal.node.common.addresses import is_job_address
 from shoal.node.storage.recovery_advice import new_mesh
+from shoal.node.telemetry.learning_state import has_no_model
 from shoal.node.telemetry.mesh_state import why_late
 from shoal.node.telemetry.status_client import StatusReply
 from shoal.node.telemetry.voters import Voters, voters
@@ -42,6 +44,15 @@ def judge_quorum(reply: StatusReply, directory: Path, silent: Collection[str] = 
             "connecting",
             "run this check again in a minute",
         )
+    if is_job_address(reply.address):
+        return _judge_sites(validators, what, names)
+    if validators.spare < 0 and has_no_model(reply):
+        return problem(
+            "quorum",
+            f"{what}: without a quorum, nobody can join or be expelled",
+            f"{advice}; if they are permanently lost, create a new mesh: shoal init NEW --nodes 1 "
+            "--no-model",
+        )
     if validators.spare < 0:
         return problem(
             "quorum",
@@ -62,6 +73,16 @@ def judge_quorum(reply: StatusReply, directory: Path, silent: Collection[str] = 
             "wait a minute; if that does not help, see `shoal peers` and the node's log",
         )
     return _judge_number(validators, what, directory, members=reply.consensus.members)
+
+
+def _judge_sites(validators: Voters, what: str, missing: str) -> Finding:
+    """Judge the quorum of a job, whose validators cannot be added to or replaced."""
+    fix = f"ask the missing sites to check `shoal job show`: {missing or 'see the peers check'}"
+    if validators.spare < 0:
+        return problem("quorum", f"{what}: the job waits until more of them return", fix)
+    if missing and not validators.spare:
+        return warning("quorum", f"{what}: one more failure would lose the quorum", fix)
+    return fine("quorum", what)
 
 
 def _judge_number(validators: Voters, what: str, directory: Path, *, members: int) -> Finding:

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from statistics import median
 
 from shoal.cli.doctor.findings import Finding, fine, not_checked, problem, warning
-from shoal.node.common.addresses import is_loopback
+from shoal.node.common.addresses import is_job_address, is_loopback
 from shoal.node.identity.certificates import BACKDATED_S, LEAF_LIFETIME_S, ROTATE_AFTER
 from shoal.node.identity.identity import short
 from shoal.node.network.dial_back_messages import LookedBack
@@ -77,7 +77,9 @@ def judge_peers(peers: Sequence[PeerFacts], *, alone: bool, running: bool | None
     if not peers:
         return not_checked("peers", "no address of another member is known")
     silent = ", ".join(
-        f"{short(each.node_id)} at {each.address}: {_failure_reason(each)}"
+        f"{short(each.node_id)}: it is offline, or is not running this job"
+        if is_job_address(each.address)
+        else f"{short(each.node_id)} at {each.address}: {_failure_reason(each)}"
         for each in peers
         if not each.answers
     )

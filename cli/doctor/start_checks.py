@@ -30,7 +30,8 @@ def judge_genesis(directory: Path) -> Finding:
     except UserError as error:
         return from_error("genesis", error, "copy the genesis directory of another member")
     size = genesis.schema.layout.total
-    return fine("genesis", f"mesh {genesis.mesh_id.hex()[:16]}, a model of {size:,} parameters")
+    model = "without a model" if genesis.has_no_model else f"a model of {size:,} parameters"
+    return fine("genesis", f"mesh {genesis.mesh_id.hex()[:16]}, {model}")
 
 
 def judge_checkpoints(directory: Path, genesis: Genesis, tokenizer: Mapping[str, bytes]) -> Finding:

@@ -48,7 +48,7 @@ from shoal.node.settings.run_length import seconds_to_checkpoint
 from shoal.node.storage.certified_checkpoint import CertifiedCheckpoint
 from shoal.node.storage.genesis import Genesis
 from shoal.node.telemetry.harm_text import SUSPENDED
-from shoal.node.telemetry.learning_state import AWAITING_MEMBERS, BY_POLICY
+from shoal.node.telemetry.learning_state import AWAITING_MEMBERS, BY_POLICY, NO_MODEL
 from shoal.node.telemetry.run_events import other_metrics
 from shoal.proto import inspect_pb2
 from shoal.proto.inspect_pb2 import StatusReply
@@ -305,7 +305,7 @@ def status_reply(state: NodeState, *, brief: bool = False) -> StatusReply:
         address=settings.node.advertised,
         warnings=[
             *filter(None, ["" if member else state.facts.approval]),
-            *backup_warnings(settings.node.directory, state.node_id),
+            *(() if state.genesis.job else backup_warnings(settings.node.directory, state.node_id)),
             *state.warnings,
             *state.model.problems,
         ],
@@ -353,6 +353,8 @@ def _mesh(mesh: MeshParameters | None) -> inspect_pb2.MeshParameters | None:
 
 
 def _training(state: NodeState) -> inspect_pb2.Training:
+    if state.genesis.has_no_model:
+        return inspect_pb2.Training(state=NO_MODEL)
     facts, settings, mesh = state.facts, state.settings, state.model.mesh_now
     elapsed = asyncio.get_running_loop().time() - facts.began_at if facts.began_at else 0.0
     if facts.ended_at:

@@ -22,6 +22,7 @@ from starlette.routing import BaseRoute, Mount, Route
 from shoal.node.common.addresses import is_loopback, split_address
 from shoal.node.common.errors import UserError
 from shoal.node.common.web_page import WithHeaders, page_files
+from shoal.node.telemetry.job_poller import JobWatch
 from shoal.node.telemetry.mesh_poller import MeshWatch
 
 PAGE = Path(__file__).parent / "page"
@@ -29,24 +30,29 @@ READERS_MAX = 32
 
 
 async def _stream(
-    watch: MeshWatch, ending: Callable[[], bool], *, has_model: bool
+    watch: MeshWatch, jobs: JobWatch | None, ending: Callable[[], bool], *, has_model: bool
 ) -> AsyncIterator[str]:
-    """Server-sent events: the current state of the mesh, and entries new to this reader."""
-    entries, sent = watch.past(), watch.journal.count
+    """Server-sent events: the current state of the mesh, and what is new to this reader."""
+    entries, sent, sent_jobs = watch.past(), watch.journal.count, None
     while not ending():
         data = {"mesh": watch.snapshot, "entries": entries, "has_model": has_model}
+        if jobs and jobs.view is not sent_jobs:
+            data["jobs"] = sent_jobs = jobs.view
         yield f"data: {json.dumps(data, allow_nan=False)}\n\n"
         await watch.ticked.wait()
         entries, sent = watch.journal.since(sent), watch.journal.count
 
 
 def make_app(
-    watch: MeshWatch, ending: Callable[[], bool], model_routes: Sequence[BaseRoute]
+    watch: MeshWatch,
+    ending: Callable[[], bool],
+    model_routes: Sequence[BaseRoute],
+    jobs: JobWatch | None,
 ) -> Starlette:
     """Return the ASGI application; its streams end once `ending` is true."""
 
     async def events(_: Request) -> Response:
-        stream = _stream(watch, ending, has_model=bool(model_routes))
+        stream = _stream(watch, jobs, ending, has_model=bool(model_routes))
         return StreamingResponse(stream, media_type="text/event-stream")
 
     return Starlette(
@@ -67,17 +73,19 @@ async def serve(
     listen: str,
     ready: Callable[[str], None],
     model_routes: Sequence[BaseRoute] = (),
+    jobs: JobWatch | None = None,
 ) -> None:
     """Serve the page until SIGINT or SIGTERM; raises UserError.
 
     Args:
         ready: Is called with the address of the page.
-        model_routes: The routes for chat and export (models/dashboard_routes.py).
+        model_routes: The routes for chat and export (serving/dashboard_routes.py).
+        jobs: The site's jobs. They include local paths and errors, like the rest of the page.
     """
     listener = _bind(listen)
     host, port = listener.getsockname()[:2]
     server: uvicorn.Server
-    app = make_app(watch, lambda: server.should_exit, model_routes)
+    app = make_app(watch, lambda: server.should_exit, model_routes, jobs)
     server = uvicorn.Server(
         uvicorn.Config(
             app,
@@ -88,7 +96,7 @@ async def serve(
             timeout_graceful_shutdown=2,
         )
     )
-    watching = asyncio.create_task(watch.run(), name="watch")
+    watching = asyncio.create_task(_poll(watch, jobs), name="watch")
     # It only ends with an error, which is raised below.
     watching.add_done_callback(lambda _: setattr(server, "should_exit", True))
     ready(f"http://[{host}]:{port}/" if ":" in host else f"http://{host}:{port}/")
@@ -98,6 +106,13 @@ async def serve(
         watching.cancel()
         with suppress(asyncio.CancelledError):
             await watching
+
+
+async def _poll(watch: MeshWatch, jobs: JobWatch | None) -> None:
+    async with asyncio.TaskGroup() as group:
+        group.create_task(watch.run())
+        if jobs:
+            group.create_task(jobs.run())
 
 
 def _bind(listen: str) -> socket.socket:

@@ -20,12 +20,19 @@ STEADY = 0.01
 # The prefix of validation metrics in a status.
 HELD_OUT = "held_out_"
 AWAITING_MEMBERS = "waiting for members to join"
+# The training state in a mesh that only runs jobs.
+NO_MODEL = "no model"
 # In the state of a node that waits for more members than the mesh requires.
 BY_POLICY = "by policy.min_members"
 WAIT_SETTINGS = (
     "train.slow_wait_s and train.offline_wait_s set how long a node waits, or in exact rounds "
     "mesh.round_deadline_s"
 )
+
+
+def has_no_model(reply: StatusReply) -> bool:
+    """Whether the node's mesh only runs jobs. Its checkpoints then hold a placeholder."""
+    return reply.training.state == NO_MODEL
 
 
 def loss_state(reply: StatusReply) -> str:

@@ -71,14 +71,15 @@ class LossCurves:
             yield from curve.values()
 
 
-def recorded_losses(directory: Path) -> LossCurves:
+def recorded_losses(directory: Path, *, with_siblings: bool = True) -> LossCurves:
     """Return the losses recorded by a node and by the nodes of its mesh in sibling directories."""
     curves = LossCurves()
     mesh_id = next((run.began.mesh_id for run in _runs(directory, newest_first=True)), None)
     places: dict[int, Point] = {}
     held_out: defaultdict[int, dict[str, float]] = defaultdict(dict)
-    for config in sorted(directory.absolute().parent.glob(f"*/{CONFIG_NAME}")):
-        for run in _runs(config.parent):
+    siblings = (each.parent for each in directory.absolute().parent.glob(f"*/{CONFIG_NAME}"))
+    for node in sorted(siblings) if with_siblings else [directory]:
+        for run in _runs(node):
             if run.began.mesh_id != mesh_id:
                 continue
             places.setdefault(0, Point(SHARED, 0, 0.0, run.began.time_s))

@@ -40,12 +40,14 @@ class Target:
         member: The node directory whose key is used to query the other members.
         node_id: The required id in hex, or "" to accept any node.
         records: The directory with the node's recorded runs.
+        job: The name of the job, if the node is a job's process.
     """
 
     address: str
     member: Path | None = None
     node_id: str = ""
     records: Path | None = None
+    job: str = ""
 
 
 def find_target(text: str) -> Target:
@@ -146,6 +148,8 @@ class MeshWatch:
         after = snapshot(ids, self._answers, self._home)
         if "trouble" in after:
             after["trouble"] = f"No node answers at {self._target.address}. Is it running?"
+            if self._target.job:
+                after["trouble"] = f"Job {self._target.job} is not running on this site."
             if self._target.records is not None:
                 after["trouble"] += f" `shoal runs show {self._target.records}` shows its last run."
         for tone, text in news(self.snapshot, after):

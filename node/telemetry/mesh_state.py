@@ -13,6 +13,7 @@ from shoal.node.telemetry.harm_text import harm_summary
 from shoal.node.telemetry.learning_state import (
     AWAITING_MEMBERS,
     best_state,
+    has_no_model,
     is_untrained,
     learning_state,
     loss_state,
@@ -36,7 +37,8 @@ class MeshState(NamedTuple):
     """The state of the mesh.
 
     Attributes:
-        committing: Whether checkpoints are being committed on time.
+        committing: Whether checkpoints are being committed on time, or, in a mesh without a model,
+            whether a quorum answers.
         tone: "warn" if they are but something else is wrong, and "plain" if it is too early to
             tell.
     """
@@ -60,6 +62,8 @@ def _progress(reply: StatusReply, names: Mapping[str, str] | None) -> MeshState:
     if reply.role == "joining":
         joining = f"joining for {duration(reply.uptime_seconds)}: not a member yet"
         return MeshState(False, joining, "bad" if is_late(reply.uptime_seconds, 0) else "plain")
+    if has_no_model(reply):
+        return _readiness(reply, names or {})
     if training.state.startswith(AWAITING_MEMBERS) and voters(reply).spare >= 0:
         return MeshState(False, training.state, "plain")
     learning, best = learning_state(reply), best_state(reply)
@@ -99,6 +103,16 @@ def _progress(reply: StatusReply, names: Mapping[str, str] | None) -> MeshState:
     return MeshState(True, _joined(sentence, away), "warn" if has_problem else "good")
 
 
+def _readiness(reply: StatusReply, names: Mapping[str, str]) -> MeshState:
+    """Assess a mesh without a model, which needs its quorum only to change the membership."""
+    away, count = members_down(reply, names), reply.consensus.members
+    if (seen := voters(reply)).spare < 0:
+        frozen = f"nobody can join or be expelled: {seen.sentence}"
+        return MeshState(False, _joined(frozen, away), "bad")
+    ready = f"ready for jobs, with {count} member{'s' * (count != 1)}"
+    return MeshState(True, _joined(ready, away), "warn" if away else "good")
+
+
 def _joined(*parts: str) -> str:
     return "; ".join(filter(None, parts))
 
@@ -127,7 +141,9 @@ def why_late(reply: StatusReply) -> str:
     # were. That wait begins with the first delta, which may itself be slow to come.
     is_planned = pending and reply.run.checkpoint_seconds
     is_early = is_planned or (reply.run.length and silent_s <= CHECKPOINT_S + LATE_S)
-    if is_done or is_early or not is_late(silent_s, consensus.commit_interval_seconds):
+    if is_done or is_early or has_no_model(reply):
+        return ""
+    if not is_late(silent_s, consensus.commit_interval_seconds):
         return ""
     if not consensus.view_active:
         return f"the validators are changing their leader (view {consensus.view})"

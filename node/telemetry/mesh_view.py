@@ -15,7 +15,7 @@ from typing import Any
 
 from shoal.node.common.terminal import printable
 from shoal.node.telemetry.harm_text import harm_lines
-from shoal.node.telemetry.learning_state import metrics_state
+from shoal.node.telemetry.learning_state import has_no_model, metrics_state
 from shoal.node.telemetry.mesh_state import mesh_state
 from shoal.node.telemetry.status_client import CheckpointReply, PeerReply, StatusReply
 from shoal.node.telemetry.validation_text import (
@@ -75,7 +75,7 @@ def snapshot(ids: Sequence[str], answers: Mapping[str, Answer], home: str = "") 
         return {"trouble": "no node answers"}
     replies = [fresh[node] for node in sorted(fresh, key=lambda node: (node != home, node))]
     source, height = replies[0], _height(replies)
-    checkpoints = list(_checkpoints(replies, height))
+    checkpoints = [] if has_no_model(source) else list(_checkpoints(replies, height))
     state = mesh_state(source, {node: clean(each.reply.node) for node, each in answers.items()})
     seen = _opinions(ids, fresh)
     before = [loss for each in replies if (loss := _finite(each.run.loss_before))]
@@ -83,6 +83,7 @@ def snapshot(ids: Sequence[str], answers: Mapping[str, Answer], home: str = "") 
         "id": clean(source.mesh_id),
         "version": clean(source.version),
         "parameters": source.training.parameters,
+        "no_model": has_no_model(source),
         "rounds_per_checkpoint": max(1, source.training.rounds_per_checkpoint),
         "epoch": source.consensus.epoch,
         "view": source.consensus.view,

@@ -8,7 +8,7 @@ const SHARED = "shared";
 const OTHER = "run:";
 const POINTS_MAX = 1024;
 const HEIGHT = 320;
-const EDGE = { left: 46, right: 20, top: 10, bottom: 26 };
+export const EDGE = { left: 46, right: 20, top: 10, bottom: 26 };
 const COLOURS = 6;
 // Above these counts, members' lines merge into one grey band, and only the best checkpoint gets a
 // dot.
@@ -60,7 +60,7 @@ function thinOut(values) {
 
 export const forget = () => series.clear();
 
-function ticks(low, high, wanted, unit = 1) {
+export function ticks(low, high, wanted, unit = 1) {
   const rough = (high - low) / wanted / unit || 1;
   const power = 10 ** Math.floor(Math.log10(rough));
   const step = [1, 2, 5, 10].find((each) => each * power >= rough) * power * unit;
@@ -140,7 +140,7 @@ export function drawLoss(now = mesh) {
   pointAt(visible.includes(pointed) ? pointed : null);
 }
 
-const exact = (value) => Number(value.toPrecision(6));
+export const exact = (value) => Number(value.toPrecision(6));
 
 function drawCheckpoints(points, width) {
   const best = points.find((point) => point.height && point.height === mesh.best);
@@ -206,7 +206,7 @@ chart.addEventListener("keydown", (event) => {
 byId("whole").addEventListener("click", () => zoomTo(null));
 byId("axis").addEventListener("input", () => zoomTo(null));
 
-function range(values, share) {
+export function range(values, share) {
   // Not Math.min(...values): thousands of arguments are too many for some browsers.
   const low = values.reduce((one, other) => Math.min(one, other));
   const high = values.reduce((one, other) => Math.max(one, other));
@@ -214,7 +214,7 @@ function range(values, share) {
   return high > low ? [low - margin, high + margin] : [low - 0.5, high + 0.5];
 }
 
-function tickMarks(group, marks, words, place, label) {
+export function tickMarks(group, marks, words, place, label) {
   keyed(group, marks, (tick) => tick, () => {
     const mark = svg("g");
     mark.append(svg("line", { class: "tick" }), svg("text"));
@@ -225,17 +225,19 @@ function tickMarks(group, marks, words, place, label) {
   });
 }
 
+export function legendEntry() {
+  const entry = html("li");
+  const sample = svg("svg", { viewBox: "0 0 28 10", "aria-hidden": "true" });
+  sample.append(svg("path", { d: "M1 5H27" }));
+  entry.append(sample, html("span"));
+  return entry;
+}
+
 function describe(shown) {
   const last = shown.map((one) => [one, one.points.at(-1)]);
   const words = last.map(([one, { round, value }]) => `${one.name} ${loss(value)} at round ${round}`);
   set(chart, { "aria-label": `Loss: ${words.join("; ")}` });
-  keyed(byId("loss-legend"), last, ([one]) => one.id, () => {
-    const entry = html("li");
-    const sample = svg("svg", { viewBox: "0 0 28 10", "aria-hidden": "true" });
-    sample.append(svg("path", { d: "M1 5H27" }));
-    entry.append(sample, html("span"));
-    return entry;
-  }, (entry, [one, { value }]) => {
+  keyed(byId("loss-legend"), last, ([one]) => one.id, legendEntry, (entry, [one, { value }]) => {
     set(entry.querySelector("path"), { class: `line ${one.kind}` });
     say(entry.lastElementChild, `${one.name} ${loss(value)}`);
   });

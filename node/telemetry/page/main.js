@@ -3,6 +3,7 @@
 import { addLoss, drawLoss, forget } from "./chart.js";
 import { byId, count, duration, html, keyed, loss, rows, say, size } from "./dom.js";
 import { drawGraph } from "./graph.js";
+import { countJobs, drawJobs } from "./jobs.js";
 import "./model.js";
 
 const NEWS_MAX = 50;
@@ -11,6 +12,8 @@ const WORST_FIRST = ["dead", "suspect", "unknown", "behind", "alive"];
 const TONES = { good: "live", plain: "starting", warn: "needs attention", bad: "no new checkpoints" };
 let news = [];
 let latest;
+// Only a dashboard that was given a node directory receives the jobs.
+let knowsJobs = false;
 
 const stream = new EventSource("events");
 // A restarted server sends everything again.
@@ -35,13 +38,16 @@ function line(kind, text, sentence = "") {
   say(byId("state"), sentence);
 }
 
-function show({ mesh, entries, has_model: hasModel }) {
+function show({ mesh, entries, jobs, has_model: hasModel }) {
   for (const entry of entries) {
     if (entry.loss) addLoss(entry);
     else news.unshift(entry);
   }
   news.length = Math.min(news.length, NEWS_MAX);
   drawNews();
+  if (jobs) drawJobs(jobs);
+  knowsJobs ||= Boolean(jobs);
+  document.body.classList.toggle("no-model", mesh.no_model ?? latest?.no_model ?? (knowsJobs && !hasModel));
   if (hasModel && mesh.height !== 0) {
     byId("chat").hidden = false;
     byId("history").classList.add("half");
@@ -57,14 +63,16 @@ function show({ mesh, entries, has_model: hasModel }) {
   latest = mesh;
   const { tone, sentence } = mesh.state;
   const harms = mesh.harms?.length ? `. ${mesh.harms.join(" ")}` : "";
-  line(tone, mesh.done && tone === "good" ? "done" : TONES[tone], sentence + harms);
+  const special = (mesh.done && tone === "good" && "done") || (mesh.no_model && tone === "bad" && "no quorum");
+  line(tone, special || TONES[tone], sentence + harms);
   const { id, version, parameters } = mesh;
-  say(byId("mesh"), `mesh ${id.slice(0, 12)}, ${parameters.toLocaleString("en")} parameters, Shoal ${version}`);
+  const model = mesh.no_model ? "for jobs" : `${parameters.toLocaleString("en")} parameters`;
+  say(byId("mesh"), `mesh ${id.slice(0, 12)}, ${model}, Shoal ${version}`);
   draw(mesh);
 }
 
 function draw(mesh) {
-  const parts = [drawGlance, drawLoss, drawValidation, drawQuestions, drawMembers, drawGraph];
+  const parts = [mesh.no_model ? drawJobGlance : drawGlance, drawLoss, drawValidation, drawQuestions, drawMembers, drawGraph];
   if (byId("details").open) parts.push(drawProtocol, drawLinks, drawFlight, drawTraffic, drawCheckpoints);
   for (const part of parts) part(mesh);
 }
@@ -72,8 +80,26 @@ function draw(mesh) {
 const sum = (items, name) => items.reduce((total, each) => total + each[name], 0);
 const namesOf = (mesh) => new Map(mesh.members.map((member) => [member.id, member.name]));
 
+function aliveTile({ members, state }) {
+  const alive = members.filter((member) => member.state === "alive").length;
+  return ["Members alive", `${alive} of ${members.length}`, "as reported by their peers", alive < members.length && state.tone];
+}
+
+function drawJobGlance(mesh) {
+  const inState = (state) => countJobs((job) => job.state === state);
+  const asked = countJobs((job) => job.awaits_decision);
+  const jobTiles = [
+    ["Awaiting your decision", asked, `of ${inState("proposed")} proposed`, asked && "warn"],
+    ["Jobs running", inState("running"), `${inState("queued")} queued`],
+  ];
+  drawTiles(byId("tiles"), [...(knowsJobs ? jobTiles : []), aliveTile(mesh)]);
+  byId("no-jobs").hidden = !byId("jobs").hidden;
+  say(byId("no-jobs"), knowsJobs
+    ? "The mesh has no jobs yet. Propose one with the command “shoal job propose”."
+    : "To see the jobs, start the dashboard with a node directory instead of an address.");
+}
+
 function drawGlance(mesh) {
-  const alive = mesh.members.filter((member) => member.state === "alive").length;
   const measured = mesh.checkpoints.find((each) => each.loss);
   const age = mesh.committed_s < 0 ? "" : `${duration(mesh.committed_s)} ago`;
   const rate = sum(mesh.members, "tokens_per_second");
@@ -88,7 +114,7 @@ function drawGlance(mesh) {
       ? [`Validation ${mesh.validation.name}`, mesh.validation.value, joined(mesh.validation.scope, mesh.validation.name === "loss" && before)]
       : ["Validation loss", loss(mesh.loss), joined(measured && `checkpoint ${measured.height}`, before)],
     ["Checkpoint", mesh.height || "–", joined(age, mesh.best && `best: ${mesh.best}`)],
-    ["Members alive", `${alive} of ${mesh.members.length}`, "as reported by their peers", alive < mesh.members.length && mesh.state.tone],
+    aliveTile(mesh),
   ];
   if (mesh.privacy) {
     const { epsilon, limit, rounds_left: left } = mesh.privacy;

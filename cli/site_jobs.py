@@ -1,0 +1,21 @@
+"""Find the jobs of a node directory for `shoal status` and the dashboard. All calls block."""
+
+from pathlib import Path
+from typing import Any
+
+
+def site_jobs(directory: Path) -> list[dict[str, Any]]:
+    """Return the jobs as `shoal job list --json` does; raises UserError."""
+    # Most nodes have no jobs, and these imports would slow down their status.
+    if not (directory / "jobs.db").is_file():
+        return []
+    from shoal.node.jobs.description import listing
+    from shoal.node.jobs.site import Site
+
+    return listing(Site.load(directory))
+
+
+def node_of_job(directory: Path) -> Path | None:
+    """Return the node directory that a job's directory belongs to, or None for any other path."""
+    jobs = directory.resolve().parent
+    return jobs.parent if jobs.name == "jobs" and (jobs.parent / "jobs.db").is_file() else None
