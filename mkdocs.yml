@@ -87,6 +87,7 @@ nav:
       - Evaluate a model: evaluate.md
       - Protect privacy: privacy.md
       - Join a mesh: join.md
+      - Run a consortium: consortium.md
       - Serve and export: serving.md
       - Load a model in Python: notebook.md
       - Compress a model: compress.md

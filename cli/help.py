@@ -50,11 +50,13 @@ OF_FOLLOWERS = ("follow", "chat", "verify")
 _TRAIN = "create a node with `shoal init` or `shoal join`, then train with `shoal run DIR`"
 ADVICE = {
     "help": "use `shoal --help` to list the commands, and `shoal COMMAND --help` for details",
+    "jobs": "use `shoal job list DIR` to list the jobs, and `shoal job --help` for the rest",
     "logs": "a node logs to its terminal. For a systemd service, use `journalctl --unit "
     "shoal@NAME`. For a summary of a run, use `shoal runs show DIR`",
     "start": _TRAIN,
     "stop": "stop `shoal run` with Ctrl-C or SIGTERM, and a service with `systemctl stop "
-    "shoal@NAME`. To leave the mesh permanently, use `shoal leave DIR`",
+    "shoal@NAME`. To end a job, use `shoal job stop DIR JOB`. To leave the mesh permanently, use "
+    "`shoal leave DIR`",
     "train": _TRAIN,
 }
 

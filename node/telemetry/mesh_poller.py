@@ -146,6 +146,7 @@ class MeshWatch:
         """Update the state, and record what is new in it."""
         ids = sorted({self._home, *self._addresses} - {""})
         after = snapshot(ids, self._answers, self._home)
+        after["job"] = self._target.job
         if "trouble" in after:
             after["trouble"] = f"No node answers at {self._target.address}. Is it running?"
             if self._target.job:

@@ -74,8 +74,9 @@ def snapshot(ids: Sequence[str], answers: Mapping[str, Answer], home: str = "") 
     if not fresh:
         return {"trouble": "no node answers"}
     replies = [fresh[node] for node in sorted(fresh, key=lambda node: (node != home, node))]
-    source, height = replies[0], _height(replies)
-    checkpoints = [] if has_no_model(source) else list(_checkpoints(replies, height))
+    source = replies[0]
+    height = 0 if has_no_model(source) else _height(replies)
+    checkpoints = list(_checkpoints(replies, height))
     state = mesh_state(source, {node: clean(each.reply.node) for node, each in answers.items()})
     seen = _opinions(ids, fresh)
     before = [loss for each in replies if (loss := _finite(each.run.loss_before))]

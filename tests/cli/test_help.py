@@ -1,6 +1,7 @@
 """What `shoal --help` lists, and what words that are no commands lead to."""
 
 import sys
+from importlib import import_module
 
 import pytest
 import typer
@@ -32,10 +33,9 @@ def test_a_follower_sees_what_works_without_torch(
 
 
 def test_a_missing_library_is_named(monkeypatch: pytest.MonkeyPatch, capsys: Printed) -> None:
-    monkeypatch.setitem(sys.modules, "shoal.cli.doctor.doctor", None)
+    # If this import itself fails, the doctor reports that as a finding instead.
+    import_module("shoal.cli.doctor.doctor")
     monkeypatch.setitem(sys.modules, "apsw", None)
-    monkeypatch.delitem(sys.modules, "shoal.cli.doctor.doctor")
-    monkeypatch.delitem(sys.modules, "shoal.node.storage.database", raising=False)
     assert main.main(["doctor"]) == BAD_INPUT
     assert "needs apsw, which is not installed here" in capsys.readouterr().err
 

@@ -164,7 +164,7 @@ def test_a_server_that_is_not_a_node_is_named_as_such(shoal: Shoal) -> None:
         (["status", "nowhere"], "there is no directory nowhere"),
         (["status", "nowhere:x"], "use host:port"),
         (["runs"], "`shoal runs` needs a subcommand: list, show, compare"),
-        (["statu"], "Did you mean 'status'?"),
+        (["statu"], "Did you mean 'status'"),
         (["status", "--jsn"], "No such option"),
         (["checkpoints", "a:1", "b:2"], "unexpected extra argument"),
         (["run"], "specify exactly one node"),

@@ -8,10 +8,11 @@ from rich.console import Console, RenderableType
 
 from shoal.cli.demo.view import Row, mesh_facts, progress_line, progress_view
 from shoal.cli.runs_view import runs_table
-from shoal.cli.status_view import checkpoints_table, peers_table, status_view
+from shoal.cli.status_view import checkpoints_table, peers_table, status_json, status_view
 from shoal.node.common.terminal import duration, size
 from shoal.node.telemetry.run_store import read_run
 from shoal.node.telemetry.status_client import as_plain
+from tests.node.example_jobs import example_job, without_model
 from tests.node.example_runs import keep, whole_run
 from tests.node.fake_node import example_checkpoint, example_reply, example_validation
 
@@ -216,3 +217,24 @@ def test_the_best_checkpoint_and_an_untrained_one_are_marked() -> None:
     text = text_of(checkpoints_table(rows, total=3, best=2))
     assert "untrained" in row_of(text, "1 ") and "untrained" not in row_of(text, "2 ")
     assert "best" in row_of(text, "2 ") and "best" not in row_of(text, "3 ")
+
+
+def test_a_mesh_without_a_model_shows_its_jobs_instead() -> None:
+    asked = example_job("new", state="proposed", decision="undecided", detail="waiting for [b]")
+    jobs = [asked, *(example_job(f"j{n}", {"loss": 0.5, "accuracy": 0.75}) for n in range(7))]
+    text = text_of(status_view(without_model(), jobs))
+    for absent in ("training", "parameters", "checkpoints", "deltas"):
+        assert absent not in text
+    assert "jobs (6 of 8)" in text and "waiting for your decision: new" in text
+    assert "waiting for [b]" in row_of(text, "new")
+    assert "accuracy 0.75, loss 0.5" in row_of(text, "j6")
+    assert len(status_json(without_model(), jobs)["jobs"]) == 6
+    assert "jobs" not in text_of(status_view(example_reply()))
+
+
+def test_the_addresses_within_a_job_are_not_shown() -> None:
+    reply = example_reply()
+    reply.address = reply.peers[0].address = "abc234.job.invalid:1"
+    reply.peers[0].last_error = f"no answer from {reply.address}"
+    text = text_of(status_view(reply))
+    assert "invalid" not in text and "via the mesh" in text and "no answer from its node" in text

@@ -42,8 +42,11 @@ given=" $* " more=""
 unless_given() { case "$given" in *" $1 "*) ;; *) more="$more $*" ;; esac; }
 case "$1" in
     init) unless_given --port "$FIRST_PORT"; unless_given --host 127.0.0.1
-          unless_given --model small/config.json
-          case "$given" in *" --strategy "*) ;; *) unless_given --preset small/mesh.toml ;; esac
+          case "$given" in
+              *" --no-model "*|*" --dataset "*) ;;
+              *" --strategy "*) unless_given --model small/config.json ;;
+              *) unless_given --model small/config.json; unless_given --preset small/mesh.toml ;;
+          esac
           case "$given" in *" runs/chat "*) unless_given --epochs 0.2 ;; esac ;;
     join) unless_given --listen "$FREE_ADDRESS" ;;
     serve|follow) unless_given --listen "127.0.0.1:$SERVE_PORT" ;;
@@ -60,6 +63,7 @@ class Place:
         self.home = home
         # What commands have said: the line of an invitation, the id of who joined last.
         self.told: dict[str, str] = {}
+        self.replaced, self.settings = dict(SMALLER), dict(SETTINGS)
         self._first_port = free_ports(4)[0]
         self._serve_port, self._dashboard_port = free_ports(2)
         for name in ("small", "bin", "my-texts", "stick"):
@@ -81,7 +85,7 @@ class Place:
 
     def translated(self, text: str) -> str:
         """The text of a page with the names of this place."""
-        for shown, here in SMALLER.items():
+        for shown, here in self.replaced.items():
             text = text.replace(shown, here)
         if "you.example.org:7400" in text:
             there = any_address()
@@ -102,7 +106,7 @@ class Place:
         ends = {"SHOAL_TRAIN__MAX_ROUNDS": "0"} if "runs/chat" in command else {}
         return {
             **os.environ,
-            **SETTINGS,
+            **self.settings,
             **ends,
             "PATH": ":".join((str(self.home / "bin"), f"{sys.prefix}/bin", os.environ["PATH"])),
             "PYTHON": PYTHON,

@@ -134,7 +134,7 @@ class Reader:
         for part, ready in STAYS_OPEN.items():
             if part in line and "--until-done" not in line:
                 self.typed[line] = ""
-                return partial(ready, self, command, self._open(line, command))
+                return partial(getattr(self, ready), command, self._open(line, command))
         self._run(["bash", "-euo", "pipefail", "-c", command])
         self.typed[line] = self._output
         if line.startswith("shoal invite"):
@@ -274,12 +274,12 @@ def _nothing() -> None:
 
 # What is typed once more where a page says it once more; anything else has been done already.
 AGAIN = re.compile(r"shoal (invite|join|promote|demote|expel|leave|status|parameters)\b")
-# What stays open, and how one sees that it does what it is for.
-STAYS_OPEN: dict[str, Callable[[Reader, str, Terminal], None]] = {
-    "shoal run ": Reader._node_runs,
-    "shoal join ": Reader._node_joined,
-    "shoal serve ": Reader._page_opens,
-    "shoal follow ": Reader._page_opens,
-    "shoal dashboard ": Reader._page_opens,
-    " --watch": Reader._watched,
+# What stays open, and the method that waits until it does what it is for.
+STAYS_OPEN = {
+    "shoal run ": "_node_runs",
+    "shoal join ": "_node_joined",
+    "shoal serve ": "_page_opens",
+    "shoal follow ": "_page_opens",
+    "shoal dashboard ": "_page_opens",
+    " --watch": "_watched",
 }

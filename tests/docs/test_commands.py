@@ -65,6 +65,7 @@ UNTYPED = {
     "and tests/training/client/test_join_training.py have some",
     "docs/tasks.md": "needs a pretrained encoder; tests/training/tasks types these commands",
     "docs/statistics.md": "needs tables at several sites; tests/analysis computes its analyses",
+    "docs/consortium.md": "has a mesh of its own; tests/docs/test_consortium.py types it",
     "docs/follow.md": "tests/integration/test_privacy.py types these commands",
 }
 PROGRAMS = re.compile(r"^\s*(\$ |shoal |make |docker |pip |python )", re.MULTILINE)
@@ -117,7 +118,10 @@ def test_what_an_untyped_page_says_of_shoal_exists(page: str) -> None:
     said = re.findall(r"\bshoal ([a-z]+)((?: +[^\s|;&#]+)*)", text)
     assert said
     for name, rest in said:
-        parameters = root.commands[name].params
+        command = root.commands[name]
+        if hasattr(command, "commands"):
+            command = command.commands[rest.split()[0]]
+        parameters = command.params
         known = {option for each in parameters for option in (*each.opts, *each.secondary_opts)}
         assert set(re.findall(r"--[a-z-]+", rest)) <= known, f"shoal {name}{rest}"
 

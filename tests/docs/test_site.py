@@ -114,6 +114,11 @@ def test_every_command_and_every_call_has_its_entry(site: Path) -> None:
     for command in main.app.registered_commands:
         name = command.name or command.callback.__name__  # type: ignore[union-attr]
         assert f"<code>shoal {name}</code>" in commands, name
+    for group in main.app.registered_groups:
+        for command in group.typer_instance.registered_commands:  # type: ignore[union-attr]
+            name = command.name or command.callback.__name__  # type: ignore[union-attr]
+            assert f"<code>shoal {group.name} {name}</code>" in commands, name
+    assert "propose_program" in (site / "reference" / "python.html").read_text(encoding="utf-8")
     services = (site / "reference" / "grpc.html").read_text(encoding="utf-8")
     for proto in (ROOT / "proto").glob("*.proto"):
         for call in re.findall(r"^\s*rpc (\w+)", proto.read_text(), re.MULTILINE):

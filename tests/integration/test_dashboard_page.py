@@ -1,5 +1,6 @@
 """The dashboard in a real browser: it follows a mesh, and nobody takes it over."""
 
+import json
 import re
 import shutil
 import time
@@ -10,6 +11,7 @@ from playwright.sync_api import Browser, Page, expect
 
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.checkpoint_dirs import name_best
+from testing.consortium import PROGRAM, Consortium, say
 from testing.mesh import found_mesh
 from testing.processes import SLOW, SLOW_STEPS, Process, run_node, status, wait_until
 from tests.integration.watched import Watched
@@ -24,6 +26,10 @@ pytestmark = [pytest.mark.timeout(600), pytest.mark.xdist_group("processes")]
 EVIL = "<img src=x onerror=document.title='owned'>"
 # What a person is promised is 5 s from the kill to the red square, and 10 s to the sentence.
 RED_S, YELLOW_S = 5.0, 10.0
+# The consortium's program, with a validation loss.
+MEASURING = PROGRAM.replace(
+    "len(y)) as", 'len(y), measure=lambda it: 1 / (1 + it["w"][0] ** 2)) as'
+)
 
 
 def test_the_page_follows_a_mesh_through_a_checkpoint_and_a_death(
@@ -246,3 +252,68 @@ def test_two_checkpoints_answer_side_by_side_and_one_is_exported(tmp_path, brows
         expect(page.locator("#exported")).to_contain_text("ollama create shoal-4", timeout=120_000)
         assert (node / "exports/4/Modelfile").read_text().startswith("FROM ./shoal-4.gguf")
         watched.done(server.address)
+
+
+def test_the_jobs_of_a_mesh_are_listed_compared_and_inspected(
+    tmp_path: Path, browser: Browser
+) -> None:
+    sites = Consortium.create(tmp_path, 3)
+    (tmp_path / "program.py").write_text(MEASURING)
+    home = sites.directories[0]
+    with sites, dashboard(str(home)) as server:
+        watched = Watched(browser, server.address)
+        page = watched.page
+        expect(page.locator("#state")).to_have_text(
+            "ready for jobs, with 3 members", timeout=60_000
+        )
+        expect(page.locator("#no-jobs")).to_contain_text("no jobs yet")
+        for part in ("#history", "#chat", "#jobs"):
+            expect(page.locator(part)).to_be_hidden()
+
+        (home / "pause").touch()
+        sites.propose("first", by=1)
+        row = page.locator("#jobs tbody tr")
+        expect(row).to_contain_text("awaits your decision", timeout=60_000)
+        sites.accept("first", 0)
+        sites.reach("first", "proposed", 2)
+        sites.jobs[2].decline("first", EVIL)
+        expect(row).to_contain_text(f"declined: {EVIL}", timeout=60_000)
+        _a_running_job_is_inspected(sites, browser)
+
+        (home / "pause").unlink()
+        results = page.locator("#comparisons section")
+        expect(results.locator("h2")).to_have_text("Results on table", timeout=120_000)
+        expect(results.locator("tbody tr")).to_contain_text("node0, node1", timeout=120_000)
+        expect(results.locator("figure .legend li")).to_contain_text("first")
+        for index in range(3):
+            sites.kill(index)
+        expect(page.locator("#line")).to_have_text("no node answers", timeout=60_000)
+        page.reload()
+        expect(row).to_contain_text("finished", timeout=60_000)
+        expect(results).to_be_visible()
+        expect(page.locator("#history")).to_be_hidden()
+        assert page.title() == "Shoal"
+        watched.done(server.address)
+
+
+def _a_running_job_is_inspected(sites: Consortium, browser: Browser) -> None:
+    home = sites.directories[0]
+    sites.reach("first", "running", 0)
+    with dashboard(str(home), "--job", "first") as server:
+        watched = Watched(browser, server.address)
+        expect(watched.page.locator("#mesh")).to_contain_text("job first", timeout=120_000)
+        # The other site answers only through the two daemons.
+        server.first(lambda each: each["mesh"].get("answering") == 2)
+        watched.done(server.address)
+    for name in ("status", "peers"):
+        shown = say(name, home, "--job", "first")
+        assert "via the mesh" in shown and "invalid" not in shown and "backup" not in shown
+    report = sites.json("doctor", home, "--job", "first")
+    found = {each["check"]: each["verdict"] for each in report["findings"]}
+    assert [found[each] for each in ("peers", "quorum", "datasets")] == ["fine"] * 3
+    assert found["key-backup"] == "not-checked" and "invalid" not in json.dumps(report)
+    found = {each["check"]: each["verdict"] for each in sites.json("doctor", home)["findings"]}
+    assert [found[each] for each in ("commits", "training", "data")] == ["not-checked"] * 3
+    assert [each["name"] for each in sites.json("status", sites.directories[2])["jobs"]] == [
+        "first"
+    ]

@@ -39,18 +39,18 @@ function makeMember() {
   return group;
 }
 
-function drawMember(group, member, [x, y], r, crowded) {
+function drawMember(group, member, height, [x, y], r, crowded) {
   const [title, shape, sign, name, about] = group.children;
   const quiet = crowded && member.shown === "alive";
   set(group, {
     tabindex: quiet ? -1 : 0,
     class: `member ${member.shown} ${member.role === "validator" ? "votes" : ""}`,
     transform: `translate(${x.toFixed(1)} ${y.toFixed(1)})`,
-    "aria-label": `${member.name}: ${member.words}, ${member.role}, checkpoint ${member.height}`,
+    "aria-label": `${member.name}: ${member.words}, ${member.role}${height === null ? "" : `, checkpoint ${height}`}`,
   });
   say(title, member.why || member.words);
   set(shape, { d: SHAPES[member.shown](r) });
-  say(sign, r < 14 ? "" : SIGNS[member.shown] ?? member.height);
+  say(sign, r < 14 ? "" : SIGNS[member.shown] ?? height ?? "✓");
   const short = member.name.length > NAME_SHOWN;
   const shown = short ? `${member.name.slice(0, NAME_SHOWN - 1)}…` : member.name;
   say(name, crowded ? "" : shown);
@@ -64,7 +64,7 @@ export function drawGraph(mesh) {
   const graph = byId("graph");
   if (!graph.firstElementChild) {
     graph.append(svg("g", { "aria-hidden": "true" }), svg("g", { role: "presentation" }));
-    drawLegend();
+    drawLegend(mesh);
   }
   const [links, members] = graph.children;
   const width = graph.clientWidth || 480;
@@ -79,13 +79,13 @@ export function drawGraph(mesh) {
     set(line, { x1, y1, x2, y2, class: link.up ? "link" : "link down" });
   });
   keyed(members, mesh.members, (member) => member.id, makeMember, (group, member) => {
-    drawMember(group, member, spots.get(member.id), member.shown === "alive" ? r : Math.max(r, 8), crowded);
+    drawMember(group, member, mesh.no_model ? null : member.height, spots.get(member.id), member.shown === "alive" ? r : Math.max(r, 8), crowded);
   });
 }
 
-function drawLegend() {
+function drawLegend(mesh) {
   const words = {
-    alive: "alive (shows its checkpoint)",
+    alive: mesh.no_model ? "alive" : "alive (shows its checkpoint)",
     behind: "behind",
     suspect: "suspect",
     dead: "dead",

@@ -67,7 +67,8 @@ function show({ mesh, entries, jobs, has_model: hasModel }) {
   line(tone, special || TONES[tone], sentence + harms);
   const { id, version, parameters } = mesh;
   const model = mesh.no_model ? "for jobs" : `${parameters.toLocaleString("en")} parameters`;
-  say(byId("mesh"), `mesh ${id.slice(0, 12)}, ${model}, Shoal ${version}`);
+  const job = mesh.job ? `job ${mesh.job}, ` : "";
+  say(byId("mesh"), `${job}mesh ${id.slice(0, 12)}, ${model}, Shoal ${version}`);
   draw(mesh);
 }
 
