@@ -3,6 +3,8 @@
 import errno
 import fcntl
 import os
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 TEMPORARY = ".new"
@@ -24,7 +26,8 @@ def sync(descriptor: int) -> None:
 def write_durably(path: Path, data: bytes | memoryview, *, private: bool = False) -> None:
     """Write `data` to `path` atomically; it is on disk when this returns.
 
-    Only the owner can read a `private` file.
+    Only the owner can read a `private` file. Processes that may write the same file must take
+    turns with `locked`, because they share the temporary file.
     """
     temporary = path.with_name(path.name + TEMPORARY)
     if private:
@@ -36,6 +39,23 @@ def write_durably(path: Path, data: bytes | memoryview, *, private: bool = False
         file.flush()
         sync(file.fileno())
     settle(temporary, path)
+
+
+@contextmanager
+def locked(directory: Path, how: int = fcntl.LOCK_EX) -> Iterator[None]:
+    """Hold a `flock` on a directory; with LOCK_NB, raises BlockingIOError instead of waiting."""
+    descriptor = os.open(directory, os.O_RDONLY)
+    try:
+        try:
+            fcntl.flock(descriptor, how)
+        except BlockingIOError:
+            raise
+        except OSError:
+            # Some network file systems have no locks.
+            pass
+        yield
+    finally:
+        os.close(descriptor)
 
 
 def settle(temporary: Path, path: Path) -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from shoal.analysis.result_file import RESULT_FILE
-from shoal.node.common.atomic_files import write_durably
+from shoal.node.common.atomic_files import locked, write_durably
 from shoal.node.common.errors import UserError
 from shoal.node.jobs.board import Board
 from shoal.node.jobs.consent import require_current_policy
@@ -102,4 +102,6 @@ def keep_certificate(job: Job, place: Path) -> None:
     """Store the records of an analysis beside its result, so that both can be verified offline."""
     if job.terms.kind == "analysis" and (place / RESULT_FILE).is_file():
         content = json.dumps([each.to_json() for each in job.history], indent=1).encode()
-        write_durably(place / CERTIFICATE, content)
+        # The daemon and a command that waits for the result both get here at the job's end.
+        with locked(place):
+            write_durably(place / CERTIFICATE, content)

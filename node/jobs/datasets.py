@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from shoal.node.common.atomic_files import write_durably
+from shoal.node.common.atomic_files import locked, write_durably
 from shoal.node.common.errors import DamagedError, UserError
 from shoal.node.jobs.records import NAME_PATTERN, NAME_RULE
 from shoal.node.settings.data_sources import absolute_source
@@ -78,8 +78,9 @@ def read_datasets(directory: Path) -> dict[str, Dataset]:
 def set_dataset(directory: Path, name: str, dataset: Dataset | None) -> None:
     """Register or replace a dataset, or remove it with None; raises UserError."""
     require_name(name, "dataset")
-    known = read_datasets(directory)
-    if dataset is None and name not in known:
-        raise UserError(f"{directory} has no dataset {name}; `shoal dataset list` shows them")
-    content = {key: each._asdict() for key, each in (known | {name: dataset}).items() if each}
-    write_durably(directory / FILE_NAME, json.dumps(content, indent=1).encode(), private=True)
+    with locked(directory):
+        known = read_datasets(directory)
+        if dataset is None and name not in known:
+            raise UserError(f"{directory} has no dataset {name}; `shoal dataset list` shows them")
+        content = {key: each._asdict() for key, each in (known | {name: dataset}).items() if each}
+        write_durably(directory / FILE_NAME, json.dumps(content, indent=1).encode(), private=True)

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple, Self
 
-from shoal.node.common.atomic_files import write_durably
+from shoal.node.common.atomic_files import locked, write_durably
 from shoal.node.common.errors import PeerError, UserError
 from shoal.node.identity.identity import Identity
 from shoal.node.jobs.datasets import Dataset, read_datasets
@@ -132,7 +132,8 @@ def keep_fit(place: Path, fit: Fit) -> None:
     """Store the result of a check in a job's directory."""
     place.mkdir(parents=True, exist_ok=True)
     content = fit._asdict() | {"dataset": fit.dataset._asdict()}
-    write_durably(place / FIT_FILE, json.dumps(content, indent=1).encode(), private=True)
+    with locked(place):
+        write_durably(place / FIT_FILE, json.dumps(content, indent=1).encode(), private=True)
 
 
 def keep_outcome(place: Path, summary: Sequence[str], validation: Mapping[str, Any]) -> None:

@@ -14,6 +14,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
+from shoal.node.common.atomic_files import locked
 from shoal.node.common.errors import UserError
 from shoal.node.storage.checkpoint_heights import GGUF_WEIGHTS as GGUF_WEIGHTS
 from shoal.node.storage.checkpoint_heights import checkpoint_directories as checkpoint_directories
@@ -129,7 +130,7 @@ def kept(checkpoints: Sequence[Path]) -> Iterator[bool]:
     with ExitStack() as locks:
         for each in checkpoints:
             with suppress(FileNotFoundError):
-                locks.enter_context(_locked(each, fcntl.LOCK_SH))
+                locks.enter_context(locked(each, fcntl.LOCK_SH))
         yield all(map(has_weights, checkpoints))
 
 
@@ -139,24 +140,8 @@ def unread(checkpoint: Path) -> Iterator[bool]:
     meanwhile."""
     with ExitStack() as lock:
         try:
-            lock.enter_context(_locked(checkpoint, fcntl.LOCK_EX | fcntl.LOCK_NB))
+            lock.enter_context(locked(checkpoint, fcntl.LOCK_EX | fcntl.LOCK_NB))
         except BlockingIOError:
             yield False
         else:
             yield True
-
-
-@contextmanager
-def _locked(directory: Path, how: int) -> Iterator[None]:
-    descriptor = os.open(directory, os.O_RDONLY)
-    try:
-        try:
-            fcntl.flock(descriptor, how)
-        except BlockingIOError:
-            raise
-        except OSError:
-            # Some network file systems have no locks.
-            pass
-        yield
-    finally:
-        os.close(descriptor)
