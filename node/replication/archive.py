@@ -183,7 +183,8 @@ class Archive:
         retained = set(self.retained(newest))
         kept = {best_height(self._whole.parent), *needed, *self._fitting(useful)}
         leased = []
-        for height in self.whole_heights():
+        # The last one stays however old it is, since a node that is catching up has no other.
+        for height in self.whole_heights()[:-1]:
             if height >= self._retention.whole_from(newest) or height in kept:
                 continue
             place = self._whole / str(height)

@@ -80,6 +80,16 @@ def test_the_newest_stay_whole_every_tenth_goes_to_the_archive_and_the_rest_away
     assert disk.holdings.mark(12, ME, {ME}, 3).keep == disk.everything(10)
 
 
+def test_a_node_that_is_far_behind_keeps_its_last_checkpoint_until_it_has_another(tmp_path):
+    disk = Disk(tmp_path)
+    disk.commit(13, 14)
+    disk.holdings.demote(19)
+    assert disk.names() == ["checkpoints/14"]
+    disk.commit(19)
+    disk.holdings.demote(19)
+    assert disk.names() == ["checkpoints/19"]
+
+
 def test_a_checkpoint_that_somebody_reads_stays_until_the_end(tmp_path: Path) -> None:
     disk = Disk(tmp_path)
     disk.commit(7, 8, 9, 10, 11, 12)
@@ -113,7 +123,7 @@ def test_a_reader_of_the_best_link_keeps_its_checkpoint_when_the_link_moves(tmp_
 
 def test_what_is_served_is_the_same_before_and_after(tmp_path: Path) -> None:
     disk = Disk(tmp_path)
-    disk.commit(10)
+    disk.commit(10, 12)
     wanted = dict(zip(CHECKPOINT.addresses, map(bytes, split(CHECKPOINT.data)), strict=True))
 
     async def all_served() -> None:
@@ -133,7 +143,7 @@ def test_what_is_served_is_the_same_before_and_after(tmp_path: Path) -> None:
 
     asyncio.run(all_served())
     disk.holdings.demote(12)
-    assert disk.names() == ["archive/10"]
+    assert disk.names() == ["archive/10", "checkpoints/12"]
     asyncio.run(all_served())
     assert disk.meters.pieces["served"] == 2 * len(wanted)
 
@@ -144,7 +154,7 @@ def test_a_reader_in_the_middle_of_the_move_to_the_archive_misses_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, moment: int, after: bool
 ) -> None:
     disk = Disk(tmp_path)
-    disk.commit(10)
+    disk.commit(10, 12)
     looks = 0
 
     def interrupted(look: Callable[..., Any]) -> Callable[..., Any]:
@@ -173,35 +183,35 @@ def test_a_reader_in_the_middle_of_the_move_to_the_archive_misses_nothing(
         assert await disk.holdings.delta_log(10) is not None
 
     asyncio.run(story())
-    assert disk.names() == ["archive/10"], "it was moved"
+    assert disk.names() == ["archive/10", "checkpoints/12"], "it was moved"
 
 
 def test_demoting_goes_on_where_it_was_cut_off(tmp_path: Path) -> None:
     disk = Disk(tmp_path)
-    disk.commit(10)
+    disk.commit(10, 12)
     archived = disk.holdings.archived(10)
     archived.write(CHECKPOINT.addresses[2], bytes(list(split(CHECKPOINT.data))[2]))
     disk.holdings.demote(12)
     assert archived.addresses() == set(CHECKPOINT.addresses)
-    assert disk.names() == ["archive/10"]
+    assert disk.names() == ["archive/10", "checkpoints/12"]
 
 
 def test_a_checkpoint_that_is_being_fetched_stays_until_the_fetch_goes_quiet(
     tmp_path: Path,
 ) -> None:
     disk = Disk(tmp_path)
-    disk.commit(7)
+    disk.commit(7, 12)
     asyncio.run(disk.holdings.describe(7))
     disk.holdings.demote(9)
-    assert disk.names() == ["checkpoints/7"]
+    assert disk.names() == ["checkpoints/12", "checkpoints/7"]
     disk.now = QUIET_S - 1
     asyncio.run(disk.holdings.chunk(7, CHECKPOINT.addresses[0]))
     disk.now = QUIET_S + 1
     disk.holdings.demote(10)
-    assert disk.names() == ["checkpoints/7"], "the fetch went on"
+    assert disk.names() == ["checkpoints/12", "checkpoints/7"], "the fetch went on"
     disk.now = 3 * QUIET_S
     disk.holdings.demote(11)
-    assert disk.names() == []
+    assert disk.names() == ["checkpoints/12"]
 
 
 def test_strangers_who_ask_for_everything_do_not_fill_the_disk(tmp_path: Path) -> None:
@@ -215,7 +225,7 @@ def test_strangers_who_ask_for_everything_do_not_fill_the_disk(tmp_path: Path) -
 
 def test_a_piece_that_is_being_fetched_is_not_swept(tmp_path: Path) -> None:
     disk = Disk(tmp_path)
-    disk.commit(10)
+    disk.commit(10, 12)
     disk.holdings.demote(12)
     asyncio.run(disk.holdings.chunk(10, CHECKPOINT.addresses[0]))
     disk.holdings.sweep(disk.everything(10), 12)
@@ -228,19 +238,19 @@ def test_a_piece_that_is_being_fetched_is_not_swept(tmp_path: Path) -> None:
 
 def test_an_old_height_that_is_retained_no_more_goes_entirely(tmp_path: Path) -> None:
     disk = Disk(tmp_path, Retention(archived_max=1))
-    disk.commit(10)
+    disk.commit(10, 12)
     disk.holdings.demote(12)
     plan = disk.holdings.mark(22, ME, {ME, OTHER}, 3)
     assert plan.drop == disk.everything(10)
     disk.holdings.sweep(plan.drop, 22)
-    assert disk.names() == []
+    assert disk.names() == ["checkpoints/12"]
     assert disk.meters.pieces["dropped"] == len(disk.everything(10))
 
 
 def test_a_pinned_height_stays_and_heights_that_are_unknown_are_listed(tmp_path: Path) -> None:
     disk = Disk(tmp_path, Retention(archived_max=1, pinned=frozenset({3})))
-    disk.commit(3)
+    disk.commit(3, 45)
     disk.holdings.demote(45)
-    assert disk.names() == ["archive/3"]
+    assert disk.names() == ["archive/3", "checkpoints/45"]
     assert not disk.holdings.mark(45, ME, {OTHER}, 3).hand_over, "pinned: no membership is asked"
     assert disk.holdings.undescribed(45) == [40]

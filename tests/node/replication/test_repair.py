@@ -74,6 +74,7 @@ class Keeper(Holder):
         """It was there when the old checkpoint was new."""
         pieces = CHECKPOINT.write(self.directory / "checkpoints" / str(OLD))
         pieces.delta_log.write_bytes(DELTAS)
+        (self.directory / "checkpoints" / str(NEWEST)).mkdir()
 
     def kept(self) -> frozenset[bytes]:
         return self.disk.archived(OLD).addresses()
