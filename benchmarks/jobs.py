@@ -20,6 +20,7 @@ from pathlib import Path
 
 import psutil
 
+import shoal
 from benchmarks.tables import COMPARISONS, Sites, stroke_sites
 from shoal.analysis.request import Request
 from shoal.analysis.result import Result
@@ -70,6 +71,8 @@ def _sites_with(place: Path, tables: Sites) -> Iterator[Consortium]:
     sites = Consortium.create(place, len(tables), *AUTOMATIC)
     for index, (name, path) in enumerate(tables.items()):
         apply_preset(Preset(), sites.directories[index], {"node.name": name})
+        # Opened again, because it has read the settings with the former name.
+        sites.jobs[index] = shoal.Jobs(sites.directories[index], notify=lambda note: None)
         sites.register(index, "table", path)
     with sites:
         yield sites

@@ -204,7 +204,7 @@ def _differences(result: Result, pooled: Any) -> dict[str, float]:
         for name in pooled.model.exog_names
     ]
     found = result.frames()["coefficients"].set_index("term")
-    assert sorted(found.index) == sorted(names)
+    assert sorted(found.index) == sorted(names), found.index
     return {
         "rows": result.rows_used,
         "coefficients": float(np.abs(found.estimate[names].to_numpy() - pooled.params).max()),

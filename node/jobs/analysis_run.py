@@ -39,12 +39,14 @@ def plan_of(job: Job) -> dict[str, Any]:
     assert job.start is not None
     sites = job.participants
     uses = Counter(each.name for each in sites.values())
+    names = {
+        site: each.name if uses[each.name] == 1 else f"{each.name} ({site[:8]})"
+        for site, each in sites.items()
+    }
     return {
         "start": job.start.id,
-        "sites": {
-            site: each.name if uses[each.name] == 1 else f"{each.name} ({site[:8]})"
-            for site, each in sites.items()
-        },
+        # By name, because the first site is the reference of a term for the site.
+        "sites": dict(sorted(names.items(), key=lambda item: item[1])),
         "request": job.terms.analysis,
         "limits": [each.body.limits or {} for each in sites.values()],
         "is_secure": job.terms.is_secure,
@@ -55,8 +57,9 @@ async def run(board: Board, job: Job, fit: Fit) -> str:
     """Return the hash of the result; raises UserError."""
     site = board.site
     require_current_policy(site, job)
+    plan = plan_of(job)
     order = {
-        "plan": plan_of(job),
+        "plan": plan,
         "place": str(site.place(job)),
         "key": str(site.directory / "identity.key"),
         "source": fit.dataset.source,
@@ -73,7 +76,7 @@ async def run(board: Board, job: Job, fit: Fit) -> str:
                 if "sum" not in message:
                     raise AnalysisFailed(**message)
                 board.written.notify()
-                await _fetch_summands(board, job, message["sum"], [*job.participants])
+                await _fetch_summands(board, job, message["sum"], [*plan["sites"]])
                 if process.returncode is None:
                     process.stdin.write(b"\n")
     raise UserError("its process ended repeatedly; see the node's log")

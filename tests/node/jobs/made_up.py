@@ -10,6 +10,7 @@ from shoal.node.jobs.records import Accept, Propose, Start, signed_record
 MESH = "ab" * 32
 KEYS = sorted((Identity.generate() for _ in range(5)), key=lambda each: each.node_id)
 IDS = [each.node_id.hex() for each in KEYS]
+NAMES = [f"site{number}" for number in range(len(KEYS))]
 WEIGHTS = {"w": np.zeros(2, np.float32)}
 
 
@@ -26,9 +27,7 @@ def proposal(by=0, order=1, **changes):
 
 
 def record(by, body, job, order, mesh=MESH):
-    return signed_record(
-        KEYS[by], body, mesh=mesh, job=job, name=f"site{by}", order=order, time_s=0
-    )
+    return signed_record(KEYS[by], body, mesh=mesh, job=job, name=NAMES[by], order=order, time_s=0)
 
 
 def after(job, by, body):

@@ -5,9 +5,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from shoal.node.common.errors import PeerError
+from shoal.node.jobs.analysis_run import plan_of
 from shoal.node.jobs.job import INCOMPLETE, REPEATS_MAX, Job
 from shoal.node.jobs.records import Accept, Decline, End, Start, Stop, parse_record
 from shoal.node.jobs.scheduling import blocker
+from tests.node.jobs import made_up
 from tests.node.jobs.made_up import IDS, accepted, after, proposal, record, started
 
 
@@ -118,3 +120,9 @@ def test_a_job_waits_for_earlier_ones_of_its_class_at_any_of_its_sites():
     assert [blocker(each, jobs, IDS, ()) for each in jobs] == [None] * 4 + [small[0], first, None]
     assert blocker(second, jobs, [IDS[2]], ()) is None
     assert blocker(second, [after(first, 1, End(outcome="finished"))], IDS, ()) is None
+
+
+def test_the_sites_of_an_analysis_are_ordered_by_name_and_not_by_key(monkeypatch):
+    monkeypatch.setattr(made_up, "NAMES", ["west", "south", "north"])
+    sites = plan_of(started(0, 1, 2))["sites"]
+    assert [*sites.items()] == [(IDS[2], "north"), (IDS[1], "south"), (IDS[0], "west")]
