@@ -187,10 +187,10 @@ def _model(site: Site, job: Job, genesis: Genesis) -> Iterator[Line]:
     if genesis.budget:
         end = "until its privacy budget is spent"
     elif mesh.rounds:
-        end = f"for {mesh.rounds} rounds"
+        end = f"for {_counted(mesh.rounds, 'round')}"
     elif mesh.ends:
         is_stated = mesh.epochs > 0 and not workload.needs_program
-        end = f"for {mesh.epochs:.3g} epochs" if is_stated else "for a fixed number of examples"
+        end = f"for {_counted(mesh.epochs, 'epoch') if is_stated else 'a fixed number of examples'}"
     settings = f"; {_assignments(job.terms.train)}" * bool(job.terms.train)
     rate = f"learning rate {mesh.learning_rate:g}"
     yield "training", f"strategy {genesis.recipe.strategy}, {rate}, {end}{settings}"
@@ -235,15 +235,22 @@ def _sites(job: Job, facts: Mapping[str, Any]) -> Iterator[Line]:
     terms, count = job.terms, len(job.participants)
     if not job.start:
         when = "all have answered" if terms.wait_s is None else f"{terms.wait_s:g} s have passed"
-        yield "start", f"once at least {terms.minimum} sites have accepted and {when}"
+        yield (
+            "start",
+            f"once it is accepted by {_counted(terms.minimum, 'site')} or more, and {when}",
+        )
     if terms.kind == "analysis":
         yield "faults", "every site computes the result, and the job stops if one drops out"
     elif count:
-        yield "faults", f"its {count} sites are its validators, and tolerate {_faulty(count)}"
+        yield "faults", f"its sites are its validators; with {count}, it tolerates {_faulty(count)}"
     else:
         most = len(terms.sites) - sum(job.decision(each) == DECLINED for each in terms.sites)
         least = f", and {terms.minimum} tolerate {_faulty(terms.minimum)}" * (most > terms.minimum)
         yield "faults", f"its sites will be its validators; {most} tolerate {_faulty(most)}{least}"
+
+
+def _counted(number: float, noun: str) -> str:
+    return f"{number:g} {noun}{'s' * (number != 1)}"
 
 
 def _faulty(validators: int) -> str:
@@ -258,7 +265,7 @@ def _event(job: Job, record: Record[Body]) -> str:
         case Accept() | Decline():
             what = "accepted" if isinstance(body, Accept) else "declined"
         case Start():
-            what = f"started it with {len(body.accepted)} sites"
+            what = f"started it with {_counted(len(body.accepted), 'site')}"
         case End(root=str(root)):
             result = f"checkpoint {body.height}, root" if body.height else "result"
             what = f"{body.outcome} with {result} {root[:16]}"

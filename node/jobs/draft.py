@@ -10,6 +10,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
+from shoal.node.common.addresses import JOB_HOST_SUFFIX
 from shoal.node.common.errors import PeerError, UserError
 from shoal.node.identity.identity import id_text
 from shoal.node.jobs.job import Job
@@ -36,13 +37,11 @@ SHARED_SETTINGS = frozenset(
         "slow_wait_s",
     }
 )
-# A job's processes reach each other at these names, which only the gateway resolves.
-HOST_SUFFIX = ".job.invalid"
 
 
 def job_address(site: str) -> str:
     """Return the address of a site in the mesh of a job."""
-    return f"{id_text(bytes.fromhex(site))}{HOST_SUFFIX}:1"
+    return f"{id_text(bytes.fromhex(site))}{JOB_HOST_SUFFIX}:1"
 
 
 def draft_of(genesis: Genesis, name: str) -> bytes:

@@ -3,6 +3,7 @@
 import math
 from collections.abc import Iterable, Mapping
 
+from shoal.node.common.addresses import is_job_address
 from shoal.node.telemetry.status_client import MetricReply, StatusReply
 from shoal.training.scores import EXACT_MATCH, MEAN_F1
 
@@ -122,6 +123,8 @@ def advice_to_continue(reply: StatusReply, directory: object = "DIR") -> str:
     else:
         return ""
     more = min(EPOCHS_MAX, math.ceil(2 * epochs))
+    if is_job_address(reply.address):
+        return f"{why} A job cannot be extended, so propose another one with `--epochs {more}`."
     return (
         f"{why} To continue to {more} epochs in total, restart every member with "
         f"`shoal run {directory} --epochs {more} --until-done`."

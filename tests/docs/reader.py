@@ -220,7 +220,8 @@ class Reader:
     def _node_runs(self, line: str, terminal: Terminal) -> None:
         """`shoal run DIRECTORY`: it answers."""
         directory = self.home / line.split()[2]
-        address = load_settings(directory).node.inspect_listen
+        first = directory / "node0" if (directory / "node0").exists() else directory
+        address = load_settings(first).node.inspect_listen
         terminal.until(lambda: status(address) is not None)
 
     def _node_joined(self, line: str, terminal: Terminal) -> None:

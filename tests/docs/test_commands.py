@@ -12,6 +12,7 @@ import pytest
 from typer.main import get_command
 
 from shoal.cli.main import app
+from testing.consortium import write_table
 from tests.docs.blocks import LANGUAGES, PAGES, ROOT, Block, read_blocks, without_comment
 from tests.docs.reader import Reader
 
@@ -64,7 +65,7 @@ UNTYPED = {
     "docs/your-program.md": "needs programs of one's own; tests/integration/test_own_programs.py "
     "and tests/training/client/test_join_training.py have some",
     "docs/tasks.md": "needs a pretrained encoder; tests/training/tasks types these commands",
-    "docs/statistics.md": "needs tables at several sites; tests/analysis computes its analyses",
+    "docs/statistics.md": "needs tables at several sites; tests/integration/test_jobs.py has some",
     "docs/consortium.md": "has a mesh of its own; tests/docs/test_consortium.py types it",
     "docs/follow.md": "tests/integration/test_privacy.py types these commands",
 }
@@ -75,6 +76,9 @@ PROGRAMS = re.compile(r"^\s*(\$ |shoal |make |docker |pip |python )", re.MULTILI
 def reader(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Reader]:
     """Somebody with a machine of their own."""
     somebody = Reader(tmp_path_factory.mktemp("reader"), ELSEWHERE)
+    for index in range(4):
+        table = write_table(somebody.home / f"site{index}.csv", index)
+        table.write_text(table.read_text().replace("a,b,sex,y", "age,weight,sex,died"))
     yield somebody
     somebody.close()
 

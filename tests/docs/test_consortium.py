@@ -72,10 +72,6 @@ class Operators(Reader):
     def _node_joined(self, line: str, terminal: Terminal) -> None:
         terminal.until(lambda: self._role(re.findall(r"--dir (\S+)", line)[0]) == "member")
 
-    def _node_runs(self, line: str, terminal: Terminal) -> None:
-        directory = "trial/node0" if line.endswith("trial") else SITES[0]
-        terminal.until(lambda: bool(self._role(directory)))
-
 
 @pytest.fixture
 def operators(tmp_path: Path) -> Iterator[Operators]:

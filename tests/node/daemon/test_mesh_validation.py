@@ -14,6 +14,7 @@ from shoal.node.daemon import mesh_validation
 from shoal.node.daemon.member_scores import MemberScores, ScoreKey
 from shoal.node.daemon.mesh_validation import recent_drop, shown_checkpoint
 from shoal.node.daemon.model_card import CARD
+from shoal.node.jobs.draft import job_address
 from shoal.node.storage.checkpoint_dirs import best_height
 from shoal.node.telemetry.status_client import STATUSES, StatusReply
 from shoal.node.telemetry.validation_text import advice_to_continue, validation_scope
@@ -194,6 +195,12 @@ def test_the_score_of_an_old_best_checkpoint_is_kept_after_newer_ones():
     for height in (1, 2, 3, 4, 5, 6, 1):
         scores.add_own(ScoreKey(height, True), Score({"loss": 1.0}, count=10))
     assert scores.has(A, ScoreKey(1, True)) and scores.has(A, ScoreKey(6, True))
+
+
+def test_a_job_that_was_too_short_is_proposed_again_and_not_restarted():
+    fields = {"validation": {"loss_drop": 0.1}, "run": {"done": True, "epochs": 3}}
+    advice = advice_to_continue(StatusReply(address=job_address(A.hex()), **fields))
+    assert advice.endswith("propose another one with `--epochs 6`.") and "shoal run" not in advice
 
 
 def test_the_text_says_which_figures_cover_only_this_node():
