@@ -96,7 +96,7 @@ class MeshView:
 
 
 class RoundOrder(NamedTuple):
-    """A member's next round. `is_over` says that the run has no room for it."""
+    """A member's next round. `is_over` says that the run ends before it."""
 
     steps: int
     # This member's batch size, or None to keep it.

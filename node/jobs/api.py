@@ -176,7 +176,7 @@ class Jobs:
         wait: float | None = None,
         **options: Any,
     ) -> Facts:
-        """Propose a model that each site trains with its own program.
+        """Propose a model that each site trains in its own training loop.
 
         `model` and `options` are those of `shoal.create_mesh`. `examples` is for all sites that are
         asked.

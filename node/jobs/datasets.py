@@ -24,7 +24,7 @@ class Dataset(NamedTuple):
     source: str
     # The total privacy budget of all jobs; 0 if jobs need no differential privacy.
     epsilon: float = 0.0
-    # The site's own program for jobs that need one, and its working directory.
+    # The site's user program for jobs that need one, and its working directory.
     command: Sequence[str] = ()
     cwd: str = ""
 

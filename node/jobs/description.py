@@ -167,7 +167,7 @@ def _analysis(site: Site, job: Job) -> Iterator[Line]:
 
 def _model(site: Site, job: Job, genesis: Genesis) -> Iterator[Line]:
     workload, config, mesh = genesis.workload, genesis.model_config, genesis.parameters
-    purpose = workload.task or workload.pipeline or "your own program"
+    purpose = workload.task or workload.pipeline or "a user program"
     architecture = config.get("model_type") or config.get("architectures") or "arrays"
     name = architecture[0] if isinstance(architecture, list) else architecture
     what = f"adapters of {genesis.lora.base}" if genesis.lora else f"{name!s:.60}"
@@ -220,7 +220,7 @@ def _data(site: Site, job: Job, spent: float) -> Iterator[Line]:
     yield from (("data", each) for each in (fit.summary if fit else ()))
     if job.terms.kind == "program":
         by = " ".join(dataset.command) or "a program that you start"
-        yield "data", f"only this site's own program reads it: {by}"
+        yield "data", f"only this site's user program reads it: {by}"
     if job.terms.epsilon:
         limit = policy_for(site.settings.policy, dataset).max_epsilon
         total = f"the dataset's budget is {limit:g}" if limit else "the dataset has no budget"

@@ -35,7 +35,7 @@ async def running(
                 async with asyncio.timeout(STOP_S):
                     await process.wait()
         finally:
-            # This also ends a site's own program.
+            # This also ends a site's user program.
             with suppress(ProcessLookupError, PermissionError):
                 os.killpg(process.pid, signal.SIGKILL)
 

@@ -16,7 +16,7 @@ SHARED_MIN, SHARED_SHARE = 8, 0.1
 
 
 class Fingerprint(NamedTuple):
-    """Where a dataset is, and the sorted hashes of its distinct texts, images and recordings."""
+    """Where a dataset is, and the sorted hashes of its distinct texts, images and audio files."""
 
     location: str
     hashes: NDArray[np.uint64]
