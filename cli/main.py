@@ -312,9 +312,13 @@ async def _watch(address: str, member: Path | None, *, as_json: bool) -> None:
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command line; returns the exit code and never prints a traceback."""
     configure_grpc()
-    # Data and other members supply text that an ASCII locale cannot encode.
-    if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.errors == "strict":
-        sys.stdout.reconfigure(errors="backslashreplace")
+    # Data and other members supply text that the locale may not be able to encode.
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        if sys.stdout.encoding == "ascii":
+            # As Python does by default in the C locale.
+            sys.stdout.reconfigure(encoding="utf-8", errors="surrogateescape")
+        elif sys.stdout.errors == "strict":
+            sys.stdout.reconfigure(errors="backslashreplace")
     words = list(sys.argv[1:] if arguments is None else arguments)
     # `shoal join` needs the arguments to suggest a corrected command.
     return exit_code_of(

@@ -2,6 +2,9 @@
 
 import io
 import json
+import os
+import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -82,6 +85,13 @@ def test_init_summarises_what_is_read_skipped_and_held_out(
     assert "2 conversations" in lines[0] and "in answers" in lines[0]
     assert "left out:" in lines[1] and "and 1 more, see `shoal data`" in lines[1]
     assert "holds out 1 of the conversations" in lines[2]
+
+
+def test_text_is_shown_under_an_ascii_locale(chats: Path) -> None:
+    locale = {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}
+    argv = [sys.executable, "-m", "shoal.node", "data", chats, "--examples", "1"]
+    done = subprocess.run(argv, env=os.environ | locale, capture_output=True, check=True)
+    assert "Yes 🐟" in done.stdout.decode()
 
 
 def test_json_is_valid_under_an_ascii_locale(chats: Path, monkeypatch: pytest.MonkeyPatch) -> None:
