@@ -83,5 +83,6 @@ def no_model_summary(created: CreatedMesh) -> tuple[dict[str, Any], list[str]]:
         f"start:  shoal run {plan.directory if plan.nodes[1:] else first}",
         f"invite: shoal invite {first} --role validator (while it runs)",
         f"jobs:   shoal job propose {first} JOB --dataset NAME, with the options of `shoal init`",
+        f"tables: shoal stats {first} --dataset NAME; `shoal fit` fits a regression",
         f"backup: shoal identity export {first} FILE saves its key; do this for each node",
     ]

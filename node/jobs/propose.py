@@ -36,6 +36,7 @@ from shoal.node.storage.genesis import load_document
 # With a stated minimum, how long the remaining sites may still answer.
 WAIT_S = 30.0
 WAIT_S_MAX = 1e6
+STARTUP_S, RETRY_S = 5.0, 0.2
 
 T = TypeVar("T")
 
@@ -115,7 +116,7 @@ def asking(
         )
     with site.store() as store:
         _require_new(store, site, name)
-    members = ask_daemon(site, JobClient.sites)
+    members = _members(site)
     if site.identity.node_id not in {each.node_id for each in members}:
         raise UserError("this node is not a member of its mesh yet")
     named = {site.identity.node_id, *(_member_named(members, each).node_id for each in sites)}
@@ -130,6 +131,16 @@ def asking(
     if len(asked) > SITES_MAX:
         raise UserError(f"a job can ask at most {SITES_MAX} sites; choose them with --sites")
     return Asking(name, dataset, asked, minimum, None if wait_s is None else float(wait_s), notes)
+
+
+def _members(site: Site) -> Sequence[MemberSite]:
+    # A script may propose a job right after it has started the node.
+    deadline = time.monotonic() + STARTUP_S
+    while time.monotonic() < deadline:
+        with suppress(UnreachableError):
+            return ask_daemon(site, JobClient.sites)
+        time.sleep(RETRY_S)
+    return ask_daemon(site, JobClient.sites)
 
 
 def _require_new(store: Store, site: Site, name: str) -> None:

@@ -3,11 +3,13 @@
 import hashlib
 import json
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 
 import shoal
-from shoal.node.jobs import consent
+from shoal.node.common.errors import UnreachableError
+from shoal.node.jobs import consent, propose
 from shoal.node.jobs.draft import DRAFT, draft_of, facts_of
 from shoal.node.jobs.records import Stop
 from shoal.node.jobs.site import Fit
@@ -152,3 +154,13 @@ def test_the_unit_of_privacy_becomes_part_of_the_source(jobs, tmp_path):
     jobs.add_dataset("table", tmp_path / "table.csv", record="patient")
     (found,) = jobs.datasets()
     assert found["source"].endswith("table.csv?record=patient") and "patient" in found["unit"]
+
+
+def test_a_proposal_waits_for_a_node_that_is_starting_but_not_for_ever(jobs, monkeypatch):
+    answers = Mock(side_effect=[UnreachableError("starting"), ["a member"]])
+    with monkeypatch.context() as patched:
+        patched.setattr(propose, "ask_daemon", answers)
+        assert propose._members(jobs.site) == ["a member"]
+    monkeypatch.setattr(propose, "STARTUP_S", 0.1)
+    with pytest.raises(UnreachableError, match="start it with `shoal run"):
+        jobs.stats(dataset="table")
