@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from shoal.analysis.cells import category_key, literal_key, read_cell, truth
+from shoal.analysis.cells import category_key, literal_key, literal_value, read_cell, truth
 from shoal.analysis.column import Column
 from shoal.analysis.errors import AnalysisError
 from shoal.analysis.levels import OTHER, Levels
@@ -170,7 +170,7 @@ def level_order(found: Categories, names: list[str], reference: str = "") -> lis
     """Sort the levels: the reference, then numbers by size, texts by alphabet, and the rest."""
     keys = found.levels.keys
     if reference and found.levels.is_binary:
-        if 0 not in (truth(reference), read_cell(reference)[0]):
+        if literal_value(reference) != 0:
             raise AnalysisError(f'the reference of "{found.profile.name}" is always 0 or no')
     elif reference and literal_key(reference) not in keys:
         raise AnalysisError(f'the column "{found.profile.name}" has no category "{reference}"')

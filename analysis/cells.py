@@ -74,6 +74,12 @@ def truth(text: str) -> float:
     return _TRUTH.get(text.lower(), math.nan)
 
 
+def literal_value(text: str) -> float:
+    """Return the number that a text stands for, with 1 for yes and 0 for no, or else NaN."""
+    number = read_cell(text)[0]
+    return truth(text) if math.isnan(number) else number
+
+
 def category_key(name: str) -> int:
     """Return a hash below 2**52 that ignores case. Its last byte is the name's length, or 0."""
     lower = name.lower()

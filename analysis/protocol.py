@@ -8,7 +8,6 @@ from collections.abc import Sequence
 
 from shoal.analysis.errors import AnalysisError
 from shoal.analysis.query import SITES_MAX, Steps
-from shoal.analysis.query import Query as Query
 from shoal.analysis.regression import fit
 from shoal.analysis.request import FIT, STATS, Limits, Request
 from shoal.analysis.result import Result

@@ -19,7 +19,7 @@ from shoal.analysis import (
     validation,
 )
 from shoal.analysis.column import Table
-from shoal.analysis.errors import SiteError as SiteError
+from shoal.analysis.errors import SiteError
 from shoal.analysis.query import MAGNITUDE_LIMIT, Integers, Query, integers
 from shoal.analysis.reading import read_table
 from shoal.analysis.request import COX, FIT, STATS, Limits, Request

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 import numpy as np
 
-from shoal.analysis.cells import literal_key, read_cell, truth
+from shoal.analysis.cells import literal_key, literal_value, read_cell
 from shoal.analysis.column import Column, Mask, Table
 from shoal.analysis.errors import SiteError
 from shoal.analysis.fixed_point import VALUE_MAX
@@ -83,7 +83,7 @@ def _column(table: Table, variable: Variable) -> Column:
 
 def _equals(table: Table, name: str, literal: str) -> Mask:
     column, number = table.columns[name], read_cell(literal)[0]
-    meaning = truth(literal) if math.isnan(number) else number
+    meaning = literal_value(literal)
     if meaning in (0, 1) and np.isin(column.values[column.is_present], (0, 1)).all():
         return np.asarray(column.values == meaning)
     if math.isnan(number):

@@ -52,7 +52,7 @@ class Family(StrEnum):
 
 
 def _analyse(
-    directory: Path, kind: str, report: Path | None, as_json: bool, **options: Any
+    directory: Path, kind: str, report: Path | None, as_json: bool, sites: str, **options: Any
 ) -> None:
     # Checked first, since other operators may take days to accept.
     needed = ["scipy"] * (kind != "stats") + ["matplotlib"] * bool(report)
@@ -62,9 +62,7 @@ def _analyse(
         raise UserError(f"--report: the directory {report.parent} does not exist")
     jobs = jobs_of(directory)
     with progress_bar("checking this site's table"):
-        name = jobs.propose_analysis(kind, **options | {"sites": split_names(options["sites"])})[
-            "name"
-        ]
+        name = jobs.propose_analysis(kind, sites=split_names(sites), **options)["name"]
     print(
         f"proposed job {name}; after Ctrl-C, continue with `shoal job wait {directory} {name}`",
         file=sys.stderr,

@@ -5,7 +5,6 @@ import os
 import signal
 import subprocess
 import sys
-import threading
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
@@ -17,18 +16,12 @@ from shoal.cli.exit_codes import exit_code_of
 from shoal.node.common.grpc_environment import configure_grpc
 from shoal.node.common.refusal import kept_in
 from shoal.node.daemon.trainer_process import training_child
+from shoal.node.jobs.processes import when_input_closes
 from shoal.node.jobs.site import OUTCOME_FILE, read_fit
 from shoal.node.settings.node_settings import Settings, load_settings
 from shoal.node.storage.genesis import load_document
 from shoal.training.client.command import running_command
 from shoal.training.process import loading
-
-
-def _stop_with_input() -> None:
-    """Stop when the daemon closes this process's input, or is killed."""
-    while os.read(0, 1):
-        pass
-    os.kill(os.getpid(), signal.SIGTERM)
 
 
 def _program(settings: Settings) -> AbstractContextManager[Any]:
@@ -53,14 +46,14 @@ def _running(command: list[str]) -> Iterator["subprocess.Popen[bytes]"]:
 
 
 def _run(place: Path) -> int:
-    # The process of a daemon that was killed may still be stopping.
+    # The process of a daemon that was killed may still be stopping. The lock lasts until exit.
     fcntl.flock(os.open(place / "genesis", os.O_RDONLY), fcntl.LOCK_EX)
     structlog.contextvars.bind_contextvars(job=place.name)
     with kept_in(place):
         settings = load_settings(place)
         genesis, _ = load_document(place / "genesis")
         with training_child(settings.train) as child:
-            threading.Thread(target=_stop_with_input, daemon=True).start()
+            when_input_closes(lambda: os.kill(os.getpid(), signal.SIGTERM))
             with loading():
                 from shoal.node.daemon.daemon import run
 

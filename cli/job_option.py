@@ -12,6 +12,7 @@ from typing import Annotated, Any
 
 import typer
 
+from shoal.cli.site_jobs import has_jobs
 from shoal.node.common.errors import UserError
 
 # For each command, the argument that names a node. These commands need a model, so in a mesh
@@ -92,8 +93,8 @@ def _with_job(callback: Callable[..., Any], command: str, argument: str) -> Call
 
 def _resolve(given: str | Path, name: str | None, command: str) -> str | Path:
     """Return the directory of the job that a command means, or else `given`."""
-    has_jobs = Path(given, "jobs.db").is_file()
-    if name is None and not (has_jobs and (command in _OF_MODEL or command == "status")):
+    uses_only_job = command in _OF_MODEL or command == "status"
+    if name is None and not (uses_only_job and has_jobs(Path(given))):
         return given
     if not Path(given).is_dir():
         raise UserError(f"--job needs a node directory, but {given or 'none was given'} is not one")

@@ -82,7 +82,7 @@ def jobs_of(directory: Path) -> "Jobs":
 
 
 def split_names(text: str) -> list[str]:
-    """Split the value of --sites."""
+    """Split a list of names at its commas."""
     return [*filter(None, map(str.strip, text.split(",")))]
 
 

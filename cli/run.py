@@ -10,6 +10,7 @@ import typer
 
 from shoal.cli.local_nodes import run_nodes
 from shoal.cli.options import Device, Overrides, UntilDone, parse_overrides
+from shoal.cli.site_jobs import node_of_job
 from shoal.node.common.errors import UserError
 from shoal.node.common.refusal import kept_in
 from shoal.node.settings.node_settings import load_settings, node_directories
@@ -97,10 +98,8 @@ def _run_node(
 
     with kept_in(path.parent if path.is_file() else path):
         loaded = load_settings(path, overrides)
-        if (place := loaded.node.directory).parent.name == "jobs" and (
-            place.parents[1] / "jobs.db"
-        ).is_file():
-            raise UserError(f"{place} is a job, which its node runs: shoal run {place.parents[1]}")
+        if node := node_of_job(place := loaded.node.directory):
+            raise UserError(f"{place} is a job, which its node runs: shoal run {node}")
         with training_child(loaded.train) as child:
             after_fork()
             with loading():

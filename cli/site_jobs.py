@@ -4,10 +4,15 @@ from pathlib import Path
 from typing import Any
 
 
+def has_jobs(directory: Path) -> bool:
+    """Whether this is a node directory that knows of any job."""
+    return (directory / "jobs.db").is_file()
+
+
 def site_jobs(directory: Path) -> list[dict[str, Any]]:
     """Return the jobs as `shoal job list --json` does; raises UserError."""
     # Most nodes have no jobs, and these imports would slow down their status.
-    if not (directory / "jobs.db").is_file():
+    if not has_jobs(directory):
         return []
     from shoal.node.jobs.description import listing
     from shoal.node.jobs.site import Site
@@ -18,4 +23,4 @@ def site_jobs(directory: Path) -> list[dict[str, Any]]:
 def node_of_job(directory: Path) -> Path | None:
     """Return the node directory that a job's directory belongs to, or None for any other path."""
     jobs = directory.resolve().parent
-    return jobs.parent if jobs.name == "jobs" and (jobs.parent / "jobs.db").is_file() else None
+    return jobs.parent if jobs.name == "jobs" and has_jobs(jobs.parent) else None

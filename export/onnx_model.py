@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from shoal.analysis.cells import read_cell, truth
+from shoal.analysis.cells import literal_value, read_cell
 from shoal.analysis.design import Factor
 from shoal.analysis.errors import AnalysisError
 from shoal.analysis.formula import CATEGORICAL, EQUALITIES, POWER, Variable
@@ -116,7 +116,7 @@ class _Graph:
         if variable.column in self.texts and variable.function in ("", CATEGORICAL):
             values, levels = self._places(variable.column, names), [*map(float, range(named))]
         else:
-            values, levels = self._number(variable), [*map(_meaning, names)]
+            values, levels = self._number(variable), [*map(literal_value, names)]
         matches = self._double(self._node("Equal", values, self._constant(levels)))
         is_named = self._node("ReduceSum", matches, self._constant([1]))
         if has_other:
@@ -136,7 +136,7 @@ class _Graph:
             values, literal = self._places(column, (variable.argument,)), 0.0
         else:
             values = self._node("Unsqueeze", column, self._constant([1]))
-            literal = _meaning(variable.argument)
+            literal = literal_value(variable.argument)
         if function in ("", CATEGORICAL):
             return values
         if function in EQUALITIES:
@@ -181,14 +181,8 @@ class _Graph:
         return name
 
 
-def _meaning(text: str) -> float:
-    """Return the number that a literal or a category's name stands for, or NaN."""
-    number = read_cell(text)[0]
-    return truth(text) if math.isnan(number) else number
-
-
 def _needs_text(factor: Factor) -> bool:
     if factor.variable.function in EQUALITIES:
-        return math.isnan(_meaning(factor.variable.argument))
+        return math.isnan(literal_value(factor.variable.argument))
     names = factor.names[: len(factor.levels.keys)] if factor.levels else ()
     return any(math.isnan(read_cell(name)[0]) for name in names)

@@ -79,6 +79,13 @@ def lengthen_time_slices() -> None:
             ctypes.CDLL(None).syscall(call, 0, _SCHED_ATTR.pack(*fields), 0)
 
 
+def take_stdout() -> int:
+    """Return a descriptor for the standard output. Whatever libraries print then goes to stderr."""
+    descriptor = os.dup(1)
+    os.dup2(2, 1)
+    return descriptor
+
+
 def release_memory() -> None:
     """Return freed memory, such as that from loading the model, to the system. Needs glibc."""
     gc.collect()

@@ -54,6 +54,7 @@ def create_without_model(request: MeshRequest, *, dry_run: bool = False) -> Crea
     plan = plan_mesh(
         replace(request, preset=Preset(access=request.preset.access), flags=flags), measured
     )
+    # This validates the settings that were left out of the plan.
     _ = request.settings
     plan = plan._replace(nodes=[it._replace(settings={**it.settings, **own}) for it in plan.nodes])
     return CreatedMesh(plan, None if dry_run else write_mesh(plan, Anchor.zeros(_SCHEMA)))

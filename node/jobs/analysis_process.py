@@ -1,9 +1,10 @@
 """`python -m shoal.node.jobs.analysis_process`: one site's table during one analysis.
 
-The first line of input is an `Order`. For each sum, the process stores its summand and prints
-{"sum": N}; the daemon fetches the other sites' summands and answers with an empty line. The last
-line is {"root": HASH} or {"local": TEXT, "shared": TEXT}. After a restart it repeats all sums from
-the stored summands. It imports little, since a small analysis mostly waits for it to start.
+The first line of input is JSON with a `Plan` and the site's paths. For each sum, the process stores
+its summand and prints {"sum": N}; the daemon fetches the other sites' summands and answers with an
+empty line. The last line is {"root": HASH} or {"local": TEXT, "shared": TEXT}. After a restart it
+repeats all sums from the stored summands. It imports little, since a small analysis mostly waits
+for it to start.
 """
 
 import hashlib
@@ -11,14 +12,14 @@ import json
 import os
 import sys
 from collections.abc import Callable, Mapping, Sequence
+from itertools import count
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import numpy as np
-from numpy.typing import NDArray
-
 from shoal.analysis.errors import AnalysisError, SiteError
+from shoal.analysis.in_process import drive
 from shoal.analysis.protocol import analyse
+from shoal.analysis.query import Integers, Query
 from shoal.analysis.request import Limits, Request
 from shoal.analysis.result_file import RESULT_FILE
 from shoal.analysis.site import Site
@@ -26,6 +27,7 @@ from shoal.node.common.atomic_files import write_durably
 from shoal.node.common.errors import PeerError
 from shoal.node.identity.identity import Identity
 from shoal.node.jobs.summands import SUMS_MAX, Sum, file_name
+from shoal.training.process import take_stdout
 
 CHANGED = "its table has changed since the analysis began; propose the analysis again"
 
@@ -50,23 +52,24 @@ def canonical(content: object) -> bytes:
     return json.dumps(content, sort_keys=True, indent=1).encode() + b"\n"
 
 
-def compute(plan: Plan, place: Path, prepare: Callable[[Sum, Any], None]) -> bytes:
+def compute(plan: Plan, place: Path, prepare: Callable[[Sum, Query], None]) -> bytes:
     """Return the result from the summands in a job's directory, each awaited with `prepare`."""
     request, ids = Request.from_json(dict(plan.request)), [*map(bytes.fromhex, plan.sites)]
-    steps = analyse(request, [*plan.sites.values()], plan.strictest)
+    numbers = count()
+
+    def total(query: Query) -> Integers:
+        if (number := next(numbers)) >= SUMS_MAX:
+            raise AnalysisError(f"the analysis needs more than {SUMS_MAX} sums")
+        this = Sum(bytes.fromhex(plan.start), ids, number, canonical(query.to_json()))
+        prepare(this, query)
+        summands = [(place / file_name(number, it)).read_bytes() for it in range(len(ids))]
+        return this.total(summands, query.length)
+
     try:
-        query = next(steps)
-        for number in range(SUMS_MAX):
-            this = Sum(bytes.fromhex(plan.start), ids, number, canonical(query.to_json()))
-            prepare(this, query)
-            summands = [(place / file_name(number, it)).read_bytes() for it in range(len(ids))]
-            total: NDArray[np.int64] = this.total(summands, query.length)
-            query = steps.send(total)
-    except StopIteration as end:
-        return canonical(end.value.to_json())
+        result = drive(analyse(request, [*plan.sites.values()], plan.strictest), total)
     except PeerError as error:
         raise AnalysisError(str(error).replace(error.reason, plan.sites[error.reason])) from None
-    raise AnalysisError(f"the analysis needs more than {SUMS_MAX} sums")
+    return canonical(result.to_json())
 
 
 def _take_part(order: Mapping[str, Any], tell: Callable[[object], None]) -> str:
@@ -78,7 +81,7 @@ def _take_part(order: Mapping[str, Any], tell: Callable[[object], None]) -> str:
     table.check()
     (place / "sums").mkdir(exist_ok=True)
 
-    def exchange(this: Sum, query: Any) -> None:
+    def exchange(this: Sum, query: Query) -> None:
         summand = this.summand(identity, table.answer(query), is_masked=plan.is_secure)
         path = place / file_name(this.number, own)
         if not path.exists():
@@ -97,9 +100,7 @@ def _take_part(order: Mapping[str, Any], tell: Callable[[object], None]) -> str:
 
 def main() -> None:
     """Take part in the analysis that the first line of input describes."""
-    # Libraries may print too.
-    with os.fdopen(os.dup(1), "w", encoding="ascii") as answers:
-        os.dup2(2, 1)
+    with os.fdopen(take_stdout(), "w", encoding="ascii") as answers:
 
         def tell(message: object) -> None:
             print(json.dumps(message), file=answers, flush=True)

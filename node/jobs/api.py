@@ -13,7 +13,7 @@ from shoal.node.common.errors import UserError
 from shoal.node.common.grpc_environment import configure_grpc
 from shoal.node.jobs import analyses, consent
 from shoal.node.jobs.datasets import new_dataset, read_datasets, set_dataset
-from shoal.node.jobs.description import OVER, described, facts_of, listing
+from shoal.node.jobs.description import described, facts_of, listing
 from shoal.node.jobs.draft import DRAFT
 from shoal.node.jobs.job import Job
 from shoal.node.jobs.propose import (
@@ -28,6 +28,7 @@ from shoal.node.jobs.records import REASON_MAX, Decline, Start, Stop
 from shoal.node.jobs.site import Fit, Site, keep_fit
 from shoal.node.membership.join import MissingOptionsError
 from shoal.node.settings.hub import base_setting
+from shoal.node.telemetry.job_view import has_ended
 
 if TYPE_CHECKING:
     from shoal.analysis.result import Result
@@ -89,7 +90,7 @@ class Jobs:
     def list(self) -> Listing:
         """Return the jobs, oldest first."""
         jobs = listing(self.site)
-        if any(each["state"] not in OVER for each in jobs):
+        if not all(map(has_ended, jobs)):
             self._note_stopped_daemon()
         return jobs
 
@@ -324,8 +325,8 @@ class Jobs:
     def stop(self, job: str, reason: str = "") -> Facts:
         """End a job: at all sites if this node proposed it, and otherwise only here."""
         found = self.site.job(job)
-        if self._facts(found)["state"] in OVER:
-            return self._facts(found)
+        if has_ended(facts := self._facts(found)):
+            return facts
         if found.proposal.author != self.site.id:
             return self.decline(job, reason)
         with self.site.store(writes=True) as store:
@@ -345,7 +346,7 @@ class Jobs:
         found, is_checked = self.site.job(job), False
         while (facts := self._facts(found))["state"] not in (until, "finished"):
             state = ": ".join(filter(None, (facts["state"], facts["detail"])))
-            if facts["state"] in OVER:
+            if has_ended(facts):
                 raise UserError(f"job {found.name} has {state}", 1)
             if time.monotonic() > deadline:
                 raise UserError(f"after {timeout:g} s, job {found.name} is still {state}", 1)
@@ -360,7 +361,7 @@ class Jobs:
         """Delete the files of a job that has ended. Its records and spent budget remain."""
         found = self.site.job(job)
         is_running = self.site.id in found.participants and self.site.id not in found.ends
-        if is_running or self._facts(found)["state"] not in OVER:
+        if is_running or not has_ended(self._facts(found)):
             raise UserError(f"job {found.name} has not ended; stop it first, with `shoal job stop`")
         place = self.site.place(found)
         # The draft is small, and `show` needs it.

@@ -9,7 +9,7 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any
 
-from shoal.analysis.errors import AnalysisError
+from shoal.analysis.errors import AnalysisError, SiteError
 from shoal.analysis.request import Limits, Request
 from shoal.node.common.errors import UserError
 from shoal.node.common.memory import needed_bytes, require_memory
@@ -182,7 +182,6 @@ def _check_model(place: Path, genesis: Genesis, dataset: Dataset, chosen: dict[s
 
 def check_table(site: Site, request: Request, dataset: Dataset) -> Fit:
     """Read a site's table as an analysis would."""
-    from shoal.analysis.errors import SiteError
     from shoal.analysis.site import Site as Table
 
     try:

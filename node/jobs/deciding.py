@@ -7,28 +7,20 @@ input holds the daemon's settings. The output says why the job was not accepted.
 import json
 import os
 import sys
-import threading
 
 from shoal.node.jobs.consent import decide
+from shoal.node.jobs.processes import when_input_closes
 from shoal.node.jobs.site import Site
 from shoal.node.settings.node_settings import Settings
-from shoal.training.process import limit_threads
-
-
-def _end_with_input() -> None:
-    while os.read(0, 1):
-        pass
-    os._exit(1)
+from shoal.training.process import limit_threads, take_stdout
 
 
 def main() -> None:
     """Decide, and print the reason for not accepting."""
     site = Site.of(Settings(**json.loads(sys.stdin.buffer.readline())))
-    threading.Thread(target=_end_with_input, daemon=True).start()
+    when_input_closes(lambda: os._exit(1))
     limit_threads(site.settings.train.threads)
-    # Libraries may print too.
-    with os.fdopen(os.dup(1), "w", encoding="utf-8", errors="replace") as answer:
-        os.dup2(2, 1)
+    with os.fdopen(take_stdout(), "w", encoding="utf-8", errors="replace") as answer:
         answer.write(decide(site, site.job(sys.argv[1])))
     # Unloading PyTorch would take another second.
     os._exit(0)

@@ -24,7 +24,6 @@ from shoal.node.storage.genesis import Genesis
 from shoal.training.task_name import CONFIG_KEY
 
 LISTED_MAX, LABELS_SHOWN = 1000, 12
-OVER = ("finished", "failed", "stopped")
 TO_SITES = "its sites see"
 Line = tuple[str, str]
 

@@ -4,8 +4,9 @@ import asyncio
 import os
 import signal
 import sys
+import threading
 from asyncio.subprocess import PIPE, Process
-from collections.abc import AsyncIterator, Awaitable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any
@@ -38,6 +39,17 @@ async def running(
             # This also ends a site's user program.
             with suppress(ProcessLookupError, PermissionError):
                 os.killpg(process.pid, signal.SIGKILL)
+
+
+def when_input_closes(action: Callable[[], object]) -> None:
+    """In such a process, act when the daemon closes its input or is killed."""
+
+    def wait() -> None:
+        while os.read(0, 1):
+            pass
+        action()
+
+    threading.Thread(target=wait, daemon=True).start()
 
 
 async def first_of(*work: Awaitable[Any]) -> Any:

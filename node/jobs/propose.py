@@ -18,7 +18,7 @@ from shoal.node.common.atomic_files import settle, write_durably
 from shoal.node.common.errors import UnreachableError, UserError
 from shoal.node.common.memory import needed_bytes
 from shoal.node.jobs.consent import acceptance, check_table, require_budget, require_permitted
-from shoal.node.jobs.datasets import Dataset, require_name
+from shoal.node.jobs.datasets import require_name
 from shoal.node.jobs.draft import DRAFT, SHARED_SETTINGS, TOKENIZER_BYTES_MAX, draft_of, facts_of
 from shoal.node.jobs.job import Job
 from shoal.node.jobs.records import SITES_MAX, Propose
@@ -206,7 +206,7 @@ def propose_model(
 def propose_analysis(site: Site, ask: Asking, request: Request, *, is_secure: bool) -> Job:
     """Propose an analysis of a table, after checking this site's own."""
     terms = ask.terms(kind="analysis", is_secure=is_secure, analysis=request.to_json())
-    dataset: Dataset = require_permitted(site, terms, None)
+    dataset = require_permitted(site, terms, None)
     fit = check_table(site, request, dataset)
     with staging(site) as directory:
         return _publish(site, terms, directory / "job", fit)

@@ -153,10 +153,8 @@ class Store:
 
     def _add_job(self, record: Record[Body], terms: Propose) -> None:
         is_model = terms.kind != "analysis"
-        if record.author not in terms.sites or (bool(terms.draft), not terms.analysis) != (
-            is_model,
-            is_model,
-        ):
+        describes_its_work = bool(terms.draft) == is_model and bool(terms.analysis) != is_model
+        if record.author not in terms.sites or not describes_its_work:
             raise Refused("the proposal is incomplete")
         self.require_capacity(record.author)
         # Two members may choose one name at the same time. No proposed name contains a dot.

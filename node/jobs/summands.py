@@ -11,12 +11,13 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from shoal.analysis.query import LENGTH_MAX
 from shoal.gossip.masking.ciphers import derived_key, key_stream
 from shoal.node.common.errors import PeerError
 from shoal.node.identity.identity import SIGNATURE_BYTES, Identity, verify
 
 DOMAIN, MASK_DOMAIN = b"SHOAL-SUMMAND\x01", b"SHOAL-SUMMAND-MASK\x01"
-VALUES_MAX, SUMS_MAX = 1 << 19, 1000
+VALUES_MAX, SUMS_MAX = LENGTH_MAX, 1000
 BYTES_MAX = SIGNATURE_BYTES + 8 * VALUES_MAX
 
 

@@ -80,6 +80,7 @@ def _agreement(entries: Sequence[Mapping[str, str]]) -> Agreement:
     if not len(sites) == len(start["body"]["accepted"]) >= proposal["body"]["minimum"]:
         raise Refused("job-acceptances", "the job started without the acceptances that it needs")
     found = Agreement(proposal, sorted(accepted, key=lambda each: each["author"]), records)
+    # A record that lacks a field must fail here, where the caller reports it as malformed.
     found.lines()
     return found
 

@@ -21,6 +21,7 @@ from typing import Any, NoReturn, Protocol, Self, TypeVar
 
 from shoal.training.errors import FallbackWarning, TrainingError, is_out_of_memory
 from shoal.training.optim.schedule import Schedule
+from shoal.training.process import take_stdout
 from shoal.training.rounds import RoundOrder, RoundReport
 from shoal.training.scores import Score
 from shoal.training.worker.shared_vectors import DELTA_OUT, EVALUATE_IN, WEIGHTS_IN, SharedVectors
@@ -111,9 +112,7 @@ class Outbox:
     @classmethod
     def on_stdout(cls) -> Self:
         """Take over this process's stdout; other output goes to stderr."""
-        outbox = cls(os.dup(1))
-        os.dup2(2, 1)
-        return outbox
+        return cls(take_stdout())
 
     def send(self, event: str, **values: Any) -> None:
         """Send one event. If the node is gone, the end of its commands stops the sender."""
