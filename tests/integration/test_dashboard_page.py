@@ -285,6 +285,8 @@ def test_the_jobs_of_a_mesh_are_listed_compared_and_inspected(
         expect(results.locator("h2")).to_have_text("Results on table", timeout=120_000)
         expect(results.locator("tbody tr")).to_contain_text("node0, node1", timeout=120_000)
         expect(results.locator("figure .legend li")).to_contain_text("first")
+        # The metrics appear just before the daemon signs the end of the job.
+        sites.reach("first", "finished", 0)
         for index in range(3):
             sites.kill(index)
         expect(page.locator("#line")).to_have_text("no node answers", timeout=60_000)
