@@ -17,7 +17,7 @@ from shoal.node.common.grpc_environment import configure_grpc
 from shoal.node.common.refusal import kept_in
 from shoal.node.daemon.trainer_process import training_child
 from shoal.node.jobs.processes import when_input_closes
-from shoal.node.jobs.site import OUTCOME_FILE, read_fit
+from shoal.node.jobs.site import OUTCOME_FILE, read_data_check
 from shoal.node.settings.node_settings import Settings, load_settings
 from shoal.node.storage.genesis import load_document
 from shoal.training.client.command import running_command
@@ -27,12 +27,12 @@ from shoal.training.process import loading
 def _program(settings: Settings) -> AbstractContextManager[Any]:
     """Run the command that the site has registered with its dataset, if the job needs one."""
     place, train = settings.node.directory, settings.train
-    fit = read_fit(place)
-    if not (fit and fit.dataset.command and train.program and train.enabled):
+    checked = read_data_check(place)
+    if not (checked and checked.dataset.command and train.program and train.enabled):
         return nullcontext()
-    values = {"{node}": str(place), "{data}": fit.dataset.source, "{job}": place.name}
-    command = [values.get(each, each) for each in fit.dataset.command]
-    os.chdir(fit.dataset.cwd)
+    values = {"{node}": str(place), "{data}": checked.dataset.source, "{job}": place.name}
+    command = [values.get(each, each) for each in checked.dataset.command]
+    os.chdir(checked.dataset.cwd)
     return running_command(place, command) if "{weights}" in command else _running(command)
 
 

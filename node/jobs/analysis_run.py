@@ -16,7 +16,7 @@ from shoal.node.jobs.files import download
 from shoal.node.jobs.job import Job
 from shoal.node.jobs.processes import running
 from shoal.node.jobs.records import REASON_MAX, End
-from shoal.node.jobs.site import Fit
+from shoal.node.jobs.site import DataCheck
 from shoal.node.jobs.summands import BYTES_MAX, file_name
 from shoal.node.verify.agreement import CERTIFICATE
 
@@ -53,7 +53,7 @@ def plan_of(job: Job) -> dict[str, Any]:
     }
 
 
-async def run(board: Board, job: Job, fit: Fit) -> str:
+async def run(board: Board, job: Job, checked: DataCheck) -> str:
     """Return the hash of the result; raises UserError."""
     site = board.site
     require_current_policy(site, job)
@@ -62,7 +62,7 @@ async def run(board: Board, job: Job, fit: Fit) -> str:
         "plan": plan,
         "place": str(site.place(job)),
         "key": str(site.directory / "identity.key"),
-        "source": fit.dataset.source,
+        "source": checked.dataset.source,
     }
     await board.note(job, "running")
     for _ in range(ATTEMPTS):

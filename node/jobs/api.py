@@ -25,7 +25,7 @@ from shoal.node.jobs.propose import (
     wake_daemon,
 )
 from shoal.node.jobs.records import REASON_MAX, Decline, Start, Stop
-from shoal.node.jobs.site import Fit, Site, keep_fit
+from shoal.node.jobs.site import DataCheck, Site, keep_data_check
 from shoal.node.membership.join import MissingOptionsError
 from shoal.node.settings.hub import base_setting
 from shoal.node.telemetry.job_view import has_ended
@@ -145,12 +145,13 @@ class Jobs:
         with staging(self.site) as directory:
             created = create_mesh(self.own_request(ask, replace(request, directory=directory)))
             facts = summary_facts(created)
-            fit = Fit(
+            checked = DataCheck(
                 self.site.dataset(ask.dataset), facts["data"], memory_bytes=facts["memory_bytes"]
             )
             given = {**request.preset.settings, **request.flags}
             return self._facts(
-                propose_model(self.site, ask, directory / "node0", fit, given, request.model), True
+                propose_model(self.site, ask, directory / "node0", checked, given, request.model),
+                True,
             )
 
     def own_request(self, ask: Asking, request: "MeshRequest") -> "MeshRequest":
@@ -194,8 +195,8 @@ class Jobs:
                 (node,) = create_mesh(directory, model, **options)
             except ValueError as error:
                 raise UserError(str(error)) from None
-            fit = Fit(self.site.dataset(dataset))
-            return self._facts(propose_model(self.site, ask, node, fit, {}, model), True)
+            checked = DataCheck(self.site.dataset(dataset))
+            return self._facts(propose_model(self.site, ask, node, checked, {}, model), True)
 
     def propose_analysis(
         self,
@@ -257,10 +258,10 @@ class Jobs:
         """
         found = self.site.job(job)
         consent.require_open(self.site, found)
-        fit = self._fit(found, **options)
+        checked = self._check_data(found, **options)
         if found.decision(self.site.id) != "accepted":
-            keep_fit(self.site.place(found), fit)
-        return self._facts(found, True) | {"data": fit.summary}
+            keep_data_check(self.site.place(found), checked)
+        return self._facts(found, True) | {"data": checked.summary}
 
     def accept(
         self,
@@ -279,19 +280,21 @@ class Jobs:
         found = self.site.job(job)
         if found.decision(self.site.id) != "accepted":
             consent.require_open(self.site, found)
-            fit = self._fit(found, base=base, task=task, strategy=strategy, settings=settings)
-            consent.accept(self.site, found, fit)
-        fit_now = self.site.fit(found)
-        return self._changed(found) | {"data": fit_now.summary if fit_now else ()}
+            checked = self._check_data(
+                found, base=base, task=task, strategy=strategy, settings=settings
+            )
+            consent.accept(self.site, found, checked)
+        stored = self.site.data_check(found)
+        return self._changed(found) | {"data": stored.summary if stored else ()}
 
-    def _fit(
+    def _check_data(
         self,
         job: Job,
         base: str | Path | None = None,
         task: str | None = None,
         strategy: str | None = None,
         settings: Mapping[str, object] | None = None,
-    ) -> Fit:
+    ) -> DataCheck:
         settings = settings or {}
         if other := sorted(n for n in settings if not n.startswith("train.") or n == "train.data"):
             raise UserError(f"--set {other[0]}: a job takes this from the node or from its dataset")

@@ -17,7 +17,7 @@ from shoal.node.jobs.datasets import Dataset
 from shoal.node.jobs.draft import TOKENIZER, read_draft, require_arrived
 from shoal.node.jobs.job import ACCEPTED, NOT_ASKED, Job
 from shoal.node.jobs.records import REASON_MAX, Accept, Decline, Propose
-from shoal.node.jobs.site import Fit, Site, keep_fit
+from shoal.node.jobs.site import DataCheck, Site, keep_data_check
 from shoal.node.jobs.store import Store
 from shoal.node.membership.join import (
     MissingOptionsError,
@@ -137,7 +137,7 @@ def require_open(site: Site, job: Job) -> None:
         raise UserError(f"job {job.name} has already {'stopped' if job.stop else 'started'}")
 
 
-def check_data(site: Site, job: Job, options: Mapping[str, object]) -> Fit:
+def check_data(site: Site, job: Job, options: Mapping[str, object]) -> DataCheck:
     """Read the site's data as the job would. `options` are the operator's [train] settings.
 
     Raises MissingOptionsError if the job needs a model or code that the operator has not allowed.
@@ -170,17 +170,21 @@ def _allowed_base(allowed: Iterable[str], name: str) -> str:
     return ""
 
 
-def _check_model(place: Path, genesis: Genesis, dataset: Dataset, chosen: dict[str, Any]) -> Fit:
+def _check_model(
+    place: Path, genesis: Genesis, dataset: Dataset, chosen: dict[str, Any]
+) -> DataCheck:
     parameters = genesis.schema.weights.layout.total
     require_memory(parameters)
     if genesis.lora and not chosen["train.program"]:
         require_base(genesis.lora, chosen["train.base"])
     found = suggestion(genesis, train_settings(chosen), place, with_data=True)
     memory = needed_bytes(parameters) + found.step_bytes
-    return Fit(dataset, found.summary, found.size or SHARD_TOKENS, chosen | found.dotted, memory)
+    return DataCheck(
+        dataset, found.summary, found.size or SHARD_TOKENS, chosen | found.dotted, memory
+    )
 
 
-def check_table(site: Site, request: Request, dataset: Dataset) -> Fit:
+def check_table(site: Site, request: Request, dataset: Dataset) -> DataCheck:
     """Read a site's table as an analysis would."""
     from shoal.analysis.site import Site as Table
 
@@ -188,20 +192,20 @@ def check_table(site: Site, request: Request, dataset: Dataset) -> Fit:
         Table(dataset.source, request, limits_of(site.settings.policy), 0, 1).check()
     except SiteError as error:
         raise Unacceptable(error.local, error.shared) from None
-    return Fit(dataset, ["the table has the columns and the rows that the analysis needs"])
+    return DataCheck(dataset, ["the table has the columns and the rows that the analysis needs"])
 
 
-def acceptance(site: Site, terms: Propose, fit: Fit) -> Accept:
+def acceptance(site: Site, terms: Propose, checked: DataCheck) -> Accept:
     """Return this site's acceptance of a job."""
     policy, is_analysis = site.settings.policy, terms.kind == "analysis"
     return Accept(
         minimum=policy.min_members,
-        size=0 if terms.size or is_analysis else fit.size,
+        size=0 if terms.size or is_analysis else checked.size,
         limits=limits_of(policy).to_json() if is_analysis else None,
     )
 
 
-def accept(site: Site, job: Job, fit: Fit, *, unless_decided: bool = False) -> None:
+def accept(site: Site, job: Job, checked: DataCheck, *, unless_decided: bool = False) -> None:
     """Agree to a job whose data has been checked. Repeating this changes nothing."""
     # One transaction, so that two jobs cannot both take the rest of a budget.
     with site.store(writes=True) as store:
@@ -210,8 +214,8 @@ def accept(site: Site, job: Job, fit: Fit, *, unless_decided: bool = False) -> N
             return
         require_open(site, job)
         require_budget(store, site, job.terms, job.id)
-        keep_fit(site.place(job), fit)
-        site.say(store, job, acceptance(site, job.terms, fit))
+        keep_data_check(site.place(job), checked)
+        site.say(store, job, acceptance(site, job.terms, checked))
 
 
 def decline(site: Site, job: Job, refusal: Decline, *, unless_decided: bool = False) -> None:

@@ -198,9 +198,9 @@ def _model(site: Site, job: Job, genesis: Genesis) -> Iterator[Line]:
     disclosed = Disclosed(genesis.privacy, share_metrics=site.settings.policy.share_metrics)
     yield from ((TO_SITES, f"{it.name}: {it.details.replace('`', '')}") for it in disclosed.entries)
     yield from (("all members see", each) for each in JOB_DISCLOSURES)
-    fit, least = site.fit(job), needed_bytes(genesis.schema.weights.layout.total)
-    if fit and fit.memory_bytes:
-        yield "memory", f"about {gib(fit.memory_bytes)}"
+    checked, least = site.data_check(job), needed_bytes(genesis.schema.weights.layout.total)
+    if checked and checked.memory_bytes:
+        yield "memory", f"about {gib(checked.memory_bytes)}"
     else:
         yield "memory", f"at least {gib(least)}{', and the base model' * bool(genesis.lora)}"
 
@@ -210,13 +210,13 @@ def _assignments(values: Mapping[str, object]) -> str:
 
 
 def _data(site: Site, job: Job, spent: float) -> Iterator[Line]:
-    name, fit = job.terms.dataset, site.fit(job)
-    dataset = fit.dataset if fit else read_datasets(site.directory).get(name)
+    name, checked = job.terms.dataset, site.data_check(job)
+    dataset = checked.dataset if checked else read_datasets(site.directory).get(name)
     if dataset is None:
         yield "data", f"dataset {name}, which this site has not registered"
         return
     yield "data", f"dataset {name}, which is {dataset.source}; a record is {dataset.unit}"
-    yield from (("data", each) for each in (fit.summary if fit else ()))
+    yield from (("data", each) for each in (checked.summary if checked else ()))
     if job.terms.kind == "program":
         by = " ".join(dataset.command) or "a program that you start"
         yield "data", f"only this site's user program reads it: {by}"
@@ -284,7 +284,7 @@ def _next_step(site: Site, job: Job, state: str) -> Iterator[Line]:
     except UserError as error:
         yield "next", f"this site cannot accept: {error}"
     else:
-        if site.fit(job) is None:
+        if site.data_check(job) is None:
             yield (
                 "next",
                 f"`shoal job check {where}` tests whether the data fits, and sends nothing",

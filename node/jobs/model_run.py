@@ -22,7 +22,7 @@ from shoal.node.jobs.files import fetch_weights
 from shoal.node.jobs.gateway import gateway
 from shoal.node.jobs.job import Job
 from shoal.node.jobs.processes import first_of, running
-from shoal.node.jobs.site import OUTCOME_FILE, Fit, Site
+from shoal.node.jobs.site import OUTCOME_FILE, DataCheck, Site
 from shoal.node.membership.governance import offer
 from shoal.node.membership.membership import approval
 from shoal.node.settings.node_settings import OFF, write_settings
@@ -46,12 +46,14 @@ _INHERITED: Mapping[str, Any] = {
 }
 
 
-def job_settings(site: Site, job: Job, fit: Fit, listen: str, proxy: str) -> dict[str, Any]:
+def job_settings(
+    site: Site, job: Job, checked: DataCheck, listen: str, proxy: str
+) -> dict[str, Any]:
     """Return a job's node.toml. It is written at each start, so the site's policy is current."""
     settings = site.settings
     inherited = flatten(settings.model_dump(include=dict(_INHERITED), exclude_unset=True))
-    policy = policy_for(settings.policy, fit.dataset).model_dump(exclude_defaults=True)
-    chosen = {name: value for name, value in fit.settings.items() if value not in (None, "")}
+    policy = policy_for(settings.policy, checked.dataset).model_dump(exclude_defaults=True)
+    chosen = {name: value for name, value in checked.settings.items() if value not in (None, "")}
     return {
         **inherited,
         **chosen,
@@ -78,8 +80,8 @@ def last_checkpoint(place: Path) -> tuple[int, str | None]:
 class ModelRun:
     """One site's process for one job. Methods raise UserError if the job cannot run here."""
 
-    def __init__(self, board: Board, job: Job, fit: Fit) -> None:
-        self._board, self._job, self._fit = board, job, fit
+    def __init__(self, board: Board, job: Job, checked: DataCheck) -> None:
+        self._board, self._job, self._checked = board, job, checked
         self._place = board.site.place(job)
         # Where the process accepts other sites, while it runs.
         self.listen = ""
@@ -113,16 +115,16 @@ class ModelRun:
             (place / "identity.key").symlink_to("../../identity.key")
 
     async def _run_process(self, overrides: Mapping[str, object]) -> int:
-        board, job, place, fit = self._board, self._job, self._place, self._fit
+        board, job, place, checked = self._board, self._job, self._place, self._checked
         listen = f"127.0.0.1:{free_ports(1)[0]}"
         async with gateway(board, job) as proxy:
-            values = job_settings(board.site, job, fit, listen, proxy) | dict(overrides)
+            values = job_settings(board.site, job, checked, listen, proxy) | dict(overrides)
             await aside(partial(write_settings, place, values), None)
             async with running("shoal.cli.job_node", place) as process:
                 self.listen = listen
                 try:
                     if not overrides:
-                        is_manual = job.terms.kind == "program" and not fit.dataset.command
+                        is_manual = job.terms.kind == "program" and not checked.dataset.command
                         hint = f'your program trains it with shoal.join_training("{place}")'
                         await board.note(job, "running", hint if is_manual else "")
                     code: int = await first_of(process.wait(), self._expel_dropouts())

@@ -22,7 +22,7 @@ from shoal.node.jobs.datasets import require_name
 from shoal.node.jobs.draft import DRAFT, SHARED_SETTINGS, TOKENIZER_BYTES_MAX, draft_of, facts_of
 from shoal.node.jobs.job import Job
 from shoal.node.jobs.records import SITES_MAX, Propose
-from shoal.node.jobs.site import JOBS, Fit, Site, keep_fit
+from shoal.node.jobs.site import JOBS, DataCheck, Site, keep_data_check
 from shoal.node.jobs.store import Store
 from shoal.node.network.channels import own_channel
 from shoal.node.network.job_service import JobClient, MemberSite
@@ -170,7 +170,7 @@ def staging(site: Site) -> Iterator[Path]:
 
 
 def propose_model(
-    site: Site, ask: Asking, node: Path, fit: Fit, given: Mapping[str, Any], model: object
+    site: Site, ask: Asking, node: Path, checked: DataCheck, given: Mapping[str, Any], model: object
 ) -> Job:
     """Propose the model of a one-node mesh that was created in `staging`.
 
@@ -197,9 +197,9 @@ def propose_model(
     for each in (CONFIG_NAME, "identity.key", "genesis/genesis.json"):
         (node / each).unlink()
     write_durably(node / DRAFT, draft)
-    memory = fit.memory_bytes or needed_bytes(genesis.schema.weights.layout.total)
+    memory = checked.memory_bytes or needed_bytes(genesis.schema.weights.layout.total)
     return _publish(
-        site, terms, node, fit._replace(size=size, settings=settings, memory_bytes=memory)
+        site, terms, node, checked._replace(size=size, settings=settings, memory_bytes=memory)
     )
 
 
@@ -207,20 +207,20 @@ def propose_analysis(site: Site, ask: Asking, request: Request, *, is_secure: bo
     """Propose an analysis of a table, after checking this site's own."""
     terms = ask.terms(kind="analysis", is_secure=is_secure, analysis=request.to_json())
     dataset = require_permitted(site, terms, None)
-    fit = check_table(site, request, dataset)
+    checked = check_table(site, request, dataset)
     with staging(site) as directory:
-        return _publish(site, terms, directory / "job", fit)
+        return _publish(site, terms, directory / "job", checked)
 
 
-def _publish(site: Site, terms: Propose, files: Path, fit: Fit) -> Job:
+def _publish(site: Site, terms: Propose, files: Path, checked: DataCheck) -> Job:
     """Store a proposal with its files and this site's acceptance, all or nothing."""
-    keep_fit(files, fit)
+    keep_data_check(files, checked)
     with site.store(writes=True) as store:
         _require_new(store, site, terms.name)
         require_budget(store, site, terms)
         proposal = site.say(store, None, terms)
         job = Job(terms.name, [proposal])
-        site.say(store, job, acceptance(site, terms, fit))
+        site.say(store, job, acceptance(site, terms, checked))
         # A proposal that was interrupted may have left its files.
         shutil.rmtree(site.place(job), ignore_errors=True)
         settle(files, site.place(job))

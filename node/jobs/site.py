@@ -19,14 +19,14 @@ from shoal.node.settings.node_settings import Settings, load_settings
 from shoal.node.storage.genesis import load_document
 
 JOBS = "jobs"
-FIT_FILE = "site.json"
+DATA_CHECK_FILE = "site.json"
 # Why a job failed here. Other sites never learn that.
 FAILURE_FILE = "failure.txt"
 # The summary and the metrics of a finished run, which its process writes last.
 OUTCOME_FILE = "outcome.json"
 
 
-class Fit(NamedTuple):
+class DataCheck(NamedTuple):
     """What a site found when it checked its data against a job, and how it would run the job."""
 
     dataset: Dataset
@@ -114,26 +114,26 @@ class Site:
         store.add(record)
         return record
 
-    def fit(self, job: Job) -> Fit | None:
+    def data_check(self, job: Job) -> DataCheck | None:
         """Return the result of the latest successful check of this site's data."""
-        return read_fit(self.place(job))
+        return read_data_check(self.place(job))
 
 
-def read_fit(place: Path) -> Fit | None:
-    """Return what `keep_fit` has stored."""
+def read_data_check(place: Path) -> DataCheck | None:
+    """Return what `keep_data_check` has stored."""
     try:
-        content = json.loads((place / FIT_FILE).read_bytes())
+        content = json.loads((place / DATA_CHECK_FILE).read_bytes())
     except (FileNotFoundError, ValueError):
         return None
-    return Fit(**content | {"dataset": Dataset(**content["dataset"])})
+    return DataCheck(**content | {"dataset": Dataset(**content["dataset"])})
 
 
-def keep_fit(place: Path, fit: Fit) -> None:
+def keep_data_check(place: Path, checked: DataCheck) -> None:
     """Store the result of a check in a job's directory."""
     place.mkdir(parents=True, exist_ok=True)
-    content = fit._asdict() | {"dataset": fit.dataset._asdict()}
+    content = checked._asdict() | {"dataset": checked.dataset._asdict()}
     with locked(place):
-        write_durably(place / FIT_FILE, json.dumps(content, indent=1).encode(), private=True)
+        write_durably(place / DATA_CHECK_FILE, json.dumps(content, indent=1).encode(), private=True)
 
 
 def keep_outcome(place: Path, summary: Sequence[str], validation: Mapping[str, Any]) -> None:

@@ -200,11 +200,11 @@ class Supervisor:
 
     async def _run(self, job: Job) -> End:
         board = self.board
-        if (fit := board.site.fit(job)) is None:
+        if (checked := board.site.data_check(job)) is None:
             raise UserError(f"the files of job {job.name} are missing from {board.site.place(job)}")
         if job.terms.kind == "analysis":
-            return End(outcome="finished", root=await analysis_run.run(board, job, fit))
-        self._runs[job.id] = ModelRun(board, job, fit)
+            return End(outcome="finished", root=await analysis_run.run(board, job, checked))
+        self._runs[job.id] = ModelRun(board, job, checked)
         try:
             await self._runs[job.id].train()
         finally:
@@ -214,8 +214,8 @@ class Supervisor:
     async def _serve_late_sites(self, group: asyncio.TaskGroup) -> None:
         while True:
             job = await self._late.get()
-            if job.id not in self._runs and (fit := self.board.site.fit(job)):
-                self._runs[job.id] = ModelRun(self.board, job, fit)
+            if job.id not in self._runs and (checked := self.board.site.data_check(job)):
+                self._runs[job.id] = ModelRun(self.board, job, checked)
                 group.create_task(self._serve_late(job))
 
     async def _serve_late(self, job: Job) -> None:

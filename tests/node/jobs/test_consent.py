@@ -12,7 +12,7 @@ from shoal.node.common.errors import UnreachableError
 from shoal.node.jobs import consent, propose
 from shoal.node.jobs.draft import DRAFT, draft_of, facts_of
 from shoal.node.jobs.records import Stop
-from shoal.node.jobs.site import Fit
+from shoal.node.jobs.site import DataCheck
 from shoal.node.storage.genesis import document_bytes, load_document
 from testing.consortium import write_table
 from tests.node.jobs.made_up import IDS, lone_site, proposal, record
@@ -115,18 +115,18 @@ def test_only_an_allowed_base_model_is_used(monkeypatch, allowed, name, expected
 
 def test_budgets_add_up_and_a_job_that_never_starts_returns_its_share(jobs, tmp_path):
     jobs.add_dataset("table", tmp_path / "table.csv", epsilon=0.3)
-    site, fit = jobs.site, Fit(jobs.site.dataset("table"), size=1)
+    site, checked = jobs.site, DataCheck(jobs.site.dataset("table"), size=1)
     *first, last = (receive(jobs, f"job{n}", epsilon=0.1) for n in range(4))
     for job in (*first, *first):
-        consent.accept(site, job, fit)
+        consent.accept(site, job, checked)
     with pytest.raises(shoal.UserError, match=r"exceed its budget of 0\.3"):
-        consent.accept(site, last, fit)
+        consent.accept(site, last, checked)
     jobs.remove_dataset("table")
     jobs.add_dataset("table", tmp_path / "table.csv", epsilon=0.3)
     assert jobs.datasets()[0]["spent"] == pytest.approx(0.3)
     with site.store(writes=True) as store:
         store.add(record(0, Stop(), first[0].id, 99))
-    consent.accept(site, last, fit)
+    consent.accept(site, last, checked)
 
 
 def test_the_description_reads_no_data_and_shows_text_as_text(jobs, tmp_path):
