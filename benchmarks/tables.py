@@ -1,6 +1,6 @@
 """Compare analyses over several sites with the same analyses of the pooled rows.
 
-    python -m benchmarks.tables DATA [--rows 1000 100000 1000000]
+    python -m benchmarks.tables DATA
 
 DATA is a directory with these public datasets:
 
@@ -15,11 +15,8 @@ so real nodes can take its place.
 
 import argparse
 import json
-import subprocess
-import sys
 import tempfile
 from collections.abc import Callable, Mapping
-from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -30,6 +27,7 @@ import statsmodels.formula.api as smf
 from lifelines.statistics import multivariate_logrank_test
 from sklearn.ensemble import HistGradientBoostingClassifier
 from sklearn.metrics import roc_auc_score
+from sklearn.model_selection import GridSearchCV
 
 from shoal.analysis.in_process import run_in_process
 from shoal.analysis.request import Request
@@ -48,15 +46,13 @@ ADULT_COLUMNS = (
 # The estimates and standard errors in the saved test output of the R package survival.
 LUNG_IN_R = {"age": (0.017045, 0.009223), "sex": (-0.513219, 0.167458)}
 
-# Linux only: unlike ru_maxrss, VmHWM does not include the memory of the parent process.
-_ONE_SITE = """
-import json, re, sys, time
-from shoal.analysis.in_process import run_in_process
-from shoal.analysis.request import Request
-run_in_process(Request.from_json(json.loads(sys.argv[1])), {"site": sys.argv[2]})
-peak = re.search("VmHWM:.*?([0-9]+)", open("/proc/self/status").read())[1]
-print(round(time.process_time(), 2), int(peak) // 1024)
-"""
+# The boosted trees are tuned over this grid, by cross-validation on the training rows.
+TREE_GRID = {
+    "learning_rate": (0.05, 0.1),
+    "max_leaf_nodes": (6, 12, 31),
+    "min_samples_leaf": (5, 20),
+    "max_iter": (100, 300, 900),
+}
 
 
 def stroke_sites(data: Path, folder: Path) -> Sites:
@@ -148,7 +144,7 @@ def compare_lung(data: Path, folder: Path, run: Run) -> Figures:
 
 
 def compare_adult(data: Path, folder: Path, run: Run) -> Figures:
-    """Compare the AUROC on Adult's test rows with that of boosted trees on the pooled rows."""
+    """Compare the AUROC on Adult's test rows with that of tuned trees on the pooled rows."""
     sites, train, test = adult_sites(data, folder), _adult(data, "train"), _adult(data, "test")
     *columns, _ = ADULT_COLUMNS.split()
     formula, is_high = f"income ~ {' + '.join(columns)}", test.income == ">50K"
@@ -160,8 +156,10 @@ def compare_adult(data: Path, folder: Path, run: Run) -> Figures:
         fit = run(request, sites).fit
         assert fit
         figures[label] = float(roc_auc_score(is_high, fit.model.predict(test)))
-    encoded = pd.get_dummies(pd.concat([train, test])[columns]).to_numpy(float)
-    trees = HistGradientBoostingClassifier(random_state=0)
+    encoded = pd.concat([train, test])[columns]
+    encoded = encoded.astype(dict.fromkeys(encoded.select_dtypes(exclude="number"), "category"))
+    model = HistGradientBoostingClassifier(early_stopping=False, random_state=0)
+    trees = GridSearchCV(model, TREE_GRID, scoring="roc_auc", cv=3)
     trees.fit(encoded[: len(train)], train.income == ">50K")
     scores = trees.decision_function(encoded[len(train) :])
     return {"adult, test AUROC": figures | {"boosted trees": float(roc_auc_score(is_high, scores))}}
@@ -212,26 +210,6 @@ def _differences(result: Result, pooled: Any) -> dict[str, float]:
     }
 
 
-def measure_growth(folder: Path, rows: int) -> Figures:
-    """Return the CPU time and peak memory of a fresh process that analyses one generated site."""
-    random = np.random.default_rng(0)
-    table = pd.DataFrame(random.normal(size=(rows, 5)).round(4), columns=[*"abcde"])
-    table["group"], table["time"] = random.choice([*"pqrs"], rows), random.exponential(size=rows)
-    table["y"] = (table.a + random.logistic(size=rows) > 0).astype(int)
-    path, terms = _written(folder, {"site": table})["site"], "a + b + c + d + e + group"
-    requests = {
-        "stats": Request("stats", by="group"),
-        "binomial": Request("fit", f"y ~ {terms}", family="binomial"),
-        "cox": Request("fit", f"Surv(time, y) ~ {terms}", family="cox"),
-    }
-    figures = {}
-    for name, request in requests.items():
-        command = [sys.executable, "-c", _ONE_SITE, json.dumps(request.to_json()), str(path)]
-        seconds, megabytes = map(float, subprocess.check_output(command).split())
-        figures[f"{rows:,} rows, {name}"] = {"CPU seconds": seconds, "peak MB": megabytes}
-    return figures
-
-
 COMPARISONS = {
     "stroke": compare_stroke,
     "heart": compare_heart,
@@ -245,15 +223,10 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("data", type=Path)
     parser.add_argument("--only", choices=COMPARISONS, nargs="*", default=COMPARISONS)
-    parser.add_argument("--rows", type=int, nargs="+", default=[], help="also measure these sizes")
     arguments = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder:
-        comparisons = (
-            COMPARISONS[name](arguments.data, Path(folder, name), run_in_process)
-            for name in arguments.only
-        )
-        sizes = (measure_growth(Path(folder), rows) for rows in arguments.rows)
-        for figures in chain(comparisons, sizes):
+        for name in arguments.only:
+            figures = COMPARISONS[name](arguments.data, Path(folder, name), run_in_process)
             for label, each in figures.items():
                 print(json.dumps({"comparison": label, **each}), flush=True)
 
