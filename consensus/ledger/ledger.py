@@ -37,15 +37,16 @@ from shoal.consensus.quorum import VALIDATORS_MAX, faults, quorum
 
 MEMBERS_MAX = 1024
 DEPARTED_MAX = 1024
+INVITERS_MAX = 1024
 # Digests of executed operations that are kept. The heights of checkpoints and the times of joins
 # and leaves already make each operation single-use; this only lets a repeated one be refused for
 # the right reason.
 RECENT_OPERATIONS = 256
-LEDGER_BYTES_MAX = 768 * 1024
+LEDGER_BYTES_MAX = 832 * 1024
 # Open changes stored per validator; a further one displaces its oldest.
 OPEN_CHANGES_MAX = 8
-# A snapshot's version, by whether it has admissions and whether it has oversight.
-_VERSIONS = {(False, False): 3, (True, False): 4, (False, True): 5, (True, True): 6}
+# A snapshot's version, by whether it has admissions, oversight and inviters.
+_VERSIONS = {(bool(n & 1), bool(n & 2), bool(n & 4)): 3 + n for n in range(8)}
 
 
 class Eviction(IntEnum):
@@ -95,6 +96,9 @@ class Ledger:
         self.next_parameters: bytes | None = None
         self.approvals: dict[bytes, tuple[bytes, ...]] = {}
         self.admissions = Admissions()
+        # Who first invited each member, oldest first. It outlasts both memberships, so that leaving
+        # does not hide who brought in a member's own invitees.
+        self.inviters: dict[bytes, bytes] = {}
         # None in a mesh whose genesis is older than format 8.
         self.oversight: Oversight | None = None
 
@@ -294,6 +298,8 @@ class Ledger:
                     inviter = operation.invitation.inviter
                     decides = self.epoch.keys == (inviter,)
                     self.admissions.enter(operation.member, inviter, decides=decides)
+                    if operation.records_inviter:
+                        self._remember_inviter(operation.member, inviter)
                 enter(self.members, operation)
             case Leave():
                 self._remove(operation.member, operation.time_ms)
@@ -392,6 +398,11 @@ class Ledger:
         self.approvals = {}
         self.boundary = self.sequence + self.interval if self.turns else 0
 
+    def _remember_inviter(self, member: bytes, inviter: bytes) -> None:
+        self.inviters.setdefault(member, inviter)
+        if len(self.inviters) > INVITERS_MAX:
+            del self.inviters[next(iter(self.inviters))]
+
     def _remember_departed(self, member: bytes, time_ms: int) -> None:
         # Dropping an entry lets anyone replay that member's old Join. So the oldest is dropped,
         # whose Join is the least likely to be in anybody's queue still.
@@ -404,7 +415,7 @@ class Ledger:
         """The canonical encoding of the whole state; `restore` is the inverse."""
         has_admissions = self.admissions.approval is not Approval.NEVER
         parts = [
-            u8(_VERSIONS[has_admissions, self.oversight is not None]),
+            u8(_VERSIONS[has_admissions, self.oversight is not None, bool(self.inviters)]),
             blob(self.epoch.to_bytes()),
             u8(self.interval),
             u64(self.sequence),
@@ -429,6 +440,8 @@ class Ledger:
             parts.append(self.admissions.to_bytes(self.members))
         if self.oversight:
             parts.append(self.oversight.to_bytes())
+        if self.inviters:
+            parts += [u16(len(self.inviters)), *map(b"".join, self.inviters.items())]
         return b"".join(parts)
 
     @classmethod
@@ -457,10 +470,15 @@ class Ledger:
             identity = reader.take(ID_BYTES)
             count = reader.count(OPEN_CHANGES_MAX)
             ledger.approvals[identity] = tuple(reader.take(DIGEST_BYTES) for _ in range(count))
-        has_admissions, has_oversight = next(it for it, n in _VERSIONS.items() if n == data[0])
+        has_admissions, has_oversight, has_inviters = next(
+            it for it, n in _VERSIONS.items() if n == data[0]
+        )
         if has_admissions:
             ledger.admissions = read_admissions(reader, ledger.members)
         ledger.oversight = read_oversight(reader) if has_oversight else None
+        for _ in range(reader.count(INVITERS_MAX) if has_inviters else 0):
+            identity = reader.take(ID_BYTES)
+            ledger.inviters[identity] = reader.take(ID_BYTES)
         reader.end()
         if ledger.snapshot() != data:
             raise ConsensusError("not-canonical", "the ledger snapshot is not canonically encoded")

@@ -135,7 +135,8 @@ class Join:
     """`member` wants to take part, with its address, declared amount of data and share in ‰.
 
     `validates`: it is willing to vote, which the validators still have to approve. A newcomer
-    needs an `invitation`; a member that only changes its address does not.
+    needs an `invitation`; a member that only changes its address does not. `records_inviter` is
+    False in the Joins that earlier releases have stored, which must still give the same ledger.
     """
 
     member: bytes
@@ -145,6 +146,7 @@ class Join:
     time_ms: int
     validates: bool = True
     invitation: Invitation | None = None
+    records_inviter: bool = True
     signature: bytes = bytes(SIGNATURE_BYTES)
 
     def fields(self) -> bytes:
@@ -158,7 +160,7 @@ class Join:
                 u16(self.share_permille),
                 u64(self.time_ms),
                 u8(self.validates),
-                u8(self.invitation is not None),
+                u8(0 if self.invitation is None else 1 + self.records_inviter),
                 self.invitation.to_bytes() if self.invitation is not None else b"",
             )
         )
@@ -221,14 +223,18 @@ def _read_join(reader: Reader) -> Join:
             f"the member claims to train for {share_permille} thousandths of the time, which is "
             "more than all of it",
         )
+    validates, form = reader.flag(), reader.u8()
+    if form > 2:
+        raise ConsensusError("bad-flag", f"the member's invitation has the unknown form {form}")
     return Join(
         member=member,
         address=address,
         shard_tokens=shard_tokens,
         share_permille=share_permille,
         time_ms=time_ms,
-        validates=reader.flag(),
-        invitation=read_invitation(reader) if reader.flag() else None,
+        validates=validates,
+        invitation=read_invitation(reader) if form else None,
+        records_inviter=form != 1,
         signature=reader.take(SIGNATURE_BYTES),
     )
 

@@ -16,6 +16,7 @@ from shoal.node.common.memory import needed_bytes, require_memory
 from shoal.node.jobs.datasets import Dataset
 from shoal.node.jobs.draft import TOKENIZER, read_draft, require_arrived
 from shoal.node.jobs.job import ACCEPTED, NOT_ASKED, Job
+from shoal.node.jobs.parties import statement
 from shoal.node.jobs.records import REASON_MAX, Accept, Decline, Propose
 from shoal.node.jobs.site import DataCheck, Site, keep_data_check
 from shoal.node.jobs.store import Store
@@ -195,13 +196,15 @@ def check_table(site: Site, request: Request, dataset: Dataset) -> DataCheck:
     return DataCheck(dataset, ["the table has the columns and the rows that the analysis needs"])
 
 
-def acceptance(site: Site, terms: Propose, checked: DataCheck) -> Accept:
+def acceptance(site: Site, job: Job, checked: DataCheck) -> Accept:
     """Return this site's acceptance of a job."""
-    policy, is_analysis = site.settings.policy, terms.kind == "analysis"
+    terms, policy = job.terms, site.settings.policy
+    is_analysis = terms.kind == "analysis"
     return Accept(
         minimum=policy.min_members,
         size=0 if terms.size or is_analysis else checked.size,
         limits=limits_of(policy).to_json() if is_analysis else None,
+        invited_by=statement(site, terms.sites, job.proposal.author) if is_analysis else {},
     )
 
 
@@ -215,7 +218,7 @@ def accept(site: Site, job: Job, checked: DataCheck, *, unless_decided: bool = F
         require_open(site, job)
         require_budget(store, site, job.terms, job.id)
         keep_data_check(site.place(job), checked)
-        site.say(store, job, acceptance(site, job.terms, checked))
+        site.say(store, job, acceptance(site, job, checked))
 
 
 def decline(site: Site, job: Job, refusal: Decline, *, unless_decided: bool = False) -> None:

@@ -14,6 +14,7 @@ from shoal.node.jobs.consent import policy_for, request_of, review, spent_on
 from shoal.node.jobs.datasets import read_datasets
 from shoal.node.jobs.draft import read_draft
 from shoal.node.jobs.job import ACCEPTED, DECLINED, UNDECIDED, Job
+from shoal.node.jobs.parties import inviters_of
 from shoal.node.jobs.records import Accept, Body, Decline, End, Propose, Record, Start
 from shoal.node.jobs.site import FAILURE_FILE, Site, read_outcome
 from shoal.node.jobs.store import Progress
@@ -102,19 +103,20 @@ def described(site: Site, job: Job) -> dict[str, Any]:
     with site.store() as store:
         noted, spent = store.progress(job), spent_on(store, site, job.terms.dataset, besides=job.id)
     facts = facts_of(site, job, noted)
-    count = len(job.participants) or len(job.terms.sites)
+    count, inviters = len(job.participants) or len(job.terms.sites), inviters_of(site, job)
     lines = [
         ("job", f"{job.name} (id {job.id})"),
         ("state", ": ".join(filter(None, (facts["state"], facts["detail"])))),
         ("asked by", f"{facts['proposer']}, at {facts['proposed_at']}"),
         *_work(site, job),
         *_data(site, job, spent),
-        *_sites(job, facts),
+        *_sites(job, facts, inviters),
         *(("result", each) for each in facts["outcome"].get("summary", ())),
         *(("record", _event(job, each)) for each in job.history),
         *_next_step(site, job, facts["state"]),
     ]
     return facts | {
+        "inviters": inviters,
         "minimum": job.terms.minimum,
         "epsilon": job.terms.epsilon,
         "secure_aggregation": job.terms.is_secure,
@@ -226,11 +228,13 @@ def _data(site: Site, job: Job, spent: float) -> Iterator[Line]:
         yield "budget", f"it costs epsilon {job.terms.epsilon:g}; other jobs use {spent:g}; {total}"
 
 
-def _sites(job: Job, facts: Mapping[str, Any]) -> Iterator[Line]:
+def _sites(job: Job, facts: Mapping[str, Any], inviters: Mapping[str, str]) -> Iterator[Line]:
     for each in facts["sites"]:
         was_late = bool(job.start) and each["decision"] == ACCEPTED and not each["takes_part"]
         words = each["decision"], "not included" * was_late, each["outcome"], each["reason"]
-        yield "sites", f"{each['name']}: {'; '.join(filter(None, words))}"
+        inviter = inviters[each["node_id"]]
+        origin = f"invited by {inviter}" if inviter else "an initial member"
+        yield "sites", f"{each['name']}: {'; '.join(filter(None, (*words, origin)))}"
     terms, count = job.terms, len(job.participants)
     if not job.start:
         when = "all have answered" if terms.wait_s is None else f"{terms.wait_s:g} s have passed"

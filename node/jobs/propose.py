@@ -220,7 +220,7 @@ def _publish(site: Site, terms: Propose, files: Path, checked: DataCheck) -> Job
         require_budget(store, site, terms)
         proposal = site.say(store, None, terms)
         job = Job(terms.name, [proposal])
-        site.say(store, job, acceptance(site, terms, checked))
+        site.say(store, job, acceptance(site, job, checked))
         # A proposal that was interrupted may have left its files.
         shutil.rmtree(site.place(job), ignore_errors=True)
         settle(files, site.place(job))

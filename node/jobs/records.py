@@ -72,6 +72,8 @@ class Accept(_Strict):
     size: _Count = 0
     # For an analysis: the site's disclosure control.
     limits: dict[str, Any] | None = None
+    # For an analysis: the member that each invited site counts as, for this site (parties.py).
+    invited_by: Annotated[dict[_Hex, _Hex], Field(max_length=SITES_MAX)] = {}
 
 
 class Decline(_Strict):

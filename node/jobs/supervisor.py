@@ -24,6 +24,7 @@ from shoal.node.jobs.board import Board
 from shoal.node.jobs.consent import accepts_automatically, decide
 from shoal.node.jobs.job import NOT_ASKED, UNDECIDED, Job
 from shoal.node.jobs.model_run import ModelRun, last_checkpoint
+from shoal.node.jobs.parties import Lineage, initial_members, keep_lineage
 from shoal.node.jobs.processes import first_of, running
 from shoal.node.jobs.records import REASON_MAX, End, Start, Stop
 from shoal.node.jobs.scheduling import blocker
@@ -65,6 +66,7 @@ class Supervisor:
         async with asyncio.TaskGroup() as group:
             group.create_task(exchange.spread(board))
             group.create_task(self._follow_mesh())
+            group.create_task(self._keep_lineage())
             group.create_task(self._serve_late_sites(group))
             while True:
                 had_jobs = bool(tasks)
@@ -82,6 +84,17 @@ class Supervisor:
             await watch.wait()
             if self.board.last:
                 self.board.changed.notify()
+
+    async def _keep_lineage(self) -> None:
+        site, watch, kept = self.board.site, Watch(self._ledger_changed), None
+        with _logged():
+            initial = await aside(partial(initial_members, site), None)
+            while True:
+                if (lineage := Lineage.of(self.board.ledger(), initial)) != kept:
+                    with _logged():
+                        await aside(partial(keep_lineage, site.directory, lineage), None)
+                        kept = lineage
+                await watch.wait()
 
     async def _tend(self, job: Job) -> None:
         board = self.board

@@ -17,7 +17,7 @@ from shoal.node.network.liveness_messages import make_liveness, parse_liveness
 from shoal.node.network.message_screen import Screen
 from shoal.proto import mesh_pb2
 
-PROTOCOL_VERSION = 11
+PROTOCOL_VERSION = 12
 # In the initial metadata of a link: this end understands batches and requests for small deltas.
 # Older versions refuse unknown fields in a Hello, but ignore unknown metadata.
 BATCHES = ("shoal-link", "batches")

@@ -85,6 +85,7 @@ ProxyUrl = Annotated[str, AfterValidator(_checked_proxy), PlainSerializer(withou
 Tracker = Literal["tensorboard", "wandb", "mlflow"]
 JobKind = Literal["training", "program", "analysis"]
 NodeId = Annotated[str, Field(pattern="^[0-9a-f]{64}$")]
+IdOrAll = Annotated[str, Field(pattern=r"^([0-9a-f]{64}|\*)$")]
 Height = Annotated[int, Field(ge=1, lt=1 << 62)]
 Seconds = Annotated[float, Field(gt=0, le=3600, allow_inf_nan=False)]
 
@@ -200,6 +201,8 @@ class PolicySettings(_Section):
     """kinds of jobs to accept without the operator: training, program, analysis"""
     accept_from: Annotated[list[NodeId], NoDecode, BeforeValidator(_comma_separated)] = []
     """ids of the members whose jobs are accepted automatically; default: all members"""
+    independent_sites: Annotated[list[IdOrAll], NoDecode, BeforeValidator(_comma_separated)] = []
+    """ids of invited members that an analysis counts separately from their inviters; "*": all"""
     allowed_models: Annotated[list[str], NoDecode, BeforeValidator(_comma_separated)] = []
     """base models that jobs may use: absolute directories, or patterns of Hub names to download"""
     min_rows: Annotated[int, Field(ge=1, le=10**9)] = Limits.min_rows

@@ -12,6 +12,7 @@ from shoal.consensus.ledger.epochs import EPOCH_PARAMETERS_BYTES_MAX
 from shoal.consensus.ledger.invitations import USED_NUMBERS_MAX, Issued
 from shoal.consensus.ledger.ledger import (
     DEPARTED_MAX,
+    INVITERS_MAX,
     LEDGER_BYTES_MAX,
     MEMBERS_MAX,
     OPEN_CHANGES_MAX,
@@ -139,6 +140,7 @@ def test_a_full_ledger_fits_where_it_has_to() -> None:
     ledger.next_parameters = bytes(EPOCH_PARAMETERS_BYTES_MAX)
     ledger.approvals = dict.fromkeys(names(VALIDATORS_MAX), tuple(names(OPEN_CHANGES_MAX)))
     ledger.admissions = Admissions(Approval.LIMITED, {}, dict.fromkeys(names(APPROVED_MAX)))
+    ledger.inviters = dict.fromkeys(names(INVITERS_MAX), bytes(32))
     ledger.oversight = Oversight(
         clean=dict.fromkeys(names(MEMBERS_MAX + FORMER_MAX), 1),
         objections={(each, each): 1 for each in names(OBJECTIONS_MAX)},
