@@ -141,6 +141,12 @@ def add_dataset(
             "one row or file."
         ),
     ] = "",
+    mapping: Annotated[
+        str,
+        typer.Option(
+            metavar="FILE", help="A file that maps this site's columns and values to the study's."
+        ),
+    ] = "",
     epsilon: Annotated[
         float,
         typer.Option(
@@ -156,7 +162,9 @@ def add_dataset(
     Example: shoal dataset add runs/mesh/node0 notes notes.csv --record patient --epsilon 8
     """
     jobs = jobs_of(directory)
-    jobs.add_dataset(name, source, record=record, epsilon=epsilon, command=command or ())
+    jobs.add_dataset(
+        name, source, record=record, mapping=mapping, epsilon=epsilon, command=command or ()
+    )
     facts = next(each for each in jobs.datasets() if each["name"] == name)
     answer(facts, [*_dataset_table([facts])], as_json=as_json)
 

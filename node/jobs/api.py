@@ -66,11 +66,14 @@ class Jobs:
         source: str | Path,
         *,
         record: str = "",
+        mapping: str | Path = "",
         epsilon: float = 0.0,
         command: Names = (),
     ) -> None:
         """Register a dataset, with its unit of privacy, its total budget and its program."""
-        dataset = new_dataset(str(source), record=record, epsilon=epsilon, command=command)
+        dataset = new_dataset(
+            str(source), record=record, mapping=str(mapping), epsilon=epsilon, command=command
+        )
         set_dataset(self.site.directory, name, dataset)
 
     def remove_dataset(self, name: str) -> None:

@@ -10,7 +10,7 @@ from typing import NamedTuple
 from shoal.node.common.atomic_files import locked, write_durably
 from shoal.node.common.errors import DamagedError, UserError
 from shoal.node.jobs.records import NAME_PATTERN, NAME_RULE
-from shoal.node.settings.data_sources import absolute_source
+from shoal.node.settings.data_sources import MAPPING, absolute_source, split_source, with_options
 from shoal.node.settings.hub import PREFIX
 
 FILE_NAME = "datasets.json"
@@ -36,10 +36,22 @@ class Dataset(NamedTuple):
 
 
 def new_dataset(
-    source: str, *, record: str = "", epsilon: float = 0.0, command: Sequence[str] = ()
+    source: str,
+    *,
+    record: str = "",
+    mapping: str = "",
+    epsilon: float = 0.0,
+    command: Sequence[str] = (),
 ) -> Dataset:
     """Check an operator's description of a dataset, without reading it; raises UserError."""
-    source = absolute_source(os.path.expanduser(source))
+    given = {"record": record, MAPPING: mapping and os.path.realpath(os.path.expanduser(mapping))}
+    for name, value in given.items():
+        if {*"?&"} & {*value}:
+            raise UserError(f"--{name} {value}: it must not contain ? or &; rename it")
+    chosen = {name: value for name, value in given.items() if value}
+    source = absolute_source(with_options(os.path.expanduser(source), **chosen))
+    if (path := split_source(source)[1].get(MAPPING)) and not os.path.isfile(path):
+        raise UserError(f"the mapping {path} does not exist")
     # A file name may itself contain the characters that begin options and patterns.
     place = re.split(r"[?#]|[^/]*[*[]", source, maxsplit=1)[0]
     if not (source.startswith(("builtin", PREFIX)) or any(map(os.path.exists, (source, place)))):
@@ -51,8 +63,6 @@ def new_dataset(
             "the command must contain {node}, the directory to pass to shoal.join_training, or "
             "{weights} and {result}, the files that it reads and writes in each round"
         )
-    if record:
-        source += f"{'&' if '?' in source else '?'}record={record}"
     return Dataset(source, float(epsilon), [*command], os.getcwd() if command else "")
 
 

@@ -1,15 +1,37 @@
 """Where a node's training data, its token cache and its privacy record are on this machine."""
 
 import os
+import re
 from pathlib import Path
 
 from shoal.node.settings.hub import PREFIX
 from shoal.node.settings.node_settings import PolicySettings, TrainSettings
 
+MAPPING = "mapping"
+_OPTIONS = re.compile(r"\?([a-z_]+=[^?&]+(?:&[a-z_]+=[^?&]+)*)$")
+
+
+def split_source(source: str) -> tuple[str, dict[str, str]]:
+    """Split PLACE?NAME=VALUE&NAME=VALUE, without checking the options or loading a reader."""
+    if not (found := _OPTIONS.search(source)):
+        return source, {}
+    return source[: found.start()], dict(each.split("=", 1) for each in found[1].split("&"))
+
+
+def with_options(source: str, **options: str) -> str:
+    """Return a source with these options set, or without those that are empty."""
+    place, known = split_source(source)
+    pairs = [f"{name}={value}" for name, value in (known | options).items() if value]
+    return f"{place}?{'&'.join(pairs)}" if pairs else place
+
 
 def absolute_source(data: str) -> str:
-    """Make a path absolute; other sources are returned unchanged."""
-    return data if data.startswith(("builtin", PREFIX)) else str(Path(data).resolve())
+    """Make the path of the data and that of its mapping absolute."""
+    place, options = split_source(data)
+    if MAPPING in options:
+        options[MAPPING] = os.path.realpath(os.path.expanduser(options[MAPPING]))
+    is_path = not place.startswith(("builtin", PREFIX))
+    return with_options(str(Path(place).resolve()) if is_path else place, **options)
 
 
 def token_cache(train: TrainSettings, directory: Path) -> Path:

@@ -156,6 +156,19 @@ def test_the_unit_of_privacy_becomes_part_of_the_source(jobs, tmp_path):
     assert found["source"].endswith("table.csv?record=patient") and "patient" in found["unit"]
 
 
+@pytest.mark.parametrize(
+    ("source", "options"),
+    [("table.csv?mapping=mesh/../map.toml", {}), ("table.csv", {"mapping": "map.toml"})],
+)
+def test_a_mapping_becomes_an_absolute_option(jobs, tmp_path, monkeypatch, source, options):
+    monkeypatch.chdir(tmp_path)
+    with pytest.raises(shoal.UserError, match=r"map\.toml does not exist"):
+        jobs.add_dataset("table", source, **options)
+    (tmp_path / "map.toml").touch()
+    jobs.add_dataset("table", source, **options)
+    assert jobs.datasets()[0]["source"] == f"{tmp_path}/table.csv?mapping={tmp_path}/map.toml"
+
+
 def test_a_proposal_waits_for_a_node_that_is_starting_but_not_for_ever(jobs, monkeypatch):
     answers = Mock(side_effect=[UnreachableError("starting"), ["a member"]])
     with monkeypatch.context() as patched:
