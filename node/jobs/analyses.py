@@ -65,7 +65,7 @@ def request_with(kind: str, **options: Any) -> Request:
 def new_name(site: Site, kind: str) -> str:
     """Return a name for an analysis whose user has given none."""
     with site.store() as store:
-        return next(name for number in count(1) if not store.named(name := f"{kind}-{number}"))
+        return next(name for number in count(1) if store.is_free(name := f"{kind}-{number}"))
 
 
 def finished(site: Site, job: Job) -> Finished:

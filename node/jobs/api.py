@@ -16,6 +16,7 @@ from shoal.node.jobs.datasets import new_dataset, read_datasets, set_dataset
 from shoal.node.jobs.description import described, facts_of, listing
 from shoal.node.jobs.draft import DRAFT
 from shoal.node.jobs.job import Job
+from shoal.node.jobs.places import ID_FILE
 from shoal.node.jobs.propose import (
     Asking,
     asking,
@@ -372,7 +373,7 @@ class Jobs:
         place = self.site.place(found)
         # The draft is small, and `show` needs it.
         for each in (*place.glob("*"), *place.glob("genesis/*")):
-            if each in (place / DRAFT, (place / DRAFT).parent):
+            if each in (place / ID_FILE, place / DRAFT, (place / DRAFT).parent):
                 continue
             if each.is_dir() and not each.is_symlink():
                 shutil.rmtree(each)

@@ -15,6 +15,7 @@ from shoal.node.jobs.datasets import read_datasets
 from shoal.node.jobs.draft import read_draft
 from shoal.node.jobs.job import ACCEPTED, DECLINED, UNDECIDED, Job
 from shoal.node.jobs.parties import inviters_of
+from shoal.node.jobs.places import full_name
 from shoal.node.jobs.records import Accept, Body, Decline, End, Propose, Record, Start
 from shoal.node.jobs.site import FAILURE_FILE, Site, read_outcome
 from shoal.node.jobs.store import Progress
@@ -102,10 +103,12 @@ def described(site: Site, job: Job) -> dict[str, Any]:
     """Return a job as `shoal job show --json` prints it. This reads none of the site's data."""
     with site.store() as store:
         noted, spent = store.progress(job), spent_on(store, site, job.terms.dataset, besides=job.id)
+        namesakes = store.namesakes(job)
     facts = facts_of(site, job, noted)
     count, inviters = len(job.participants) or len(job.terms.sites), inviters_of(site, job)
     lines = [
         ("job", f"{job.name} (id {job.id})"),
+        *(("job", _namesake(job, each)) for each in namesakes),
         ("state", ": ".join(filter(None, (facts["state"], facts["detail"])))),
         ("asked by", f"{facts['proposer']}, at {facts['proposed_at']}"),
         *_work(site, job),
@@ -133,6 +136,14 @@ def aligned(lines: list[Line]) -> list[str]:
         f"{label * (label != last):18}{' '.join(printable(text).splitlines())}"
         for (label, text), last in zip(lines, before, strict=False)
     ]
+
+
+def _namesake(job: Job, other: Job) -> str:
+    own, theirs = (full_name(each.terms.name, each.id) for each in (job, other))
+    return (
+        f"{other.site_name(other.proposal.author)} has proposed another job of this name; at every "
+        f"site, that one is {theirs} and this one is {own}"
+    )
 
 
 def _time(record: Record[Body]) -> str:

@@ -2,7 +2,6 @@
 
 import asyncio
 import hashlib
-import shutil
 import tempfile
 import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
@@ -21,8 +20,9 @@ from shoal.node.jobs.consent import acceptance, check_table, require_budget, req
 from shoal.node.jobs.datasets import require_name
 from shoal.node.jobs.draft import DRAFT, SHARED_SETTINGS, TOKENIZER_BYTES_MAX, draft_of, facts_of
 from shoal.node.jobs.job import Job
+from shoal.node.jobs.places import JOBS, claim
 from shoal.node.jobs.records import SITES_MAX, Propose
-from shoal.node.jobs.site import JOBS, DataCheck, Site, keep_data_check
+from shoal.node.jobs.site import DataCheck, Site, keep_data_check
 from shoal.node.jobs.store import Store
 from shoal.node.network.channels import own_channel
 from shoal.node.network.job_service import JobClient, MemberSite
@@ -146,6 +146,10 @@ def _members(site: Site) -> Sequence[MemberSite]:
 def _require_new(store: Store, site: Site, name: str) -> None:
     if (found := store.named(name)) and found.name == name:
         raise UserError(f"the mesh already has a job {name}; choose another name")
+    if not store.is_free(name):
+        raise UserError(
+            f"{site.directory / JOBS / name} holds the files of an earlier job; choose another name"
+        )
     store.require_capacity(site.id)
 
 
@@ -221,8 +225,7 @@ def _publish(site: Site, terms: Propose, files: Path, checked: DataCheck) -> Job
         proposal = site.say(store, None, terms)
         job = Job(terms.name, [proposal])
         site.say(store, job, acceptance(site, job, checked))
-        # A proposal that was interrupted may have left its files.
-        shutil.rmtree(site.place(job), ignore_errors=True)
+        claim(files, job.id)
         settle(files, site.place(job))
     wake_daemon(site)
     return site.job(job.id)

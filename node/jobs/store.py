@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from shoal.node.common.errors import DamagedError, PeerError, UserError
 from shoal.node.jobs.job import INCOMPLETE, Job
+from shoal.node.jobs.places import JOBS, name_for
 from shoal.node.jobs.records import Body, Propose, Record, Start, Stop, parse_record
 
 FILE_NAME = "jobs.db"
@@ -60,8 +61,8 @@ class Progress(NamedTuple):
 class Store:
     """One transaction."""
 
-    def __init__(self, database: sqlite3.Connection) -> None:
-        self._database = database
+    def __init__(self, database: sqlite3.Connection, directory: Path) -> None:
+        self._database, self._directory = database, directory
 
     def _column(self, query: str, *values: object) -> list[str]:
         return [each for (each,) in self._database.execute(query, values)]
@@ -93,10 +94,35 @@ class Store:
         return self._jobs("dataset = ?", dataset)
 
     def named(self, name: str) -> Job | None:
-        """Return the job with this name, or the only one whose id starts with it."""
+        """Return the job with this name, or the only one whose id starts with it.
+
+        NAME.ID works for every job, whatever this node calls it.
+        """
         by_id = "length(?1) >= 6 AND substr(id, 1, length(?1)) = ?1"
-        found = self._jobs("name = ?", name) or self._jobs(by_id, name)
+        found = self._jobs("name = ?", name) or self._jobs(by_id, name.rpartition(".")[2])
         return found[0] if len(found) == 1 else None
+
+    def namesakes(self, job: Job) -> list[Job]:
+        """Return the other jobs that were proposed under the same name."""
+        return self._jobs(
+            "(name = ?1 OR name GLOB ?1 || '.*') AND id != ?2", job.terms.name, job.id
+        )
+
+    def _is_used(self, name: str) -> bool:
+        return bool(self._column("SELECT 1 FROM jobs WHERE name = ?", name))
+
+    def is_free(self, name: str) -> bool:
+        """Whether no job has this name, not even one of which only the files are left."""
+        return not (self._is_used(name) or (self._directory / JOBS / name).exists())
+
+    def follow_directories(self) -> None:
+        """Give jobs of one name the names of their directories, in case they have been swapped."""
+        suffixed = self._jobs("name GLOB '*.*'")
+        jobs = {it.id: it for job in suffixed for it in (job, *self.namesakes(job))}
+        self._database.executemany("UPDATE jobs SET name = NULL WHERE id = ?", zip(jobs))
+        for job in sorted(jobs.values(), key=lambda each: len(each.name)):
+            name = name_for(self._directory, job.terms.name, job.id, self._is_used)
+            self._database.execute("UPDATE jobs SET name = ? WHERE id = ?", (name, job.id))
 
     def has(self, record_id: str) -> bool:
         """Whether a record is stored."""
@@ -157,9 +183,7 @@ class Store:
         if record.author not in terms.sites or not describes_its_work:
             raise Refused("the proposal is incomplete")
         self.require_capacity(record.author)
-        # Two members may choose one name at the same time. No proposed name contains a dot.
-        names = (terms.name, f"{terms.name}.{record.id[:6]}", f"{terms.name}.{record.id}")
-        name = next(it for it in names if not self._column("SELECT 1 FROM jobs WHERE name = ?", it))
+        name = name_for(self._directory, terms.name, record.id, self._is_used)
         self._database.execute(
             "INSERT INTO jobs (id, name, proposer, dataset) VALUES (?, ?, ?, ?)",
             (record.id, name, record.author, terms.dataset),
@@ -187,7 +211,7 @@ def transaction(directory: Path, *, writes: bool = False) -> Iterator[Store]:
     path = directory / FILE_NAME
     try:
         with closing(_connect(path, writes)) as database:
-            yield Store(database)
+            yield Store(database, directory)
             database.execute("COMMIT")
     except sqlite3.OperationalError as error:
         raise UserError(f"{path} cannot be used: {error}") from None

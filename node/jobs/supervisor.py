@@ -25,10 +25,12 @@ from shoal.node.jobs.consent import accepts_automatically, decide
 from shoal.node.jobs.job import NOT_ASKED, UNDECIDED, Job
 from shoal.node.jobs.model_run import ModelRun, last_checkpoint
 from shoal.node.jobs.parties import Lineage, initial_members, keep_lineage
+from shoal.node.jobs.places import claim
 from shoal.node.jobs.processes import first_of, running
 from shoal.node.jobs.records import REASON_MAX, End, Start, Stop
 from shoal.node.jobs.scheduling import blocker
 from shoal.node.jobs.site import FAILURE_FILE, Site
+from shoal.node.jobs.store import FILE_NAME, Store
 from shoal.node.network.job_service import MemberSite, Pushed, Signed, Streams
 from shoal.node.network.links import Links
 from shoal.training.process import release_memory
@@ -61,6 +63,9 @@ class Supervisor:
         """Run until cancelled. A fault of a job never stops the node."""
         board, tasks = self.board, dict[str, asyncio.Task[None]]()
         watch = Watch(board.changed)
+        with _logged():
+            if (board.site.directory / FILE_NAME).exists():
+                await board.using(Store.follow_directories, writes=True)
         with _logged():
             await board.refresh()
         async with asyncio.TaskGroup() as group:
@@ -99,6 +104,8 @@ class Supervisor:
     async def _tend(self, job: Job) -> None:
         board = self.board
         with _logged(job):
+            if job.decision(self._me) != NOT_ASKED:
+                await aside(partial(claim, board.site.place(job), job.id), None)
             job = await first_of(self._live(job), self._prepare(job))
             await aside(partial(analysis_run.keep_certificate, job, board.site.place(job)), None)
             await board.close(job)
@@ -180,7 +187,6 @@ class Supervisor:
         try:
             end: End | Job = await first_of(over, self._run_in_turn(job))
         except UserError as error:
-            place.mkdir(parents=True, exist_ok=True)
             (place / FAILURE_FILE).write_text(f"{error}\n", encoding="utf-8")
             # Other error text may name files or records, so it stays here.
             end = End(outcome="failed", reason="it failed at that site")

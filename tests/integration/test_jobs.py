@@ -79,7 +79,7 @@ def test_the_sites_that_accepted_end_with_one_model(sites, first):
 
 def test_a_site_that_declined_has_no_weights_and_cannot_ask_for_them(sites, first):
     place = sites.directories[3] / "jobs" / "first"
-    assert [it.name for it in place.rglob("*") if it.is_file()] == ["draft.json"]
+    assert {it.name for it in place.rglob("*") if it.is_file()} == {"job.id", "draft.json"}
     assert fetch(sites, 1, first["id"], "genesis/anchor.bin") == bytes(8)
     for caller, name in (
         (3, "genesis/anchor.bin"),
@@ -140,7 +140,7 @@ def test_a_minimum_starts_a_job_without_the_silent_sites_and_stop_ends_it(sites,
     sites.until(lambda: not any(each.children() for each in sites.running.values()))
     assert "stopped it" in say("job", "wait", sites.directories[2], "endless", code=1)
     say("job", "remove", sites.directories[0], "endless")
-    assert [it.name for it in place.rglob("*")] == ["genesis", "draft.json"]
+    assert {it.name for it in place.rglob("*")} == {"job.id", "genesis", "draft.json"}
 
 
 def test_a_job_that_too_few_accept_says_who_declined(sites):

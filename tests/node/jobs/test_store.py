@@ -1,5 +1,6 @@
 """Which records a node stores, and what it says about a store that it cannot use."""
 
+import json
 import sqlite3
 from contextlib import closing
 
@@ -7,6 +8,7 @@ import pytest
 
 from shoal.node.common.errors import DamagedError, UserError
 from shoal.node.jobs.exchange import add_received
+from shoal.node.jobs.places import claim
 from shoal.node.jobs.records import Accept, Stop
 from shoal.node.jobs.store import FILE_NAME, OPEN_MAX, ORDER_STEP_MAX, transaction
 from tests.node.jobs.made_up import IDS, KEYS, MESH, proposal, record, started
@@ -51,6 +53,40 @@ def test_forged_and_foreign_records_are_not_stored(tmp_path):
 def test_two_proposals_of_one_name_get_two_names(tmp_path):
     receive(tmp_path, proposal(), other := proposal(by=1))
     assert names(tmp_path) == ["trial", f"trial.{other.id[:6]}"]
+    with transaction(tmp_path) as store:
+        first, second = store.jobs()
+        assert store.named(f"trial.{first.id[:6]}") == first
+        assert store.namesakes(first) == [second] and store.namesakes(second) == [first]
+
+
+def mark(place, job):
+    claim(place, job.id)
+
+
+def stored_analysis(place, job):
+    place.mkdir(parents=True)
+    (place / "certificate.json").write_text(json.dumps([job.to_json()]))
+
+
+def stored_model(place, job):
+    (place / "genesis").mkdir(parents=True)
+    (place / "genesis/genesis.json").write_text(json.dumps({"job": [job.to_json()]}))
+
+
+@pytest.mark.parametrize("keep", [mark, stored_analysis, stored_model])
+@pytest.mark.parametrize("is_restored", [False, True])
+def test_a_job_keeps_its_files_in_whichever_order_the_records_return(tmp_path, keep, is_restored):
+    jobs = {"trial": proposal(), f"trial.{(other := proposal(by=1)).id[:6]}": other}
+    if is_restored:
+        receive(tmp_path, *reversed(jobs.values()))
+    for name, job in jobs.items():
+        keep(tmp_path / "jobs" / name, job)
+    with transaction(tmp_path, writes=True) as store:
+        assert not store.is_free("trial")
+        store.follow_directories()
+    receive(tmp_path, *reversed(jobs.values()))
+    with transaction(tmp_path) as store:
+        assert {each.name: each.proposal for each in store.jobs()} == jobs
 
 
 def test_open_proposals_are_limited_for_each_member(tmp_path):

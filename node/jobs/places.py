@@ -1,0 +1,49 @@
+"""Which directory is whose: `jobs/NAME` holds the id of its job, and keeps the name for that job.
+
+Two members may choose one name at the same time, and `jobs.db` may be lost or restored. The names
+in it therefore follow the directories, and not the order in which the records arrive.
+"""
+
+import json
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+from shoal.node.common.atomic_files import locked, write_durably
+from shoal.node.jobs.records import id_of
+from shoal.node.verify.agreement import CERTIFICATE
+
+JOBS, ID_FILE = "jobs", "job.id"
+
+
+def full_name(name: str, job_id: str) -> str:
+    """Return the name that means a job at every site. No proposed name contains a dot."""
+    return f"{name}.{job_id[:6]}"
+
+
+def claim(place: Path, job_id: str) -> None:
+    """Create a job's directory, and mark it as that job's."""
+    if not (place / ID_FILE).exists():
+        place.mkdir(parents=True, exist_ok=True)
+        with locked(place):
+            write_durably(place / ID_FILE, f"{job_id}\n".encode())
+
+
+def owner(place: Path) -> str | None:
+    """Return the id of the job whose files a directory holds, or None if nothing says so."""
+    with suppress(OSError, ValueError):
+        return bytes.fromhex((place / ID_FILE).read_text("ascii")).hex() or None
+    # Earlier releases left no mark, but their results begin with the signed proposal.
+    for file, key in ((CERTIFICATE, None), ("genesis/genesis.json", "job")):
+        with suppress(OSError, ValueError, LookupError, TypeError):
+            content = json.loads((place / file).read_bytes())
+            return id_of((content[key] if key else content)[0]["text"])
+    return None
+
+
+def name_for(node: Path, name: str, job_id: str, is_used: Callable[[str], bool]) -> str:
+    """Return the name under which a node has a job's files, or else the shortest free one."""
+    names = name, full_name(name, job_id), f"{name}.{job_id}"
+    owners = {each: owner(node / JOBS / each) for each in names if not is_used(each)}
+    own = (each for each, found in owners.items() if found == job_id)
+    return next(own, None) or next((it for it in owners if owners[it] is None), names[-1])
