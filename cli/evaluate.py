@@ -81,10 +81,10 @@ def evaluate(
 def _evaluate_fit(path: Path, data: str, *, as_json: bool) -> None:
     from shoal.analysis.display import validation_section
     from shoal.analysis.evaluation import evaluate_model
-    from shoal.analysis.stored import read_fit
     from shoal.node.common.terminal import printable
+    from shoal.node.storage.results import open_fit
 
-    request, fit = read_fit(path)
+    request, fit = open_fit(path)
     found, skipped = evaluate_model(request, fit.model, data)
     lines = [
         f"Evaluated {request.describe()}",

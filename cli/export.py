@@ -113,11 +113,11 @@ def export(
 
 
 def _export_onnx(path: Path, file: Path, *, as_json: bool) -> None:
-    from shoal.analysis.stored import read_fit
     from shoal.export.onnx_model import write_onnx
     from shoal.node.common.terminal import printable
+    from shoal.node.storage.results import open_fit
 
-    request, fit = read_fit(path)
+    request, fit = open_fit(path)
     inputs = write_onnx(fit.model, request.describe(), file)
     lines = [
         f"{file}: {request.describe()}",

@@ -190,11 +190,11 @@ def serve(
 
 
 def _serve_fit(path: Path, listen: str, key: str, requests: int) -> None:
-    from shoal.analysis.stored import read_fit
     from shoal.node.common.log import configure_logging
+    from shoal.node.storage.results import open_fit
     from shoal.serving.serve_table import run
 
-    model = read_fit(path)[1].model
+    model = open_fit(path)[1].model
     configure_logging(level="info", output_format="auto", node="serve")
     asyncio.run(run(model, listen, key=key, requests_max=requests))
 

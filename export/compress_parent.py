@@ -11,10 +11,10 @@ from shoal.node.common.errors import UserError
 from shoal.node.common.progress import report_progress
 from shoal.node.storage.base_model import own_base
 from shoal.node.storage.checkpoint_dirs import is_certified, reading
+from shoal.node.storage.proofs import prove
 from shoal.node.verify.verify import Proof
 from shoal.serving.model_files import read_configuration
 from shoal.serving.open_model import open_model
-from shoal.serving.proofs import prove
 from shoal.training.lm.build import build_model, load_model
 from shoal.training.lm.document_tokens import KEY as DOCUMENT_TOKENS
 from shoal.training.lm.document_tokens import DocumentTokens

@@ -11,6 +11,7 @@ from shoal.node.common.errors import DamagedError, UserError
 from shoal.node.storage.checkpoint_dirs import checkpoint_directories
 from shoal.node.storage.checkpoints import ADAPTER_WEIGHTS, MODEL_WEIGHTS
 from shoal.node.storage.local_average import OWN, ROUND, ROUNDS
+from shoal.node.storage.proofs import require_intact
 
 FACTS = "own.json"
 
@@ -30,6 +31,7 @@ def own_model(directory: Path, target: Path) -> dict[str, object]:
     checkpoints = list(checkpoint_directories(directory).values())
     if not checkpoints:
         raise UserError(f"{directory} has no complete checkpoint yet; wait for the first one")
+    require_intact(checkpoints[-1])
     with appearing_whole(target) as made:
         genesis = copy_what_is_no_weights(checkpoints[-1], made)
         weights = made / (MODEL_WEIGHTS if genesis.lora is None else ADAPTER_WEIGHTS)

@@ -30,13 +30,13 @@ from shoal.export.modelfile import write_modelfile
 from shoal.node.common.errors import DamagedError, UserError
 from shoal.node.common.progress import report_progress
 from shoal.node.storage.checkpoints import ADAPTER_CONFIG, ADAPTER_WEIGHTS
+from shoal.node.storage.proofs import prove
 from shoal.node.verify.verify import Proof
 from shoal.serving.checkpoint_watcher import chat_format
 from shoal.serving.generate import text_model
 from shoal.serving.llama_process import LlamaProcess
 from shoal.serving.model_files import by_usual_names
 from shoal.serving.open_model import open_model
-from shoal.serving.proofs import prove
 from shoal.training.lm.chat_template import open_template
 from shoal.training.lm.model import LanguageModel
 from shoal.training.lm.tokenizer import Tokenizer

@@ -21,10 +21,11 @@ from shoal.node.storage.checkpoint_dirs import (
     kept,
     newest_checkpoint,
 )
+from shoal.node.storage.enclosing_node import GENESIS
+from shoal.node.storage.proofs import prove
 from shoal.node.verify.verify import Proof, trusted_mesh
 from shoal.serving.answers import Origin
 from shoal.serving.errors import RequestError
-from shoal.serving.proofs import prove
 from shoal.serving.scheduler import ChatFormat, Engine, Served
 from shoal.serving.text_format import TextFormat
 from shoal.training.data.conversations import messages_of
@@ -86,7 +87,7 @@ class Watcher(Generic[T]):
         the newest checkpoints to average, as `shoal average` does, or all if there are fewer;
         newest: open the newest one, even if it is not the best.
         """
-        genesis = directory / "genesis" / "genesis.json"
+        genesis = directory / GENESIS
         if trust is None and genesis.is_file():
             trust = trusted_mesh(str(genesis))
         self._directory = directory

@@ -11,6 +11,7 @@ from shoal.node.common.terminal import printable
 from shoal.node.settings.hub import local_data
 from shoal.node.storage.base_model import own_base, own_settings
 from shoal.node.storage.checkpoint_dirs import is_certified
+from shoal.node.storage.proofs import require_intact
 from shoal.node.telemetry.validation_text import describe_metrics, in_answers, worst_labels
 from shoal.serving.model_files import read_configuration
 from shoal.serving.open_model import open_checkpoint
@@ -79,6 +80,7 @@ def evaluate(
         task: A built-in task for a plain transformers model, or module:Class for a user task.
         sequence: A language model's context. By default, the length that its node trains with.
     """
+    require_intact(checkpoint)
     config = with_known_loss(
         read_configuration(checkpoint),
         task,

@@ -8,6 +8,7 @@ import torch
 from shoal.node.common.errors import UserError
 from shoal.node.common.memory import available_bytes, gib
 from shoal.node.common.terminal import printable
+from shoal.node.storage.proofs import require_intact
 from shoal.serving.checkpoint_watcher import chat_format
 from shoal.serving.errors import RequestError
 from shoal.serving.model_files import settings_in
@@ -78,6 +79,7 @@ def continue_text(
     tokens: None for up to 200; temperature: None for the model's own, or else 0.8, and for an
     answer 0.3. Other generation settings come from the checkpoint's files.
     """
+    require_intact(directory)
     model, tokenizer = open_model(directory, base, compact=True)
     model.end_training()
     device = device_for_generation(model.module, device)

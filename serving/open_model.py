@@ -9,12 +9,13 @@ from typing import Any
 import torch
 
 from shoal.analysis.result_file import is_result
-from shoal.analysis.stored import read_fit
 from shoal.node.common.errors import PeerError, UserError
 from shoal.node.storage.base_model import adapters_of, own_base, own_settings
 from shoal.node.storage.checkpoint_dirs import GGUF_WEIGHTS, reading
 from shoal.node.storage.checkpoints import MODEL_WEIGHTS
 from shoal.node.storage.genesis import parse_document
+from shoal.node.storage.proofs import require_intact
+from shoal.node.storage.results import open_fit
 from shoal.recipe.recipe import Recipe
 from shoal.serving.model_files import read_configuration
 from shoal.training.compress import low_rank
@@ -147,12 +148,13 @@ def load(directory: str | Path, task: str | None = None) -> Any:
         `name_or_path` is the checkpoint directory, which also contains the tokenizer.
 
     Raises:
-        UserError, TrainingError: If the directory is not a checkpoint, or the task is missing or
-            has another version.
+        UserError, TrainingError: If the directory is not a checkpoint, if a checkpoint or a result
+            does not match its certificate, or if the task is missing or has another version.
     """
     if is_result(Path(directory)):
-        return read_fit(Path(directory))[1].model
+        return open_fit(Path(directory))[1].model
     with reading(Path(directory)) as place:
+        require_intact(place)
         settings = own_settings(place)
         task = task or (settings.train.task if settings else "")
         module: Any = open_checkpoint(place, own_base(place, None), task=task)[1]

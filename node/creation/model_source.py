@@ -12,6 +12,7 @@ from shoal.node.settings.hub import local_data, local_model, model_name
 from shoal.node.settings.presets import check_names
 from shoal.node.storage.base_model import adapters_of, own_base
 from shoal.node.storage.checkpoint_dirs import complete_checkpoint
+from shoal.node.storage.proofs import require_intact
 from shoal.training.lm.tokenizer_files import has_tokenizer
 from shoal.training.lora import require_base
 from shoal.training.models.config import ADAPTER_WEIGHTS
@@ -37,6 +38,8 @@ def model_request(request: MeshRequest) -> ModelRequest:
     config = request.model if isinstance(request.model, Mapping) else None
     path = local_model(request.model) if isinstance(request.model, Path) else None
     path = path and complete_checkpoint(path)
+    if path is not None:
+        require_intact(path)
     require_compatible(request.task, has_model=lora is not None or bool(path and path.is_dir()))
     adapters = base = tokenizer = None
     if path is not None and (path / ADAPTER_WEIGHTS).is_file():

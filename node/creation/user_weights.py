@@ -21,6 +21,7 @@ from shoal.node.storage.base_model import no_checkpoint, own_base
 from shoal.node.storage.checkpoint_dirs import complete_checkpoint
 from shoal.node.storage.checkpoints import ADAPTER_CONFIG, ADAPTER_WEIGHTS
 from shoal.node.storage.genesis import Genesis, parse_document
+from shoal.node.storage.proofs import require_intact
 from shoal.training.client.compatibility import describe
 from shoal.training.client.local import Local, patterns_of, require_matches
 from shoal.training.client.plain_names import plain_name
@@ -118,6 +119,7 @@ def _generation_file(module: Any) -> dict[str, bytes]:
 
 
 def _of_path(path: Path) -> UserWeights:
+    require_intact(path)
     if not (path / "genesis.json").is_file():
         return _of_files(path)
     try:

@@ -16,6 +16,7 @@ from shoal.node.jobs.analysis_run import keep_certificate, plan_of
 from shoal.node.jobs.job import Job
 from shoal.node.jobs.records import Propose, parse_record
 from shoal.node.jobs.site import Site
+from shoal.node.storage.results import require_signed
 from shoal.node.verify.agreement import CERTIFICATE, verify_result
 from shoal.node.verify.formats import Refused
 
@@ -70,18 +71,18 @@ def new_name(site: Site, kind: str) -> str:
 
 def finished(site: Site, job: Job) -> Finished:
     """Read the result of an analysis that has finished here; raises UserError."""
-    from shoal.analysis.result import Result
+    from shoal.analysis.stored import read_result
 
     deadline, place = time.monotonic() + SIGNATURES_S, site.place(job)
     while not (job := site.job(job.id)).is_over(()) and time.monotonic() < deadline:
         time.sleep(POLL_S)
-    try:
-        result = Result.from_json(json.loads((place / RESULT_FILE).read_bytes()))
-    except FileNotFoundError:
-        raise UserError(f"this site has no result of job {job.name}") from None
+    root = job.ends[site.id].body.root if site.id in job.ends else None
+    if root is None or not (place / RESULT_FILE).is_file():
+        raise UserError(f"this site has no result of job {job.name}")
+    require_signed(place, root)
+    result = read_result(place)
     if not (place / CERTIFICATE).exists():
         keep_certificate(job, place)
-    root = job.ends[site.id].body.root
     unsigned = [
         it for it in job.participants if it not in job.ends or job.ends[it].body.root != root
     ]
@@ -93,7 +94,7 @@ def finished(site: Site, job: Job) -> Finished:
         "Dataset": job.terms.dataset,
         "Sites": job.site_names(job.participants),
         "Secure aggregation": "yes" if job.terms.is_secure else "no",
-        "SHA-256 of result.json": root or "",
+        "SHA-256 of result.json": root,
         **({"Notes": "; ".join(notes)} if notes else {}),
     }
     return Finished(job, result, notes, provenance)

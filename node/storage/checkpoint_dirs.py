@@ -19,9 +19,12 @@ from shoal.node.common.errors import UserError
 from shoal.node.storage.checkpoint_heights import GGUF_WEIGHTS as GGUF_WEIGHTS
 from shoal.node.storage.checkpoint_heights import checkpoint_directories as checkpoint_directories
 from shoal.node.storage.checkpoint_heights import has_weights
+from shoal.node.storage.enclosing_node import enclosing_node
 
 BEST, UNPACKED = "best", "unpacked"
 CERTIFICATE = "certificate.bin"
+# Each of these marks a directory as a checkpoint.
+_PROOF_FILES = (CERTIFICATE, "operation.bin", "manifest.bin")
 
 
 def current_checkpoints(node: Path) -> dict[int, Path]:
@@ -51,9 +54,21 @@ def complete_checkpoint(directory: Path) -> Path:
     return unpack(node, int(name), node / UNPACKED)
 
 
+def node_of_checkpoint(directory: Path) -> Path | None:
+    """Return the node directory that stores this directory as one of its checkpoints."""
+    is_height = directory.resolve().name.isdecimal()
+    return enclosing_node(directory, "checkpoints", UNPACKED) if is_height else None
+
+
+def is_checkpoint(directory: Path) -> bool:
+    """Whether a directory must have a valid certificate, even if that has been deleted."""
+    has_proof = any((directory / name).is_file() for name in _PROOF_FILES)
+    return has_proof or node_of_checkpoint(directory) is not None
+
+
 def is_certified(directory: Path) -> bool:
     """Whether this is a node or checkpoint directory, rather than a model without a certificate."""
-    return (directory / CERTIFICATE).is_file() or not (directory / "config.json").is_file()
+    return is_checkpoint(directory) or not (directory / "config.json").is_file()
 
 
 def newest_checkpoint(directory: Path) -> Path:

@@ -104,10 +104,17 @@ def agreement_in(document: bytes) -> Agreement | None:
     return found
 
 
-def verify_result(directory: Path, trust: bytes | None = None) -> tuple[Agreement, str]:
+def result_digest(directory: Path, name: str) -> str:
+    """Return the hash of a result's file, as sites sign it."""
+    return hashlib.sha256(read_file(directory, name, _RESULT_BYTES_MAX)).hexdigest()
+
+
+def verify_result(
+    directory: Path, trust: bytes | None = None, name: str = RESULT
+) -> tuple[Agreement, str]:
     """Check that every site of an analysis has signed result.json. Returns its hash too."""
     entries = read_file(directory, CERTIFICATE, _CERTIFICATE_BYTES_MAX)
-    digest = hashlib.sha256(read_file(directory, RESULT, _RESULT_BYTES_MAX)).hexdigest()
+    digest = result_digest(directory, name)
     try:
         found = _agreement(json.loads(entries))
         ends = _saying(found.records, "end")

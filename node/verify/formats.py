@@ -68,7 +68,11 @@ class Refused(DamagedError):
 
     def __init__(self, reason: str, message: str) -> None:
         super().__init__(f"{reason}: {message}")
-        self.reason = reason
+        self.reason, self._message = reason, message
+
+    def of(self, path: Path, advice: str) -> "Refused":
+        """Return this refusal as the reason why `path` is not loaded."""
+        return Refused(self.reason, f"{path} failed verification: {self._message}; {advice}")
 
 
 def hash_of(domain: bytes, data: bytes) -> bytes:

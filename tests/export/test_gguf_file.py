@@ -16,8 +16,8 @@ from shoal.export import gguf_file
 from shoal.export.gguf_writer import PRECISIONS
 from shoal.node.common.errors import NO_SPACE
 from shoal.node.creation.measure import first_anchor
+from shoal.node.storage.proofs import prove
 from shoal.serving.open_model import open_model
-from shoal.serving.proofs import prove
 from shoal.training.lm.build import adapted_model, build_model
 from shoal.training.lm.model import LanguageModel
 from shoal.training.lm.tokenizer import ByteTokenizer

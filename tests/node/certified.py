@@ -34,10 +34,12 @@ from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.gossip.schema import ModelSchema, TensorSchema
 from shoal.gossip.weighting.delta_terms import DeltaTerms
 from shoal.node.common.errors import DAMAGED
+from shoal.node.identity.identity import Identity
 from shoal.node.storage.checkpoints import CheckpointFiles, CheckpointStore
 from shoal.node.storage.genesis import (
     Genesis,
     InitialMember,
+    load_genesis,
     make_document,
     parse_document,
 )
@@ -250,7 +252,9 @@ class CertifiedMesh:
         return CheckpointRecord(
             mesh_id=self.mesh_id,
             height=self.height,
-            parent=hashlib.sha256(b"the record before").digest(),
+            parent=self.mesh_id
+            if self.height == 1
+            else hashlib.sha256(b"the record before").digest(),
             round=4,
             proposer=voters[(self.height + attempt) % len(voters)].id,
             attempt=attempt,
@@ -292,6 +296,18 @@ class CertifiedMesh:
         operation = operation_bytes(Checkpoint(record, self.attestation(record, **attested)))
         (directory / "operation.bin").write_bytes(operation)
         (directory / "certificate.bin").write_bytes(self.commit(operation).to_bytes())
+
+
+def certified_in(node: Path, anchor: Anchor | None = None, height: int = 1) -> Path:
+    """Write a checkpoint of a new mesh, by default with its initial weights, signed with the keys
+    of the node and the nodes beside it."""
+    mesh = CertifiedMesh("A", height=height)
+    mesh.genesis, first, mesh.tokenizer = load_genesis(node / "genesis")
+    mesh.mesh_id, mesh.anchor = mesh.genesis.mesh_id, anchor or first
+    mesh.steps = int(mesh.genesis.parameters.normalise_steps) * 2
+    identities = map(Identity.load, node.parent.glob("*/identity.key"))
+    mesh.sets = (sorted((Key(it.node_id, it) for it in identities), key=lambda key: key.id),)
+    return mesh.write(node)
 
 
 def as_list(items: Sequence[bytes]) -> bytes:

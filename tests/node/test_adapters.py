@@ -16,7 +16,6 @@ from shoal.node.common.errors import DamagedError, PeerError, UserError
 from shoal.node.creation.measure import first_anchor
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.checkpoint_dirs import newest_checkpoint
-from shoal.node.storage.checkpoints import write_model
 from shoal.node.storage.genesis import load_genesis, parse_document
 from shoal.node.verify.verify import verify_checkpoint
 from shoal.serving.generate import continue_text
@@ -25,7 +24,7 @@ from shoal.training.models.config import default_config
 from shoal.training.rounds import RoundOrder
 from shoal.training.session import TrainingSession
 from shoal.training.settings import SessionConfig
-from tests.node.certified import CertifiedMesh, refusal
+from tests.node.certified import CertifiedMesh, certified_in, refusal
 from tests.node.creation.test_create_mesh import make
 from tests.training.base_models import ADAPTERS, adapters_of, write_base
 from tests.training.worker_process import TINY_BERT, tiny_settings
@@ -69,10 +68,7 @@ def test_a_mesh_goes_on_from_the_adapters_of_another_ones_checkpoint(tmp_path: P
     node, _ = found(tmp_path / "made", model=tmp_path / "base", preset=PRESET)
     before, anchor, _ = load_genesis(node / "genesis")
     learned = Anchor(anchor.schema, anchor.values + 1_000)
-    checkpoint = node / "checkpoints" / "7"
-    checkpoint.mkdir(parents=True)
-    write_model(checkpoint / "adapter_model.safetensors", learned, 7, learned.root())
-    (checkpoint / "genesis.json").write_bytes(before.document)
+    checkpoint = certified_in(node, learned, 7)
     new, _ = found(tmp_path / "new", model=checkpoint, preset="")
     after, first, _ = load_genesis(new / "genesis")
     assert after.lora == before.lora and after.mesh_id != before.mesh_id
@@ -203,7 +199,7 @@ def test_text_from_adapters_needs_the_base_that_was_agreed_on(
     with pytest.raises(ValueError, match="other is not this mesh's base model, org/base"):
         write(tmp_path / "other")
     (directory / "genesis.json").write_text("{")
-    with pytest.raises(DamagedError, match="cannot be read as a checkpoint"):
+    with pytest.raises(DamagedError, match="malformed-genesis"):
         write(tmp_path / "other")
 
 

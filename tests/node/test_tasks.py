@@ -148,6 +148,10 @@ def test_four_nodes_learn_to_read_digits(tmp_path: Path, monkeypatch: pytest.Mon
         assert type(shoal.load(allowed)) is type(module)
     copied = shutil.copytree(checkpoint, tmp_path / "elsewhere/copy")
     shutil.copy(directories[2] / "node.toml", copied)
+    with pytest.raises(UserError, match="extra-file"):
+        shoal.load(copied)
+    for proof in copied.glob("*.bin"):
+        proof.unlink()
     with pytest.raises(ValueError, match="only with your consent"):
         shoal.load(copied)
     assert type(shoal.load(copied, DIGITS_TASK)) is type(module)

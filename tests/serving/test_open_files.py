@@ -10,12 +10,12 @@ from transformers import AutoConfig, AutoTokenizer
 
 from shoal.node.common.terminal import printable
 from shoal.node.creation.measure import first_anchor
+from shoal.node.storage.proofs import prove
 from shoal.serving.errors import RequestError
 from shoal.serving.generate import continue_text
 from shoal.serving.llama_engine import EngineSettings
 from shoal.serving.model_files import DEFAULTS, with_defaults
 from shoal.serving.open_files import FileOpener
-from shoal.serving.proofs import prove
 from shoal.serving.sampling import Sampling
 from shoal.training.lm.build import adapted_model
 from shoal.training.lm.model import LanguageModel

@@ -9,7 +9,8 @@ import shoal
 from shoal.node.common.errors import UserError
 from shoal.serving.answers import Origin
 from shoal.serving.serve_task import open_predictor
-from tests.node.creation.test_user_models import first_checkpoint, with_lora
+from tests.node.certified import certified_in
+from tests.node.creation.test_user_models import with_lora
 from tests.training.client.models import CLASSIFIER, bert, saved, tokenizer
 
 pytestmark = pytest.mark.filterwarnings("ignore")
@@ -17,7 +18,7 @@ pytestmark = pytest.mark.filterwarnings("ignore")
 
 def predictor(directory, model, base=None, **arguments):
     (node,) = shoal.create_mesh(directory / "mesh", model, **arguments)
-    proof = SimpleNamespace(directory=first_checkpoint(node))
+    proof = SimpleNamespace(directory=certified_in(node))
     return open_predictor(base, torch.device("cpu"), [proof], Origin(height=1, root="", mesh=""))
 
 

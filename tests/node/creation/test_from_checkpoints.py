@@ -9,10 +9,10 @@ from safetensors.torch import load_file
 import shoal
 from shoal.cli.main import main
 from shoal.node.storage.genesis import load_genesis
+from tests.node.certified import certified_in
 from tests.node.creation.test_user_models import (
     assert_same_function,
     causal,
-    first_checkpoint,
     with_lora,
 )
 from tests.training.client.models import CLASSIFIER, bert, llama, saved
@@ -30,7 +30,7 @@ def language_model(directory):
 
 
 def checkpoint_of(directory, model, **arguments):
-    return first_checkpoint(shoal.create_mesh(directory, model, **arguments)[0])
+    return certified_in(shoal.create_mesh(directory, model, **arguments)[0])
 
 
 MODELS = {
@@ -53,7 +53,7 @@ def test_a_built_in_tasks_adapters_continue(tmp_path):
     base = saved(tmp_path, bert(transformers.BertForMaskedLM))
     options = ["--nodes", "1", "--lora", "--model", str(base), "--data", str(data)]
     assert main(["init", str(tmp_path / "first"), *options]) == 0
-    first = first_checkpoint(tmp_path / "first/node0")
+    first = certified_in(tmp_path / "first/node0")
     assert_same_function(shoal.load(first), shoal.load(checkpoint_of(tmp_path / "second", first)))
 
 

@@ -1,15 +1,13 @@
 """A mesh is created from a model as programs hold it, and its checkpoints give that model back."""
 
-import json
-
 import pytest
 import torch
 import transformers
 from safetensors.torch import save_file, save_model
 
 import shoal
-from shoal.node.storage.checkpoints import write_model
 from shoal.node.storage.genesis import load_genesis
+from tests.node.certified import certified_in
 from tests.training.client.fake_node import fake_node
 from tests.training.client.models import CLASSIFIER, bert, llama, saved, tokenizer
 
@@ -23,22 +21,6 @@ def mesh_tensors(node):
     values = anchor.to_weights().split(genesis.schema.layout.sizes)
     pairs = zip(genesis.schema.tensors, values, strict=True)
     return {each.name: part.view(each.shape) for each, part in pairs}
-
-
-def first_checkpoint(node):
-    """Write the initial weights as a node writes a checkpoint."""
-    genesis, anchor, files = load_genesis(node / "genesis")
-    files |= {
-        "genesis.json": genesis.document,
-        "config.json": json.dumps(genesis.model_config).encode(),
-    }
-    if genesis.lora:
-        files["adapter_config.json"] = genesis.adapter_config
-    (directory := node / "checkpoints/1").mkdir(parents=True)
-    for name, content in files.items():
-        (directory / name).write_bytes(content)
-    write_model(directory / f"{'adapter_' * bool(genesis.lora)}model.safetensors", anchor, 1, b"")
-    return directory
 
 
 def assert_same_function(model, other, tokens=TOKENS):
@@ -85,7 +67,7 @@ WRAPPERS = {
 @pytest.mark.parametrize("wrapper", WRAPPERS)
 def test_wrappers_make_no_difference(tmp_path, wrapper):
     (node,) = shoal.create_mesh(tmp_path, WRAPPERS[wrapper](bert()))
-    assert_same_function(bert(), shoal.load(first_checkpoint(node)))
+    assert_same_function(bert(), shoal.load(certified_in(node)))
     member = bert(seed=1)
     with fake_node(node, mesh_tensors(node)), shoal.join_training(node, WRAPPERS[wrapper](member)):
         assert torch.allclose(
@@ -102,7 +84,7 @@ def test_files_of_a_compiled_model_keep_their_weights(tmp_path):
     base = saved(tmp_path, bert())
     save_file(torch.compile(bert(), backend="eager").state_dict(), base / "model.safetensors")
     (node,) = shoal.create_mesh(tmp_path / "mesh", base)
-    assert_same_function(bert(), shoal.load(first_checkpoint(node)))
+    assert_same_function(bert(), shoal.load(certified_in(node)))
 
 
 def test_an_older_mesh_with_wrapped_names_accepts_a_plain_module(tmp_path):
@@ -124,7 +106,7 @@ def test_tied_weights(tmp_path, build, form):
     (node,) = shoal.create_mesh(tmp_path / "mesh", forms.get(form, tmp_path / "tied.safetensors"))
     assert_joins(node, build(1), build())
     if form == "module":
-        assert_same_function(build(), shoal.load(first_checkpoint(node)))
+        assert_same_function(build(), shoal.load(certified_in(node)))
 
 
 def with_lora(model, **settings):
@@ -213,7 +195,7 @@ def test_adapters_are_shared_with_whatever_the_base_lacks(tmp_path, case):
     tokens = torch.tensor([[2, 5, model.config.vocab_size - 1]])
     (node,) = shoal.create_mesh(tmp_path / "mesh", model, processor=tokenizer())
     assert not any("mlp" in name or "intermediate" in name for name in mesh_tensors(node))
-    checkpoint = first_checkpoint(node)
+    checkpoint = certified_in(node)
     assert_same_function(model, shoal.load(checkpoint), tokens)
     assert_joins(node, build(base), model, tokens)
     if case == "classifier":
