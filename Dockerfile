@@ -49,6 +49,7 @@ COPY compression compression
 COPY gossip gossip
 COPY consensus consensus
 COPY recipe recipe
+COPY tables tables
 COPY training training
 COPY analysis analysis
 COPY serving serving

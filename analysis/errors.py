@@ -1,9 +1,9 @@
 """The exceptions of an analysis."""
 
-from shoal.training.errors import TrainingError
+from shoal.tables.errors import InputError
 
 
-class AnalysisError(TrainingError):
+class AnalysisError(InputError):
     """An analysis cannot be done. The message is one line, which every member may read."""
 
 

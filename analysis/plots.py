@@ -12,7 +12,7 @@ from shoal.analysis.result import Result
 from shoal.analysis.summary import ColumnSummary
 from shoal.analysis.tables import RATIOS, Row
 from shoal.analysis.validation import CalibrationGroup
-from shoal.training.data.optional import library
+from shoal.tables.optional import library
 
 _COLOUR, _GREY = "#00796b", "#888888"
 _SMALL, _WIDE = (3.3, 2.4), (8.0, 4.4)

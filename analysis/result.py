@@ -10,7 +10,7 @@ from shoal.analysis.regression import Fit
 from shoal.analysis.request import Limits, Request
 from shoal.analysis.summary import Summary
 from shoal.analysis.survival import Survival
-from shoal.training.data.optional import library
+from shoal.tables.optional import library
 
 if TYPE_CHECKING:
     import pandas

@@ -7,7 +7,7 @@ from shoal.analysis.regression import Fit
 from shoal.analysis.request import BINOMIAL, COX, GAUSSIAN, POISSON
 from shoal.analysis.summary import QUANTILES, Summary
 from shoal.analysis.survival import Curve, Survival
-from shoal.training.data.optional import library
+from shoal.tables.optional import library
 
 Row = dict[str, Any]
 ALL = "(all)"

@@ -16,6 +16,7 @@ from shoal.node.common import errors
 from shoal.node.common.disk_fault import disk_fault
 from shoal.node.common.errors import UserError
 from shoal.node.common.proxy import without_passwords
+from shoal.tables.errors import InputError, TableError
 
 # Newer versions of typer bundle their own click, so its usage errors have no stable import path.
 _USAGE_ERROR = cast(type[Exception], typer.BadParameter.__mro__[1])
@@ -62,8 +63,9 @@ def exit_code_of(command: Callable[[], object]) -> int:
 
 def _explain_unexpected(error: Exception) -> int:
     fault = disk_fault(error)
-    training = sys.modules.get("shoal.training.errors")
-    if training is not None and isinstance(error, training.TrainingError):
+    if isinstance(error, TableError):
+        return _print_error(error.local, errors.BAD_INPUT)
+    if isinstance(error, InputError):
         return _print_error(str(error), errors.NO_SPACE if fault else errors.BAD_INPUT)
     if fault:
         return _print_error(fault, errors.NO_SPACE)

@@ -17,7 +17,7 @@ from shoal.analysis.errors import AnalysisError
 from shoal.analysis.formula import CATEGORICAL, EQUALITIES, POWER, Variable
 from shoal.analysis.model import Model
 from shoal.analysis.request import BINOMIAL, GAUSSIAN
-from shoal.training.data.optional import library
+from shoal.tables.optional import library
 
 _OPSETS, _IR_VERSION = {"": 18, "ai.onnx.ml": 3}, 8
 _OPERATORS = {

@@ -17,15 +17,16 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 ROOT = Path(__file__).parent.parent
-CORE = {"proto", "compression", "gossip", "consensus", "recipe", "training", "analysis"}
+CORE = {"proto", "compression", "gossip", "consensus", "recipe", "tables", "training", "analysis"}
 ALLOWED = {
     "proto": {"proto"},
     "compression": set(),
     "gossip": {"compression"},
     "consensus": set(),
     "recipe": {"gossip"},
-    "training": {"compression", "gossip", "recipe"},
-    "analysis": {"training"},
+    "tables": set(),
+    "training": {"compression", "gossip", "recipe", "tables"},
+    "analysis": {"tables", "training"},
     "node": CORE,
     "simulator": {*CORE, "node"},
     # These two use each other, because llama.cpp serves what is exported.

@@ -9,11 +9,12 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TypeVar
 
+from shoal.tables.errors import InputError
+
 T = TypeVar("T")
 
-
-class TrainingError(ValueError):
-    """Training cannot start or continue; the message is one line for the user."""
+# One class, so that a handler also catches what the file readers and the analyses raise.
+TrainingError = InputError
 
 
 class FallbackWarning(UserWarning):

@@ -15,6 +15,7 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import Self
 
+from shoal.tables.text_encoding import is_text
 from shoal.training.data import chats, office
 from shoal.training.data.columns import AS_IT_IS, DocumentColumns, require_text
 from shoal.training.data.conversations import Document, InvalidRow, NoDocument, in_record, record_of
@@ -43,7 +44,6 @@ from shoal.training.data.source import (
     DataSource,
 )
 from shoal.training.data.source import options_of as options_of
-from shoal.training.data.text_encoding import is_text
 from shoal.training.errors import TrainingError
 
 PIECE_CHARACTERS = 16 * 1024

@@ -16,6 +16,8 @@ from pathlib import Path
 from typing import Any, BinaryIO, TextIO
 from xml.etree.ElementTree import ParseError, XMLPullParser
 
+from shoal.tables.optional import library
+from shoal.tables.text_encoding import explained, is_text, open_text
 from shoal.training.data import office
 from shoal.training.data.column_names import SPLIT, ignored_note, plain
 from shoal.training.data.json_tables import tables_in
@@ -35,10 +37,8 @@ from shoal.training.data.layout import (
     sample_lines,
     split_lines,
 )
-from shoal.training.data.optional import library
 from shoal.training.data.published_splits import TRAIN, named_split
 from shoal.training.data.report import NoColumns, Report, Unreadable
-from shoal.training.data.text_encoding import explained, is_text, open_text
 from shoal.training.errors import TrainingError
 
 Row = dict[str, Any]

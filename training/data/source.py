@@ -8,6 +8,7 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Self, TypeVar
 
+from shoal.tables.text_encoding import known_encoding
 from shoal.training.data.column_names import COMPLETION, LABEL, PROMPT, plain
 from shoal.training.data.columns import PURPOSES
 from shoal.training.data.layout import Select
@@ -15,7 +16,6 @@ from shoal.training.data.published_splits import TEST, TRAIN, TRAIN_ONLY, VALIDA
 from shoal.training.data.records import Grouping, Leniency
 from shoal.training.data.report import Report, Unreadable
 from shoal.training.data.rows import FORMATS, DataFile, Rows, suffix_of
-from shoal.training.data.text_encoding import known_encoding
 from shoal.training.errors import TrainingError
 
 FILES, ENCODING, LEARN, RECORD, ANSWERS = "files", "encoding", "learn", "record", "answers"

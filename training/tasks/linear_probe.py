@@ -17,9 +17,9 @@ from typing import Any
 import numpy as np
 import torch
 
+from shoal.tables.optional import library
 from shoal.training.data.builtin_text import reference_topics
 from shoal.training.data.examples import Example
-from shoal.training.data.optional import library
 from shoal.training.device import to_device
 from shoal.training.errors import task_errors
 from shoal.training.models.flat_model import tensors_to_keep

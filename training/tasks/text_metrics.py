@@ -4,7 +4,7 @@ import unicodedata
 from collections.abc import Sequence
 from statistics import fmean
 
-from shoal.training.data.optional import library
+from shoal.tables.optional import library
 
 # A letter of a script that has no spaces between words, with its combining marks. The line
 # breaking class SA covers Thai, Lao, Khmer, Myanmar and the Tai scripts.

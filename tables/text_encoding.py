@@ -18,7 +18,7 @@ from typing import IO, BinaryIO, TextIO, cast
 
 import zstandard
 
-from shoal.training.errors import TrainingError
+from shoal.tables.errors import InputError
 
 HEAD_BYTES = 64 * 1024
 BLOCK_BYTES = 1 << 20
@@ -89,12 +89,12 @@ def decompressed(file: BinaryIO) -> IO[bytes]:
 
 
 def known_encoding(name: str) -> str:
-    """Return Python's canonical name for an encoding; raises TrainingError if it is unknown."""
+    """Return Python's canonical name for an encoding; raises InputError if it is unknown."""
     try:
         "".encode(name)
         return codecs.lookup(name).name
     except (LookupError, ValueError):
-        raise TrainingError(
+        raise InputError(
             f'unknown encoding "{name}"; common ones are cp1252 (Western Europe), cp1250 (Central '
             "Europe), cp1251 (Cyrillic), shift_jis and gb18030"
         ) from None
@@ -106,12 +106,12 @@ def explained(path: Path) -> Iterator[None]:
     try:
         yield
     except _CORRUPT as error:
-        raise TrainingError(f"{path}: cannot be decompressed: {error}; get a new copy") from None
+        raise InputError(f"{path}: cannot be decompressed: {error}; get a new copy") from None
     except UnicodeError:
-        raise TrainingError(_describe_decode_error(path)) from None
+        raise InputError(_describe_decode_error(path)) from None
     except OSError as error:
         reason = error.strerror or str(error)
-        raise TrainingError(f"{path}: {reason}; check the file and its permissions") from None
+        raise InputError(f"{path}: {reason}; check the file and its permissions") from None
 
 
 def _head(content: IO[bytes]) -> bytes:

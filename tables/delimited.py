@@ -1,0 +1,198 @@
+"""Read CSV and similar text. Arrow parses regular files, and the csv module the others."""
+
+import csv
+import io
+import re
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import cached_property
+from itertools import islice
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.csv
+
+from shoal.tables.cells import Cells, Part, joined
+from shoal.tables.grid import (
+    HEAD_ROWS,
+    SAMPLE_ROWS,
+    TAIL_ROWS,
+    Reading,
+    fault_in,
+    find_header,
+    grid_part,
+    kept_rows,
+)
+from shoal.tables.spelling import read_number, shown_marks, tidy
+from shoal.tables.table import Integers, Mask
+from shoal.tables.text_encoding import explained, open_text
+
+SEPARATORS = ("\t", ";", "|", ",")
+# The separator of MovieLens and similar datasets, which have no quoting.
+DOUBLE_COLON = "::"
+_QUOTED = re.compile(r'"[^"]*"')
+_UNQUOTED_BY_R = re.compile(r"NA|NaN|TRUE|FALSE|-?Inf|(?<=\d)e")
+
+
+def delimited_parts(path: Path, reading: Reading) -> list[Part]:
+    """Return the table in a text file; raises TableError or InputError."""
+    with explained(path), path.open("rb") as file:  # noqa: SIM117
+        with open_text(file, reading.mapping.encoding or None) as text:
+            content = text.read().encode()
+    return [_Text(str(path), content, reading).part()]
+
+
+@dataclass(frozen=True)
+class _Text:
+    name: str
+    # UTF-8, in which every line ends with "\n" alone.
+    content: bytes
+    reading: Reading
+
+    def part(self) -> Part:
+        lines, rows = self.sample
+        header, start = find_header(self.name, rows, lines, self.reading)
+
+        def read(places: Sequence[int]) -> tuple[Integers, list[Cells]]:
+            with suppress(pa.ArrowInvalid):
+                if regular := self.read_regular(start, len(header), places):
+                    return regular
+            return self.read_irregular(places)
+
+        return Part(self.name, header, read)
+
+    @cached_property
+    def head(self) -> list[str]:
+        return [each.decode() for each in islice(io.BytesIO(self.content), SAMPLE_ROWS)]
+
+    @cached_property
+    def separator(self) -> str:
+        """The separator that gives the header's width to most rows. Commas are also decimal."""
+        head = self.head[: 2 * HEAD_ROWS]
+        # Excel obeys such a first line.
+        declared = re.fullmatch(r'"?sep=(.)"?\s*', "".join(head[:1]))
+        if stated := self.reading.mapping.separator or (declared and declared[1]):
+            return stated
+
+        def score(separator: str) -> tuple[int, int]:
+            rows = [row for _, row in _parsed(head, separator)]
+            count = max(Counter(len(row) for row in rows if len(row) > 1).values(), default=0)
+            first = next((row for row in rows if len(row) > 1), [])
+            # One column of decimal commas has a header without a comma.
+            if separator == "," and rows and len(rows[0]) == 1 and "".join(first).isdigit():
+                count = 0
+            found = max(map(self.reading.matches, rows[:HEAD_ROWS]), default=0)
+            return found, count if 2 * count >= sum(map(any, rows)) - HEAD_ROWS // 2 else 0
+
+        return max((*SEPARATORS, DOUBLE_COLON), key=score)
+
+    @cached_property
+    def sample(self) -> tuple[list[int], list[list[str]]]:
+        parsed = _parsed(self.head, self.separator)
+        return [line for line, _ in parsed], [[*map(tidy, row)] for _, row in parsed]
+
+    @cached_property
+    def mark(self) -> str:
+        """The decimal mark of the first rows in all columns, so that no selection changes it."""
+        if self.separator == ",":
+            return "."
+        cells = {cell for row in self.sample[1] for cell in row if "." in cell or "," in cell}
+        marks = shown_marks({read_number(cell)[1] for cell in cells})
+        return marks.pop() if len(marks) == 1 else ""
+
+    @cached_property
+    def is_from_r(self) -> bool:
+        """Whether all texts have quotes, so that NA without them is a missing value."""
+        unquoted = _QUOTED.sub("", "".join(self.head))
+        has_texts = any(map(str.isalpha, {*_UNQUOTED_BY_R.sub("", unquoted)}))
+        return self.content.startswith(b'"') and not has_texts
+
+    def read_regular(
+        self, start: int, width: int, places: Sequence[int]
+    ) -> tuple[Integers, list[Cells]] | None:
+        """Read a file with one row of equal width on each line, or return None."""
+        separator, (numbers, rows) = self.separator, self.sample
+        if len(separator) > 1 or any(f'{separator} "' in each for each in self.head):
+            return None
+        above = numbers[start - 1] if start else 0
+        body = np.frombuffer(self.content, np.uint8)[len("".join(self.head[:above]).encode()) :]
+        names = [*map(str, range(width))]
+        wanted = [names[each] for each in dict.fromkeys(places)] or names[:1]
+        table = pyarrow.csv.read_csv(
+            pa.BufferReader(pa.py_buffer(body)),
+            pyarrow.csv.ReadOptions(column_names=names, use_threads=False, block_size=1 << 30),
+            pyarrow.csv.ParseOptions(
+                delimiter=separator, newlines_in_values=True, ignore_empty_lines=False
+            ),
+            pyarrow.csv.ConvertOptions(
+                check_utf8=False,
+                column_types=dict.fromkeys(wanted, pa.string()),
+                include_columns=wanted,
+                null_values=["", "NA"] if self.is_from_r else [""],
+                strings_can_be_null=True,
+                quoted_strings_can_be_null=not self.is_from_r,
+            ),
+        )
+        ends = np.flatnonzero(body == ord("\n"))
+        if body[-1] != ord("\n"):
+            ends = np.append(ends, len(body))
+        if len(ends) != table.num_rows:
+            return None
+        starts = np.append(0, ends[:-1] + 1)
+        keep = _has_content(body, starts, ends, separator)
+        filled = np.flatnonzero(keep)
+        last = [body[starts[at] : ends[at]].tobytes().decode() for at in filled[-TAIL_ROWS:]]
+        tail = [[*map(tidy, row)] for _, row in _parsed(last, separator)]
+        head = [*filter(any, rows[start:])]
+        keep[filled] = kept_rows(self.name, filled + above + 1, head, tail, self.reading)
+        columns = (table[names[each]] for each in places)
+        return np.flatnonzero(keep) + above + 1, [
+            Cells(joined(each), mark=self.mark).take(keep) for each in columns
+        ]
+
+    def read_irregular(self, places: Sequence[int]) -> tuple[Integers, list[Cells]]:
+        text = self.content.decode()
+        if self.is_from_r:
+            before = re.escape(self.separator)
+            text = re.sub(rf'("[^"]*")|(?<![^\n{before}])NA(?![^\n{before}])', r"\1", text)
+        try:
+            parsed = [*_rows(io.StringIO(text), self.separator, strict=True)]
+        except csv.Error as error:
+            raise fault_in(self.name, "the table is not valid CSV", f": {error}") from None
+        lines, rows = zip(*parsed, strict=True)
+        return grid_part(self.name, rows, lines, self.reading, self.mark).read(places)
+
+
+def _rows(lines: Iterable[str], separator: str, *, strict: bool) -> Iterator[tuple[int, list[str]]]:
+    """Yield the last line number and the cells of each row; raises csv.Error."""
+    if separator == DOUBLE_COLON:
+        yield from enumerate((line.rstrip("\n").split(separator) for line in lines), start=1)
+        return
+    reader = csv.reader(lines, delimiter=separator, skipinitialspace=True, strict=strict)
+    try:
+        yield from ((reader.line_num, cells) for cells in reader)
+    except csv.Error as error:
+        raise csv.Error(f"{error} on line {reader.line_num}") from None
+
+
+def _parsed(lines: Sequence[str], separator: str) -> list[tuple[int, list[str]]]:
+    rows: list[tuple[int, list[str]]] = []
+    with suppress(csv.Error):
+        rows.extend(_rows(lines, separator, strict=False))
+    return rows
+
+
+def _has_content(body: Any, starts: Integers, ends: Integers, separator: str) -> Mask:
+    """Return which lines have more than separators, spaces and quotes."""
+    is_content = np.ones(256, np.bool_)
+    is_content[[*f'{separator}\n\t "'.encode()]] = False
+    keep: Mask = is_content[body[starts]] | is_content[body[np.maximum(ends - 1, starts)]]
+    if np.count_nonzero(~keep) > SAMPLE_ROWS:
+        return np.asarray(np.logical_or.reduceat(is_content[body], starts))
+    for at in np.flatnonzero(~keep):
+        keep[at] = is_content[body[starts[at] : ends[at]]].any()
+    return keep

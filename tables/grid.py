@@ -1,0 +1,201 @@
+"""Find the table in a sheet or a text file: its header, its rows, and what stands around them."""
+
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+from itertools import compress
+from typing import Any
+
+import numpy as np
+
+from shoal.tables.cells import Cells, Part, cells_of_objects, text_of
+from shoal.tables.errors import TableError
+from shoal.tables.mapping import SiteMapping
+from shoal.tables.spelling import is_number, name_key, read_date, read_number
+from shoal.tables.table import Integers, Mask
+
+# The header is among the first HEAD_ROWS rows. The layout is judged by the first SAMPLE_ROWS.
+HEAD_ROWS, SAMPLE_ROWS = 50, 1000
+# The number of last rows that are searched for totals.
+TAIL_ROWS = 20
+TOTALS = re.compile(
+    r"(grand |sub ?)?totals?|sum|average|avg|mean|median|gesamt(summe|ergebnis)?|summe|mittelwert"
+    r"|durchschnitt|total general|moyenne|promedio|totale|totaal|suma|итого|合计|总计|合計"
+)
+Texts = Sequence[str]
+
+
+@dataclass(frozen=True)
+class Reading:
+    """How to read the files of a source."""
+
+    mapping: SiteMapping = field(default_factory=SiteMapping)
+    # The keys of the columns that the caller expects, which help to find the header and the sheet.
+    expected: frozenset[str] = frozenset()
+    # The names of the columns, if the files have no header.
+    names: tuple[str, ...] = ()
+    # Receives what is left out, for the site's operator.
+    notes: list[str] = field(default_factory=list)
+
+    def matches(self, header: Texts) -> int:
+        """Return how many of the expected columns a row names."""
+        return len(self.expected.intersection(map(name_key, header)))
+
+
+def fault_in(name: str, fault: str, detail: str = "", advice: str = "") -> TableError:
+    """Return the error for a file. Only the site learns its name and the detail."""
+    advice = advice and f"; {advice}"
+    return TableError(f"{fault}{advice}", f"{name}: {fault}{detail}{advice}")
+
+
+def filled(row: Texts) -> int:
+    """Return the number of cells that are not empty."""
+    return sum(map(bool, row))
+
+
+def find_header(
+    name: str, rows: Sequence[Texts], lines: Sequence[int], reading: Reading
+) -> tuple[list[str], int]:
+    """Return the column names, and the index of the first row below them; raises TableError."""
+    if not any(map(any, rows)):
+        raise fault_in(name, "the table has no rows")
+    if reading.names:
+        return _given_header(name, rows, reading), 0
+    if line := reading.mapping.header_line:
+        place = min(int(np.searchsorted(lines, line)), len(rows) - 1)
+    elif (place := header_place(rows, reading)) < 0:
+        advice = "add one, append ?names=A,B,... to the path, or set header_line in the mapping"
+        raise fault_in(name, "the table has no header", "", advice)
+    if above := sum(map(any, rows[:place])):
+        reading.notes.append(f"{name}: skipped {_rows(above)} above the header")
+    header, body = [*rows[place]], [row for row in rows[place + 1 :] if any(row)]
+    # R's write.table leaves the column of row names out of the header.
+    if body and all(len(row) == len(header) + 1 and row[0].isdigit() for row in body):
+        counts = [int(row[0]) for row in body]
+        if any(row[-1] for row in body) and counts == [*range(1, len(body) + 1)]:
+            header.insert(0, "")
+    return header, place + 1
+
+
+def header_place(rows: Sequence[Texts], reading: Reading) -> int:
+    """Return the index of the header, or -1. No title fills as many cells as a row of data."""
+    # The column of row numbers has no name.
+    widths = [filled(row[1:]) + any(row) for row in rows[:HEAD_ROWS]]
+    candidates = range(widths.index(max(widths)) + 1)
+
+    def are_names(place: int) -> bool:
+        values = (is_number(each) or not np.isnan(read_date(each)) for each in rows[place])
+        return 2 * widths[place] > max(widths) and not any(values)
+
+    place = max(candidates, key=lambda at: (reading.matches(rows[at]), are_names(at), widths[at]))
+    is_header = reading.matches(rows[place]) or (are_names(place) and not _recurs(rows, place))
+    return place if is_header else -1
+
+
+def kept_rows(
+    name: str, lines: Integers, head: Sequence[Texts], tail: Sequence[Texts], reading: Reading
+) -> Mask:
+    """Return which rows are data. `head` and `tail` are the first and last of these rows."""
+    mapping = reading.mapping
+    keep = np.ones(len(lines), np.bool_)
+    if mapping.skip_lines:
+        keep &= ~np.isin(lines, mapping.skip_lines)
+    if mapping.skip_last:
+        keep[-mapping.skip_last :] = False
+    if skipped := len(keep) - int(keep.sum()):
+        reading.notes.append(f"{name}: skipped {_rows(skipped)}, as the mapping says")
+    if mapping.skip_last != 0:
+        first = len(lines) - len(tail)
+        sample = {**dict(enumerate(head)), **dict(enumerate(tail, first))}
+        _refuse_footer(
+            name, {int(lines[at]): row for at, row in sample.items() if keep[at]}, reading
+        )
+    return keep
+
+
+def grid_part(
+    name: str, rows: Sequence[Sequence[Any]], lines: Sequence[int], reading: Reading, mark: str = ""
+) -> Part:
+    """Return the table in rows of Python objects; raises TableError."""
+
+    def texts(some: Sequence[Sequence[Any]]) -> list[list[str]]:
+        return [[*map(text_of, row)] for row in some]
+
+    header, start = find_header(name, texts(rows[:SAMPLE_ROWS]), lines, reading)
+
+    def read(places: Sequence[int]) -> tuple[Integers, list[Cells]]:
+        filled_at = [at for at in range(start, len(rows)) if any(map(text_of, rows[at]))]
+        body, numbers = [rows[at] for at in filled_at], np.array(lines, np.int64)[filled_at]
+        keep = kept_rows(
+            name, numbers, texts(body[:SAMPLE_ROWS]), texts(body[-TAIL_ROWS:]), reading
+        )
+        body, numbers = [*compress(body, keep)], numbers[keep]
+        for row, line in zip(body, numbers, strict=True):
+            if len(row) > len(header) and any(map(text_of, row[len(header) :])):
+                detail = f": line {line} has {len(row)}, and not {len(header)}"
+                advice = "put quotes around text that contains the separator"
+                raise fault_in(name, "a row has more fields than the header", detail, advice)
+        columns = ([row[at] if at < len(row) else "" for row in body] for at in places)
+        return numbers, [replace(cells_of_objects(each), mark=mark) for each in columns]
+
+    return Part(name, header, read)
+
+
+def _given_header(name: str, rows: Sequence[Texts], reading: Reading) -> list[str]:
+    names, (first, *others) = reading.names, filter(any, rows)
+    width = max(at + 1 for row in (first, *others) for at, cell in enumerate(row) if cell)
+    has_header = any(name_key(a) == name_key(b) for a, b in zip(names, first, strict=False)) or (
+        not any(map(is_number, first)) and others and all(any(map(is_number, r)) for r in others)
+    )
+    if has_header or not width <= len(names) <= max(map(len, rows)):
+        raise fault_in(name, f"?names= needs a table of {len(names)} columns and no header")
+    return [*names]
+
+
+def _recurs(rows: Sequence[Texts], place: int) -> bool:
+    """Whether other rows repeat a cell of this row in its column, as they do in data."""
+    own = rows[place]
+    pairs = (pair for row in rows[place:] if row != own for pair in zip(own, row, strict=False))
+    return sum(cell == other for cell, other in pairs if cell) > 1
+
+
+def _refuse_footer(name: str, sample: dict[int, Texts], reading: Reading) -> None:
+    """Raise TableError if the last row looks like totals or a note."""
+    if len(sample) < 2:
+        return
+    *others, last = sample.values()
+    if _is_footer(last, others):
+        detail = f': "{", ".join(filter(None, last)):.80}" on line {max(sample)}'
+        count = (reading.mapping.skip_last or 0) + 1
+        advice = (
+            f"add `skip_last = {count}` to the site's mapping, or `skip_last = 0` if it is data"
+        )
+        raise fault_in(name, "the last row looks like totals or a note", detail, advice)
+
+
+def _is_footer(last: Texts, others: Sequence[Texts]) -> bool:
+    def column(at: int) -> list[str]:
+        return [row[at] for row in others if at < len(row) and row[at]]
+
+    def is_sum(at: int) -> bool:
+        numbers = np.array([read_number(each)[0] for each in column(at)])
+        total, terms = read_number(last[at])[0], numbers[numbers > 0]
+        return len(terms) > 4 and numbers.min() >= 0 and bool(np.isclose(terms.sum(), total))
+
+    words = {at: cell for at, cell in enumerate(last) if any(map(str.isalpha, cell))}
+    words = {at: cell for at, cell in words.items() if not is_number(cell)}
+    new = [cell for at, cell in words.items() if cell not in column(at)]
+    if any(TOTALS.fullmatch(name_key(re.sub(r"\(.*\)|:", "", each))) for each in new):
+        return True
+    if (
+        new
+        and filled(last) == 1
+        and " " in new[0]
+        and 2 * sum(filled(r) > 1 for r in others) > len(others)
+    ):
+        return True
+    return len(words) < 2 and any(is_sum(at) for at, cell in enumerate(last) if is_number(cell))
+
+
+def _rows(count: int) -> str:
+    return f"{count:,} row{'s' * (count != 1)}"
