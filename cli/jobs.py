@@ -141,6 +141,9 @@ def add_dataset(
             "one row or file."
         ),
     ] = "",
+    no_record: Annotated[
+        bool, typer.Option("--no-record", help="Remove the unit of privacy that this data had.")
+    ] = False,
     mapping: Annotated[
         str,
         typer.Option(
@@ -148,22 +151,27 @@ def add_dataset(
         ),
     ] = "",
     epsilon: Annotated[
-        float,
+        float | None,
         typer.Option(
             min=0,
             help="The total privacy budget of all jobs. With it, every job on this dataset "
-            "needs differential privacy.",
+            "needs differential privacy. 0 removes the budget.",
         ),
-    ] = 0.0,
+    ] = None,
     as_json: AsJson = False,
 ) -> None:
     """Register a dataset, or replace its entry. Only this site knows its path.
 
+    A unit of privacy or a budget that this name or these files have had stays, unless an option
+    changes it.
+
     Example: shoal dataset add runs/mesh/node0 notes notes.csv --record patient --epsilon 8
     """
-    jobs = jobs_of(directory)
+    if record and no_record:
+        raise UserError("--record and --no-record contradict each other; pass one of them")
+    jobs, unit = jobs_of(directory), "" if no_record else record or None
     jobs.add_dataset(
-        name, source, record=record, mapping=mapping, epsilon=epsilon, command=command or ()
+        name, source, record=unit, mapping=mapping, epsilon=epsilon, command=command or ()
     )
     facts = next(each for each in jobs.datasets() if each["name"] == name)
     answer(facts, [*_dataset_table([facts])], as_json=as_json)
@@ -197,7 +205,7 @@ def list_datasets(directory: Directory, as_json: AsJson = False) -> None:
 
 @dataset_commands.command("remove")
 def remove_dataset(directory: Directory, name: DatasetName, as_json: AsJson = False) -> None:
-    """Keep further jobs from using a dataset. Its files and its spent budget remain.
+    """Stop all jobs from reading a dataset. Its files, limits and spent budget remain.
 
     Example: shoal dataset remove runs/mesh/node0 notes
     """

@@ -11,7 +11,6 @@ from shoal.analysis.result_file import RESULT_FILE
 from shoal.node.common.atomic_files import locked, write_durably
 from shoal.node.common.errors import UserError
 from shoal.node.jobs.board import Board
-from shoal.node.jobs.consent import require_current_policy
 from shoal.node.jobs.files import download
 from shoal.node.jobs.job import Job
 from shoal.node.jobs.processes import running
@@ -56,7 +55,6 @@ def plan_of(job: Job) -> dict[str, Any]:
 async def run(board: Board, job: Job, checked: DataCheck) -> str:
     """Return the hash of the result; raises UserError."""
     site = board.site
-    require_current_policy(site, job)
     plan = plan_of(job)
     order = {
         "plan": plan,

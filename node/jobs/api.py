@@ -12,7 +12,7 @@ from shoal.gossip.masking.groups import MEMBERS_MIN
 from shoal.node.common.errors import UserError
 from shoal.node.common.grpc_environment import configure_grpc
 from shoal.node.jobs import analyses, consent
-from shoal.node.jobs.datasets import new_dataset, read_datasets, set_dataset
+from shoal.node.jobs.datasets import add_dataset, new_dataset, read_datasets, remove_dataset
 from shoal.node.jobs.description import described, facts_of, listing
 from shoal.node.jobs.draft import DRAFT
 from shoal.node.jobs.job import Job
@@ -66,20 +66,30 @@ class Jobs:
         name: str,
         source: str | Path,
         *,
-        record: str = "",
+        record: str | None = None,
         mapping: str | Path = "",
-        epsilon: float = 0.0,
+        epsilon: float | None = None,
         command: Names = (),
     ) -> None:
-        """Register a dataset, with its unit of privacy, its total budget and its program."""
+        """Register a dataset, with its unit of privacy, its total budget and its program.
+
+        An earlier limit of this name or of these files stays unless you pass another one.
+        `record=""` and `epsilon=0` remove it.
+        """
         dataset = new_dataset(
-            str(source), record=record, mapping=str(mapping), epsilon=epsilon, command=command
+            str(source),
+            record=record or "",
+            mapping=str(mapping),
+            epsilon=epsilon or 0,
+            command=command,
         )
-        set_dataset(self.site.directory, name, dataset)
+        drops = {"drops_epsilon": epsilon == 0, "drops_record": record == ""}
+        for note in add_dataset(self.site.directory, name, dataset, **drops):
+            self._notify(note)
 
     def remove_dataset(self, name: str) -> None:
-        """Forget a dataset's source. Its spent privacy budget remains."""
-        set_dataset(self.site.directory, name, None)
+        """Stop all jobs from reading a dataset. Its limits and its spent budget remain."""
+        remove_dataset(self.site.directory, name)
 
     def datasets(self) -> Listing:
         """Return the registered datasets, with the epsilon that jobs have spent or reserved."""

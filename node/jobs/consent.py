@@ -13,10 +13,10 @@ from shoal.analysis.errors import AnalysisError, SiteError
 from shoal.analysis.request import Limits, Request
 from shoal.node.common.errors import UserError
 from shoal.node.common.memory import needed_bytes, require_memory
-from shoal.node.jobs.datasets import Dataset
+from shoal.node.jobs.datasets import Dataset, names_of_data, read_datasets
 from shoal.node.jobs.draft import TOKENIZER, read_draft, require_arrived
 from shoal.node.jobs.job import ACCEPTED, NOT_ASKED, Job
-from shoal.node.jobs.parties import statement
+from shoal.node.jobs.parties import parties_of, statement
 from shoal.node.jobs.records import REASON_MAX, Accept, Decline, Propose
 from shoal.node.jobs.site import DataCheck, Site, keep_data_check
 from shoal.node.jobs.store import Store
@@ -32,11 +32,12 @@ from shoal.node.settings.policy import limits_of, require_policy
 from shoal.node.storage.genesis import Genesis
 from shoal.training.errors import TrainingError
 from shoal.training.lora import require_base
-from shoal.training.privacy.settings import SHARD_TOKENS, Privacy
+from shoal.training.privacy.settings import CLEAR, EXAMPLES, MASKED, NONE, SHARD_TOKENS, Privacy
 
 # The settings that describe this machine, which a job takes from its node.
 OF_MACHINE = ("device", "threads", "nice", "token_cache", "attention", "compile")
 NO_DATASET = "the site has no dataset of this name"
+WITHDRAWN = "the site has withdrawn its dataset"
 AGAINST_POLICY = "the job is against the site's policy"
 OVER_BUDGET = "the job would exceed the dataset's privacy budget"
 DOES_NOT_FIT = "the site's data or machine does not fit the job"
@@ -57,8 +58,13 @@ def policy_for(policy: PolicySettings, dataset: Dataset) -> PolicySettings:
 
 
 def spent_on(store: Store, site: Site, dataset: str, *, besides: str = "") -> float:
-    """Return the epsilon of the jobs that this site has agreed to run on a dataset."""
-    return sum(each.epsilon_at(site.id) for each in store.jobs_on(dataset) if each.id != besides)
+    """Return the epsilon of the jobs that this site has agreed to run on a dataset's files."""
+    jobs = (
+        job
+        for name in sorted(names_of_data(site.directory, dataset))
+        for job in store.jobs_on(name)
+    )
+    return sum(each.epsilon_at(site.id) for each in jobs if each.id != besides)
 
 
 def require_budget(store: Store, site: Site, terms: Propose, job_id: str = "") -> None:
@@ -100,25 +106,59 @@ def require_permitted(site: Site, terms: Propose, genesis: Genesis | None) -> Da
         )
     try:
         require_policy(
-            site.settings.policy, genesis.privacy if genesis else _masks(terms), of="job"
+            site.settings.policy, genesis.privacy if genesis else _protection(terms), of="job"
         )
     except UserError as error:
         raise Unacceptable(error, AGAINST_POLICY) from None
     return dataset
 
 
-def _masks(terms: Propose) -> Privacy | None:
-    return Privacy(mode="none", aggregation="masked") if terms.is_secure else None
+def _protection(terms: Propose) -> Privacy:
+    """Return what an analysis promises, in the terms of a model's privacy."""
+    mode, aggregation = EXAMPLES if terms.epsilon else NONE, MASKED if terms.is_secure else CLEAR
+    return Privacy(mode=mode, aggregation=aggregation, epsilon=terms.epsilon)
 
 
-def require_current_policy(site: Site, job: Job) -> None:
-    """Refuse to run an analysis under a policy that has become stricter since its acceptance."""
+def _is_policy_stricter(site: Site, job: Job) -> bool:
+    """Whether the site would no longer sign the acceptance with which a job has started."""
     policy = site.settings.policy
-    require_policy(policy, _masks(job.terms), of="job")
-    agreed = Limits.from_json(job.participants[site.id].body.limits or {})
-    is_stricter = Limits.strictest([agreed, limits_of(policy)]) != agreed
-    if is_stricter or len(job.participants) < policy.min_members:
-        raise UserError("the node's policy is stricter than it was when the job was accepted")
+    if len(job.participants) < policy.min_members:
+        return True
+    if job.terms.kind != "analysis":
+        return False
+    agreed, parties = Limits.from_json(job.participants[site.id].body.limits or {}), parties_of(job)
+    now = statement(site, job.participants, job.proposal.author)
+    pairs = {(now.get(it, it), party) for it, party in parties.items()}
+    joins_parties = len(dict(pairs)) < len(pairs)
+    return joins_parties or Limits.strictest([agreed, limits_of(policy)]) != agreed
+
+
+def renewed(site: Site, job: Job) -> DataCheck:
+    """Return how to run a job that starts or resumes, under the site's present limits."""
+    if (checked := site.data_check(job)) is None:
+        raise UserError(f"the files of job {job.name} are missing from {site.place(job)}")
+    if job.terms.dataset not in read_datasets(site.directory):
+        raise Unacceptable(f"dataset {job.terms.dataset} has been removed", WITHDRAWN)
+    genesis = read_draft(job, site.place(job)) if job.terms.draft else None
+    dataset = require_permitted(site, job.terms, genesis)
+    if policy_for(site.settings.policy, dataset).max_epsilon:
+        with site.store() as store:
+            require_budget(store, site, job.terms, job.id)
+    if _is_policy_stricter(site, job):
+        why = "the node's policy is stricter than it was when the job was accepted"
+        raise Unacceptable(why, AGAINST_POLICY)
+    if dataset != checked.dataset:
+        is_moved = genesis is not None and dataset.source != checked.dataset.source
+        settings = {**checked.settings, **({"train.data": dataset.source} if is_moved else {})}
+        keep_data_check(
+            site.place(job), checked := checked._replace(dataset=dataset, settings=settings)
+        )
+    return checked
+
+
+def is_current(site: Site, job: Job, checked: DataCheck) -> bool:
+    """Whether a running job's dataset is still registered as `renewed` found it."""
+    return read_datasets(site.directory).get(job.terms.dataset) == checked.dataset
 
 
 def review(site: Site, job: Job) -> tuple[Dataset, Genesis | None]:

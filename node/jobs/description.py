@@ -224,7 +224,8 @@ def _assignments(values: Mapping[str, object]) -> str:
 
 def _data(site: Site, job: Job, spent: float) -> Iterator[Line]:
     name, checked = job.terms.dataset, site.data_check(job)
-    dataset = checked.dataset if checked else read_datasets(site.directory).get(name)
+    has_run = site.id in job.ends
+    dataset = checked.dataset if checked and has_run else read_datasets(site.directory).get(name)
     if dataset is None:
         yield "data", f"dataset {name}, which this site has not registered"
         return

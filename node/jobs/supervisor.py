@@ -21,7 +21,7 @@ from shoal.node.common.signals import Signal, Watch
 from shoal.node.common.threads import aside
 from shoal.node.jobs import analysis_run, exchange, files
 from shoal.node.jobs.board import Board
-from shoal.node.jobs.consent import accepts_automatically, decide
+from shoal.node.jobs.consent import Unacceptable, accepts_automatically, decide, is_current, renewed
 from shoal.node.jobs.job import NOT_ASKED, UNDECIDED, Job
 from shoal.node.jobs.model_run import ModelRun, last_checkpoint
 from shoal.node.jobs.parties import Lineage, initial_members, keep_lineage
@@ -29,7 +29,7 @@ from shoal.node.jobs.places import claim
 from shoal.node.jobs.processes import first_of, running
 from shoal.node.jobs.records import REASON_MAX, End, Start, Stop
 from shoal.node.jobs.scheduling import blocker
-from shoal.node.jobs.site import FAILURE_FILE, Site
+from shoal.node.jobs.site import FAILURE_FILE, DataCheck, Site
 from shoal.node.jobs.store import FILE_NAME, Store
 from shoal.node.network.job_service import MemberSite, Pushed, Signed, Streams
 from shoal.node.network.links import Links
@@ -37,7 +37,7 @@ from shoal.training.process import release_memory
 
 log = structlog.get_logger()
 
-AGAIN_S, PROBE_S = 10.0, 2.0
+AGAIN_S, PROBE_S, CONSENT_POLL_S = 10.0, 2.0, 0.5
 # How long a connection waits for a job's process to listen. Its caller gives up after 5 s.
 LISTEN_WAIT_S, LISTEN_POLL_S = 4.0, 0.05
 # Sites end a job within seconds of each other. One that still calls after this has missed the end,
@@ -189,7 +189,8 @@ class Supervisor:
         except UserError as error:
             (place / FAILURE_FILE).write_text(f"{error}\n", encoding="utf-8")
             # Other error text may name files or records, so it stays here.
-            end = End(outcome="failed", reason="it failed at that site")
+            reason = error.shared if isinstance(error, Unacceptable) else "it failed at that site"
+            end = End(outcome="failed", reason=reason[:REASON_MAX])
             end = error.end if isinstance(error, analysis_run.AnalysisFailed) else end
         if isinstance(end, Job):
             end = End(outcome="stopped")
@@ -218,9 +219,21 @@ class Supervisor:
                 return end
 
     async def _run(self, job: Job) -> End:
+        """Run a job, and start it again whenever the operator changes its dataset."""
+        site = self.board.site
+
+        async def changed(checked: DataCheck) -> None:
+            # Polled, because consent must not depend on a command reaching the daemon.
+            while await aside(partial(is_current, site, job, checked), None):  # noqa: ASYNC110
+                await asyncio.sleep(CONSENT_POLL_S)
+
+        while True:
+            checked = await aside(partial(renewed, site, self.board.jobs[job.id]), None)
+            if isinstance(end := await first_of(self._run_on(job, checked), changed(checked)), End):
+                return end
+
+    async def _run_on(self, job: Job, checked: DataCheck) -> End:
         board = self.board
-        if (checked := board.site.data_check(job)) is None:
-            raise UserError(f"the files of job {job.name} are missing from {board.site.place(job)}")
         if job.terms.kind == "analysis":
             return End(outcome="finished", root=await analysis_run.run(board, job, checked))
         self._runs[job.id] = ModelRun(board, job, checked)

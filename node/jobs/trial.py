@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import get_args
 
 from shoal.node.common.errors import UserError
-from shoal.node.jobs.datasets import Dataset, new_dataset, require_name, set_dataset
+from shoal.node.jobs.datasets import Dataset, add_dataset, new_dataset, require_name
 from shoal.node.settings.node_settings import JobKind
 from shoal.node.settings.presets import Preset, apply_preset
 
@@ -44,5 +44,5 @@ def set_up_trial(nodes: Mapping[Path, Mapping[str, Dataset]], ids: Sequence[byte
     }
     for directory, datasets in nodes.items():
         for name, dataset in datasets.items():
-            set_dataset(directory, name, dataset)
+            add_dataset(directory, name, dataset)
         apply_preset(Preset(settings=policy), directory)

@@ -232,6 +232,7 @@ DISCLOSURES = (
 # that take no part in it. The entries above then apply only among the sites of the job.
 JOB_DISCLOSURES = (
     "this site's decision with its reason, its policy.min_members and its limits for analyses",
+    "which sites of an analysis this site counts as one",
     "the size of its dataset, if the job trains a model with no privacy mode",
     "whether the job finished here, and the hash of its result",
 )

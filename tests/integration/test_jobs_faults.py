@@ -91,6 +91,18 @@ def test_a_large_job_waits_for_the_device_and_small_ones_run_beside_it(sites):
         sites.jobs[0].wait("larger")
 
 
+def test_a_running_job_ends_when_its_dataset_is_removed(sites):
+    for index in range(2):
+        sites.jobs[index].add_dataset("withdrawn", sites.place / f"site{index}.csv")
+    sites.propose("endless", dataset="withdrawn", sites=["node1"])
+    sites.reach("endless", "running", 0, 1)
+    sites.jobs[1].remove_dataset("withdrawn")
+    with pytest.raises(shoal.UserError, match=r"without node1 .*: the site has withdrawn its data"):
+        sites.jobs[0].wait("endless")
+    assert sites.facts(1, "endless")["detail"] == "dataset withdrawn has been removed"
+    sites.until(lambda: not sites.running[1].children())
+
+
 def test_a_table_that_does_not_fit_stops_an_analysis_without_showing_its_values(sites):
     wrong = sites.place / "canary.csv"
     wrong.write_text("a,b,sex,y\n" + "canary,1,f,0\n" * 50)

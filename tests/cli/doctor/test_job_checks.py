@@ -8,7 +8,7 @@ from shoal.cli.doctor.doctor import examine_files
 from shoal.cli.doctor.findings import Verdict
 from shoal.cli.doctor.job_checks import judge_datasets
 from shoal.cli.doctor.mesh_checks import judge_quorum
-from shoal.node.jobs.datasets import FILE_NAME, new_dataset, set_dataset
+from shoal.node.jobs.datasets import FILE_NAME, add_dataset, new_dataset
 from tests.node.example_jobs import without_model
 from tests.node.fake_node import example_reply
 
@@ -19,11 +19,11 @@ def test_a_dataset_must_still_exist_with_its_program(tmp_path: Path) -> None:
 
     (table := tmp_path / "rows.csv").write_text("patient,text\n")
     rows = new_dataset(str(table), record="patient", command=[sys.executable, "{node}"])
-    set_dataset(tmp_path, "rows", rows)
-    set_dataset(tmp_path, "remote", new_dataset("hub:some/name"))
+    add_dataset(tmp_path, "rows", rows)
+    add_dataset(tmp_path, "remote", new_dataset("hub:some/name"))
     assert judge_datasets(tmp_path, needed=True).what == "rows, remote"
 
-    set_dataset(tmp_path, "rows", rows._replace(command=["./absent.sh", "{node}"]))
+    add_dataset(tmp_path, "rows", rows._replace(command=["./absent.sh", "{node}"]))
     assert "./absent.sh cannot be found" in judge_datasets(tmp_path, needed=True).what
     table.unlink()
     finding = judge_datasets(tmp_path, needed=True)

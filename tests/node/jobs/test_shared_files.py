@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 from shoal.analysis.result_file import RESULT_FILE
 from shoal.node.jobs.analysis_run import keep_certificate
-from shoal.node.jobs.datasets import Dataset, read_datasets, set_dataset
+from shoal.node.jobs.datasets import Dataset, add_dataset, read_datasets
 from shoal.node.verify.agreement import CERTIFICATE
 
 WRITERS = range(32)
@@ -17,7 +17,7 @@ def at_once(write):
 
 
 def test_datasets_that_are_registered_at_once_are_all_kept(tmp_path):
-    at_once(lambda n: set_dataset(tmp_path, f"set{n}", Dataset(f"/{n}.csv", 0.0, [], "")))
+    at_once(lambda n: add_dataset(tmp_path, f"set{n}", Dataset(f"/{n}.csv", 0.0, [], "")))
     assert read_datasets(tmp_path).keys() == {f"set{n}" for n in WRITERS}
 
 
