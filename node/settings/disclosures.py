@@ -165,11 +165,11 @@ DISCLOSURES = (
     ),
     Disclosure(
         "data statistics",
-        "the initial members' language, and their label density or score mean and deviation, "
-        "rounded",
+        "the initial members' language, their use of punctuation in words, and their label density "
+        "or score mean and deviation, rounded",
         WITHOUT_DP,
         {
-            "config": "shoal_language shoal_languages "
+            "config": "shoal_language shoal_languages shoal_word_rule "
             "shoal_whole_words shoal_label_density shoal_score_mean shoal_score_deviation",
             "genesis.recipe": "batch head_step",
         },

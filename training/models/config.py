@@ -28,6 +28,8 @@ LOCAL = "shoal_local"
 BUILTIN_TASK = "shoal_kind"
 # Whether an NER model tags whole words (tasks/whole_words.py). Older meshes tag single tokens.
 WHOLE_WORDS = "shoal_whole_words"
+# Its rule for words. Only with one, a word's later tokens have no loss.
+WORD_RULE = "shoal_word_rule"
 # The only files of a checkpoint's model that are in a folder: those of sentence-transformers.
 MODULE_FILE = re.compile(r"[0-9]{1,2}_[A-Za-z]{1,32}/(config\.json|model\.safetensors)")
 # Keys that make transformers load code or kernels, such as attn_implementation.
