@@ -3,7 +3,7 @@
 # `genesis` creates the mesh once: it writes each node's directory into that node's volume and exits.
 # From then on the nodes share only the network, like nodes on four machines. They use mutual TLS
 # on port 7400 and accept joining nodes on port 7500.
-# Show the status:    docker compose exec node0 shoal status
+# Show the status:    docker compose exec node0 shoal status /data
 # Start over:         docker compose down --volumes
 # More members:       docker compose --profile members up --detach --scale member=3
 # Monitoring:         docker compose --profile monitoring up --detach, then http://127.0.0.1:3000

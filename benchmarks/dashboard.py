@@ -38,7 +38,7 @@ def shares(pids: Sequence[int], seconds: float) -> list[float]:
 
 def view(page: str) -> int:
     """Read events until the server stops; returns their number."""
-    with urllib.request.urlopen(f"{page}events") as stream:
+    with urllib.request.urlopen(page.replace("?", "events?")) as stream:
         return sum(line.startswith(b"data:") for line in stream)
 
 

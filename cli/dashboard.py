@@ -32,8 +32,8 @@ def dashboard(
     """Monitor training and jobs, and chat with the model in a browser.
 
     Given a node directory, the dashboard uses that node's key to query all members, and compares
-    the results of the node's jobs. Given an address, it queries only that node. It runs until
-    Ctrl-C.
+    the results of the node's jobs. Given an address, it queries only that node. Open the
+    printed address, whose token keeps other accounts out. It runs until Ctrl-C.
 
     Example: shoal dashboard runs/mesh/node0
     """

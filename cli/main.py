@@ -105,7 +105,8 @@ def status(
     """Show the status of a running node.
 
     The output covers training progress, the mesh's validation metrics, checkpoints, peers, traffic,
-    the consensus state and rejected messages. Given a node directory, it also lists the jobs.
+    the consensus state and rejected messages. Given a node directory, it also shows warnings,
+    errors and jobs.
 
     Example: shoal status runs/mesh/node0 --watch
     """
@@ -122,6 +123,8 @@ def status(
         print(json.dumps(status_json(reply, known), indent=2, allow_nan=False))
     else:
         make_console().print(status_view(reply, known))
+        if not (member or Path(address).is_dir()):
+            print("note: pass the node's directory to see warnings and errors", file=sys.stderr)
 
 
 def _jobs_at(address: str) -> list[dict[str, Any]]:
@@ -129,7 +132,6 @@ def _jobs_at(address: str) -> list[dict[str, Any]]:
     try:
         return site_jobs(node_of_job(Path(address)) or Path(address))
     except errors.UserError as error:
-        # Another user can read a node's status, but not its key.
         print(f"note: the jobs cannot be listed: {error}", file=sys.stderr)
         return []
 

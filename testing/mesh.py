@@ -18,6 +18,7 @@ from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.gossip.weighting.density import budget_for
 from shoal.node.common import free_ports as free_ports_module
 from shoal.node.common.free_ports import free_ports
+from shoal.node.common.owner import renew_token
 from shoal.node.creation.create import create_mesh
 from shoal.node.creation.request import MeshRequest
 from shoal.node.daemon.daemon import open_node
@@ -251,8 +252,9 @@ class RunningNode:
     async def start(self, *, train: bool = True) -> None:
         opened = await open_node(self.settings)
         self.node, self.model, self._database = opened.node, opened.model, opened.database
-        self._server = Server(self.node, self.node.links, self.node.meters)
         places = self.settings.node
+        token = renew_token(places.directory)
+        self._server = Server(self.node, self.node.links, self.node.meters, token=token)
         join, inspect = places.join_listen, places.inspect_listen
         await self._server.start(places.listen, join=join, inspect=inspect)
         self.headers = list(self.model.index.pending())

@@ -12,6 +12,7 @@ from typing import Any
 import grpc
 import psutil
 
+from shoal.node.telemetry.status_client import credentials
 from shoal.proto.inspect_pb2 import StatusReply, StatusRequest
 from shoal.proto.inspect_pb2_grpc import InspectStub
 from testing.forks.python import PYTHON, pid_of, send_signal
@@ -107,11 +108,12 @@ def run_node(directory: Path, *extra: str, program: tuple[str, ...] = SHOAL) -> 
     return Process(directory, "run", directory, extra=extra, program=program)
 
 
-def status(address: str) -> StatusReply | None:
-    """A node's state, None when it does not answer."""
+def status(address: str, home: Path | None = None) -> StatusReply | None:
+    """A node's state, None when it does not answer. It has warnings and errors only with `home`."""
+    metadata = credentials(address, home)
     with grpc.insecure_channel(address) as channel:
         try:
-            return InspectStub(channel).Status(StatusRequest(), timeout=5)
+            return InspectStub(channel).Status(StatusRequest(), timeout=5, metadata=metadata)
         except grpc.RpcError:
             return None
 

@@ -62,7 +62,10 @@ class Watched:
             self.death = f"signal {-code}" if code < 0 else f"exit code {code}"
         with contextlib.suppress(UserError):
             self.reply = await ask_status(
-                self.channel, self.node.address, deadline_s=POLL_DEADLINE_S
+                self.channel,
+                self.node.address,
+                home=self.node.directory,
+                deadline_s=POLL_DEADLINE_S,
             )
 
     def row(self) -> Row:

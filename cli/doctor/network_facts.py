@@ -106,7 +106,9 @@ async def _own_status(
     """Query the Inspect port or, if that is off, the members' port with the node's own key."""
     with suppress(UserError):
         if settings.inspect_listen:
-            return await fetch_status(settings.inspect_listen, deadline_s=stretched(STATUS_S))
+            return await fetch_status(
+                settings.inspect_listen, home=settings.directory, deadline_s=stretched(STATUS_S)
+            )
         if identity is not None:
             async with own_channel(dialable(settings.listen), identity, clock) as channel:
                 return await ask_status(channel, settings.listen, deadline_s=stretched(STATUS_S))

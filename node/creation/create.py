@@ -8,6 +8,7 @@ from shoal.gossip.anchor import Anchor
 from shoal.gossip.strategies.built_in import BUILT_IN
 from shoal.gossip.strategies.strategy import needs_only_sum
 from shoal.node.common.errors import PeerError, UserError
+from shoal.node.common.owner import make_private
 from shoal.node.creation.data_budget import require_disjoint, with_earlier_spending
 from shoal.node.creation.plan import MeshPlan, plan_mesh
 from shoal.node.creation.request import MeshRequest
@@ -101,7 +102,7 @@ def write_mesh(plan: MeshPlan, anchor: Anchor) -> Genesis:
     except PeerError as error:
         raise UserError(f"this model cannot be stored in the genesis: {error}") from None
     for identity, (directory, _, _, settings) in zip(identities, plan.nodes, strict=True):
-        directory.mkdir(parents=True, exist_ok=True)
+        make_private(directory)
         identity.write(directory / "identity.key")
         write_genesis(directory / "genesis", genesis, anchor, measured.files)
         write_settings(directory, settings)

@@ -249,7 +249,7 @@ def _label(value: Any, column: str) -> str:
 
 
 def _write(items: Sequence[Item], root: Path, target: Path) -> None:
-    target.mkdir(parents=True)
+    target.mkdir(0o700, parents=True)
     tables: dict[tuple[Path, bool], list[str]] = {}
     has_splits = len({item.is_validation for item in items}) > 1
     for number, (file, row, is_validation, record, _, folders) in enumerate(items):

@@ -34,6 +34,7 @@ from shoal.node.common.disk_fault import disk_fault
 from shoal.node.common.errors import NO_SPACE, OK, UserError
 from shoal.node.common.log import configure_logging
 from shoal.node.common.open_files import raise_limit
+from shoal.node.common.owner import make_private, renew_token
 from shoal.node.common.refusal import forget
 from shoal.node.common.signals import Watch
 from shoal.node.common.threads import aside
@@ -52,6 +53,7 @@ from shoal.node.jobs.description import listing
 from shoal.node.jobs.site import keep_outcome
 from shoal.node.member.member import restore_replica
 from shoal.node.membership.membership import MembershipEnded
+from shoal.node.network.public_replies import public
 from shoal.node.network.server import Server
 from shoal.node.replication.damage import find_newest
 from shoal.node.settings.access import approval_rule
@@ -136,6 +138,7 @@ async def open_node(settings: Settings) -> Opened:
     """Build a node from its directory; raises UserError and leaves nothing open."""
     directory = settings.node.directory
     identity = Identity.load(directory / "identity.key")
+    make_private(directory)
     genesis, genesis_anchor, tokenizer = load_genesis(directory / "genesis")
     if not genesis.has_no_model:
         require_policy(settings.policy, genesis.privacy, genesis.access)
@@ -374,8 +377,9 @@ async def _serve(
     program: "Popen[bytes] | None",
 ) -> None:
     list_jobs = partial(listing, node.jobs.board.site) if node.jobs else None
-    server = Server(node, node.links, node.meters, node.jobs, list_jobs)
     places = settings.node
+    token = renew_token(places.directory)
+    server = Server(node, node.links, node.meters, node.jobs, list_jobs, token)
     join, inspect, prometheus = places.join_listen, places.inspect_listen, places.metrics_listen
     await server.start(places.listen, join=join, inspect=inspect)
     metrics: MetricsServer | None = None
@@ -387,7 +391,7 @@ async def _serve(
     try:
         if prometheus:
             shown = node.status if is_loopback(prometheus) else node.status_for_others
-            metrics = serve_metrics(prometheus, shown)
+            metrics = serve_metrics(prometheus, lambda: public(shown()))
         log.info(
             "node.listening",
             address=places.listen,

@@ -24,6 +24,7 @@ from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.gossip.weighting.screening import Finding
 from shoal.gossip.weighting.spot_check import Strikes
 from shoal.node.common.counters import LoopLag, Meters
+from shoal.node.common.owner import mode_warnings
 from shoal.node.common.signals import Signal, scaled
 from shoal.node.daemon import harm_status
 from shoal.node.daemon.best_checkpoint import BestCheckpoint
@@ -306,6 +307,7 @@ def status_reply(state: NodeState, *, brief: bool = False) -> StatusReply:
         warnings=[
             *filter(None, ["" if member else state.facts.approval]),
             *(() if state.genesis.job else backup_warnings(settings.node.directory, state.node_id)),
+            *mode_warnings(settings.node.directory),
             *state.warnings,
             *state.model.problems,
         ],

@@ -13,6 +13,7 @@ from pathlib import Path
 
 from shoal.node.common.atomic_files import sync
 from shoal.node.common.errors import DamagedError, UserError
+from shoal.node.common.owner import make_private
 from shoal.node.identity.identity import Identity
 
 KEY_NAME = "identity.key"
@@ -64,7 +65,7 @@ def import_key(source: Path, directory: Path, passphrase: str) -> Identity:
     identity = _read(source, passphrase)
     if (directory / KEY_NAME).exists():
         raise UserError(f"{directory} already has a key; a node's key is never overwritten")
-    directory.mkdir(parents=True, exist_ok=True)
+    make_private(directory)
     boots = directory / "boots"
     if not (directory / "safety.db").exists() and not boots.exists():
         boots.write_text("1\n")

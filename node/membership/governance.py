@@ -101,7 +101,7 @@ async def own_node(directory: Path) -> tuple[Identity, bytes, str, StatusReply]:
     identity = Identity.load(directory / "identity.key")
     genesis, _, _ = load_genesis(directory / "genesis")
     address = settings.node.listen
-    status = await fetch_status(settings.node.inspect_listen)
+    status = await fetch_status(settings.node.inspect_listen, home=directory)
     if status.node_id != identity.node_id.hex():
         raise UserError(
             f"a different node is running at {address}; start this one with: shoal run {directory}"

@@ -17,6 +17,7 @@ import structlog
 from shoal.consensus.ledger.invitations import JOINING, Invitation
 from shoal.node.common.errors import UserError
 from shoal.node.common.memory import gib, require_memory
+from shoal.node.common.owner import make_private
 from shoal.node.common.progress import report_progress
 from shoal.node.common.proxy import Proxy
 from shoal.node.creation.machine import reading_progress, this_machine, workload_values
@@ -131,7 +132,7 @@ async def join_mesh(
         try:
             require_options(genesis, chosen)
         except MissingOptionsError:
-            directory.mkdir(parents=True, exist_ok=True)
+            make_private(directory)
             keep_invitation(directory, invitation)
             raise
 
@@ -254,7 +255,7 @@ def _write_directory(
     chosen: Mapping[str, Any],
     suggest: Suggest,
 ) -> tuple[str, ...]:
-    directory.mkdir(parents=True, exist_ok=True)
+    make_private(directory)
     keep_invitation(directory, invitation)
     identity = _own_key(directory / "identity.key")
     write_mesh(directory, fetched)

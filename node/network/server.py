@@ -347,7 +347,9 @@ class Server:
         meters: Meters,
         jobs: JobHost | None = None,
         list_jobs: ListJobs | None = None,
+        token: str = "",
     ) -> None:
+        """`token` gives a caller of the inspection port whole replies."""
         self._admitted = links.admitted
         self.gate = gate = Gate(links.admitted, meters)
         self._members = grpc.aio.server(
@@ -371,11 +373,11 @@ class Server:
         serve_nat_relay(self._members, links.nat_relay, gate)
         if jobs is not None:
             serve_jobs(self._members, jobs, gate)
-        for server, status, brief, listing in (
-            (self._members, backend.status_for_others, backend.brief_status, None),
-            (self._local, backend.status, backend.status, list_jobs),
+        for server, status, brief, listing, needed in (
+            (self._members, backend.status_for_others, backend.brief_status, None, None),
+            (self._local, backend.status, backend.status, list_jobs, token),
         ):
-            inspect = InspectServicer(status, brief, backend.explain, listing)
+            inspect = InspectServicer(status, brief, backend.explain, listing, needed)
             inspect_pb2_grpc.add_InspectServicer_to_server(inspect, server)
         self._health = HealthServicer()
         health_pb2_grpc.add_HealthServicer_to_server(self._health, self._local)

@@ -3,20 +3,26 @@
 import asyncio
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 import grpc
 from google.protobuf.json_format import ParseDict
+from google.protobuf.message import Message
 
 from shoal.node.common.errors import UserError
+from shoal.node.common.owner import is_token
 from shoal.node.common.threads import aside
+from shoal.node.network.public_replies import public
 from shoal.proto import inspect_pb2, inspect_pb2_grpc
 
 WATCH_INTERVAL_MS_MIN = 100
 # Asks for a status whose size does not grow with the mesh. Older versions ignore it.
 BRIEF_METADATA = "shoal-brief"
+# Carries "Bearer TOKEN", with the token in the node's directory.
+TOKEN_METADATA, BEARER = "authorization", "Bearer "
 # Returns the JSON of the job with a name, or of the newest jobs for "". It blocks.
 ListJobs = Callable[[str], Sequence[Mapping[str, Any]]]
+M = TypeVar("M", bound=Message)
 
 
 class InspectServicer(inspect_pb2_grpc.InspectServicer):
@@ -28,18 +34,28 @@ class InspectServicer(inspect_pb2_grpc.InspectServicer):
         brief: Callable[[], inspect_pb2.StatusReply],
         explain: Callable[[int], inspect_pb2.ExplainReply],
         list_jobs: ListJobs | None = None,
+        token: str | None = None,
     ) -> None:
+        """`token` is what a caller needs for whole replies; None where a gate checks callers."""
+        self._token = token
         self._status = status
         self._brief = brief
         self._explain = explain
         self._list_jobs = list_jobs
+
+    def _may_see_all(self, context: Any) -> bool:
+        given = dict(context.invocation_metadata()).get(TOKEN_METADATA, "")
+        return self._token is None or is_token(given.removeprefix(BEARER), self._token)
+
+    def _shown(self, reply: M, context: Any) -> M:
+        return reply if self._may_see_all(context) else public(reply)
 
     async def Status(
         self, request: inspect_pb2.StatusRequest, context: Any
     ) -> inspect_pb2.StatusReply:
         """Return this node's status."""
         is_brief = BRIEF_METADATA in dict(context.invocation_metadata())
-        return self._brief() if is_brief else self._status()
+        return self._shown(self._brief() if is_brief else self._status(), context)
 
     async def Watch(
         self, request: inspect_pb2.WatchRequest, context: Any
@@ -47,14 +63,14 @@ class InspectServicer(inspect_pb2_grpc.InspectServicer):
         """Stream this node's status at intervals."""
         interval_ms = max(WATCH_INTERVAL_MS_MIN, request.interval_ms or 1000)
         while True:
-            yield self._status()
+            yield self._shown(self._status(), context)
             await asyncio.sleep(interval_ms / 1000)
 
     async def Explain(
         self, request: inspect_pb2.ExplainRequest, context: Any
     ) -> inspect_pb2.ExplainReply:
         """Explain how the checkpoint of a round was created."""
-        return self._explain(request.round)
+        return self._shown(self._explain(request.round), context)
 
     async def ListJobs(
         self, request: inspect_pb2.ListJobsRequest, context: Any
@@ -67,7 +83,8 @@ class InspectServicer(inspect_pb2_grpc.InspectServicer):
         try:
             jobs = await aside(partial(self._list_jobs, request.job), None)
         except UserError as error:
-            await context.abort(grpc.StatusCode.NOT_FOUND, str(error))
+            why = str(error) if self._may_see_all(context) else "no such job can be listed"
+            await context.abort(grpc.StatusCode.NOT_FOUND, why)
         for facts in jobs:
             ParseDict(dict(facts), reply.jobs.add(), ignore_unknown_fields=True)
-        return reply
+        return self._shown(reply, context)

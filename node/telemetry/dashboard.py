@@ -1,7 +1,8 @@
 """The server of `shoal dashboard`: static files, and one stream of events.
 
-It listens on loopback only, unencrypted. Pages of other sites in the same browser can neither read
-it (no CORS, and the Host header must name this machine) nor frame it (common/web_page.py).
+It listens on loopback only, unencrypted, and answers only those who know the token that it prints.
+Pages of other sites in the same browser can neither read it (no CORS, and the Host header must name
+this machine) nor frame it (common/web_page.py).
 """
 
 import asyncio
@@ -13,20 +14,49 @@ from pathlib import Path
 
 import uvicorn
 from starlette.applications import Starlette
+from starlette.datastructures import MutableHeaders
 from starlette.middleware import Middleware
 from starlette.middleware.trustedhost import TrustedHostMiddleware
-from starlette.requests import Request
-from starlette.responses import Response, StreamingResponse
+from starlette.requests import HTTPConnection, Request
+from starlette.responses import PlainTextResponse, Response, StreamingResponse
 from starlette.routing import BaseRoute, Mount, Route
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from shoal.node.common.addresses import is_loopback, split_address
 from shoal.node.common.errors import UserError
+from shoal.node.common.owner import is_token, new_token
 from shoal.node.common.web_page import WithHeaders, page_files
 from shoal.node.telemetry.job_poller import JobWatch
 from shoal.node.telemetry.mesh_poller import MeshWatch
 
 PAGE = Path(__file__).parent / "page"
 READERS_MAX = 32
+NO_TOKEN = "Open the address that `shoal dashboard` has printed, including its token."
+
+
+class _RequireToken:
+    """Middleware that admits a request with the token in its URL, and then by a cookie."""
+
+    def __init__(self, app: ASGIApp, token: str) -> None:
+        self._app, self._token = app, token
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        request = HTTPConnection(scope)
+        # A browser keeps one set of cookies for all ports, and several dashboards may be open.
+        name = f"shoal-token-{request.headers['host'].rpartition(':')[2]}"
+
+        async def with_cookie(message: Message) -> None:
+            if message["type"] == "http.response.start":
+                cookie = f"{name}={self._token}; HttpOnly; Path=/; SameSite=Strict"
+                MutableHeaders(scope=message).append("Set-Cookie", cookie)
+            await send(message)
+
+        if is_token(request.query_params.get("token", ""), self._token):
+            await self._app(scope, receive, with_cookie)
+        elif is_token(request.cookies.get(name, ""), self._token):
+            await self._app(scope, receive, send)
+        else:
+            await PlainTextResponse(NO_TOKEN, 403)(scope, receive, send)
 
 
 async def _stream(
@@ -48,6 +78,7 @@ def make_app(
     ending: Callable[[], bool],
     model_routes: Sequence[BaseRoute],
     jobs: JobWatch | None,
+    token: str,
 ) -> Starlette:
     """Return the ASGI application; its streams end once `ending` is true."""
 
@@ -64,6 +95,7 @@ def make_app(
         middleware=[
             Middleware(WithHeaders),
             Middleware(TrustedHostMiddleware, allowed_hosts=["localhost", "127.0.0.1", "[::1]"]),
+            Middleware(_RequireToken, token=token),
         ],
     )
 
@@ -78,14 +110,15 @@ async def serve(
     """Serve the page until SIGINT or SIGTERM; raises UserError.
 
     Args:
-        ready: Is called with the address of the page.
+        ready: Is called with the address of the page, which includes its token.
         model_routes: The routes for chat and export (serving/dashboard_routes.py).
         jobs: The site's jobs. They include local paths and errors, like the rest of the page.
     """
     listener = _bind(listen)
     host, port = listener.getsockname()[:2]
     server: uvicorn.Server
-    app = make_app(watch, lambda: server.should_exit, model_routes, jobs)
+    token = new_token()
+    app = make_app(watch, lambda: server.should_exit, model_routes, jobs, token)
     server = uvicorn.Server(
         uvicorn.Config(
             app,
@@ -99,7 +132,7 @@ async def serve(
     watching = asyncio.create_task(_poll(watch, jobs), name="watch")
     # It only ends with an error, which is raised below.
     watching.add_done_callback(lambda _: setattr(server, "should_exit", True))
-    ready(f"http://[{host}]:{port}/" if ":" in host else f"http://{host}:{port}/")
+    ready(f"http://{f'[{host}]' if ':' in host else host}:{port}/?token={token}")
     try:
         await server.serve(sockets=[listener])
     finally:
@@ -122,8 +155,9 @@ def _bind(listen: str) -> socket.socket:
         raise UserError(f"--listen: {error}") from None
     if not is_loopback(listen):
         raise UserError(
-            f"--listen {listen} is reachable from other machines, but the dashboard has no login. "
-            "Listen on 127.0.0.1, and connect remotely with `ssh -L 7800:127.0.0.1:7800 HOST`"
+            f"--listen {listen} is reachable from other machines, but the dashboard is "
+            "unencrypted. Listen on 127.0.0.1, and connect remotely with "
+            "`ssh -L 7800:127.0.0.1:7800 HOST`"
         )
     try:
         family = socket.AF_INET6 if ":" in host else socket.AF_INET

@@ -133,7 +133,7 @@ class MeshWatch:
 
     async def _ask_home(self, address: str) -> None:
         while True:
-            await self._follow(self._home, watch_status(address))
+            await self._follow(self._home, watch_status(address, home=self._target.records))
 
     async def _ask_member(self, node: str, member: Path) -> None:
         """Query a member at its current address until it leaves."""

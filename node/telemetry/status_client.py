@@ -4,6 +4,7 @@ Every call has a deadline, and each failure becomes a one-line error that says w
 """
 
 import math
+import os
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -16,10 +17,11 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from shoal.node.common.addresses import split_address, split_peer
 from shoal.node.common.errors import PeerError, UnreachableError, UserError
+from shoal.node.common.owner import read_token
 from shoal.node.common.refusal import last_refusal
 from shoal.node.network.limited_channel import StrictChannel
 from shoal.node.network.message_screen import Screen, sound
-from shoal.node.network.status_service import BRIEF_METADATA
+from shoal.node.network.status_service import BEARER, BRIEF_METADATA, TOKEN_METADATA
 from shoal.node.settings.node_settings import CONFIG_NAME, load_settings
 from shoal.proto import inspect_pb2, inspect_pb2_grpc
 
@@ -146,12 +148,22 @@ def _stub(channel: grpc.aio.Channel) -> "InspectAsyncStub":
     return stub
 
 
+def credentials(address: str, home: Path | None = None) -> tuple[tuple[str, str], ...]:
+    """Return the metadata that shows a node its owner, if its directory is named and readable."""
+    token = read_token(home or Path(address)) if home or _is_directory(address) else ""
+    return ((TOKEN_METADATA, BEARER + token),) if token else ()
+
+
 async def fetch_status(
-    address: str, *, member: Path | None = None, deadline_s: float = DEADLINE_S
+    address: str,
+    *,
+    member: Path | None = None,
+    home: Path | None = None,
+    deadline_s: float = DEADLINE_S,
 ) -> StatusReply:
-    """Query the node's current status; raises UnreachableError."""
+    """Query the node's current status; raises UnreachableError. `home` is as in `ask_status`."""
     async with open_channel(address, member) as channel:
-        return await ask_status(channel, address, deadline_s=deadline_s)
+        return await ask_status(channel, address, home=home, deadline_s=deadline_s)
 
 
 async def fetch_explanation(
@@ -159,9 +171,11 @@ async def fetch_explanation(
 ) -> ExplainReply:
     """Query the history of a round's checkpoint; raises UnreachableError."""
     async with _own_channel(address, deadline_s) as channel:
-        request = inspect_pb2.ExplainRequest(round=number)
+        request, metadata = inspect_pb2.ExplainRequest(round=number), credentials(address)
         try:
-            return sound(await _stub(channel).Explain(request, timeout=deadline_s))
+            return sound(
+                await _stub(channel).Explain(request, timeout=deadline_s, metadata=metadata)
+            )
         except grpc.aio.AioRpcError as error:
             raise explain_failure(address, error, deadline_s) from None
         except PeerError as error:
@@ -171,13 +185,20 @@ async def fetch_explanation(
 
 
 async def ask_status(
-    channel: grpc.aio.Channel, address: str, *, deadline_s: float = DEADLINE_S, brief: bool = False
+    channel: grpc.aio.Channel,
+    address: str,
+    *,
+    home: Path | None = None,
+    deadline_s: float = DEADLINE_S,
+    brief: bool = False,
 ) -> StatusReply:
     """Query the status over an open channel; raises UnreachableError.
 
-    With `brief`, the node may leave out the lists of peers and signers.
+    With `brief`, the node may leave out the lists of peers and signers. An inspection port leaves
+    out warnings, errors and examples unless `address` or `home` is the node's directory.
     """
-    request, metadata = inspect_pb2.StatusRequest(), ((BRIEF_METADATA, "1"),) if brief else None
+    request = inspect_pb2.StatusRequest()
+    metadata = credentials(address, home) + ((BRIEF_METADATA, "1"),) * brief
     try:
         reply = await _stub(channel).Status(request, timeout=deadline_s, metadata=metadata)
         _require_own(address, sound(reply))
@@ -189,7 +210,7 @@ async def ask_status(
 
 
 def _is_directory(address: str) -> bool:
-    return Path(address).is_dir()
+    return os.path.isdir(address)
 
 
 def _require_own(address: str, reply: StatusReply) -> None:
@@ -212,15 +233,15 @@ def _require_own(address: str, reply: StatusReply) -> None:
 
 
 async def watch_status(
-    address: str, *, member: Path | None = None, interval_ms: int = 1000
+    address: str, *, member: Path | None = None, home: Path | None = None, interval_ms: int = 1000
 ) -> AsyncIterator[StatusReply]:
     """Stream the node's status; raises UnreachableError when the stream ends."""
     async with open_channel(address, member) as channel:
         # The stream itself has no deadline, so the first query is a separate call with one.
-        yield await ask_status(channel, address)
+        yield await ask_status(channel, address, home=home)
         request = inspect_pb2.WatchRequest(interval_ms=interval_ms)
         try:
-            async for reply in _stub(channel).Watch(request):
+            async for reply in _stub(channel).Watch(request, metadata=credentials(address, home)):
                 yield sound(reply)
         except grpc.aio.AioRpcError as error:
             raise explain_failure(address, error, DEADLINE_S) from None

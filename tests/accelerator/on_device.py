@@ -443,7 +443,7 @@ def test_run_on_a_gpu_and_a_cpu_gives_the_same_roots_and_fallbacks(cases, tmp_pa
         wait_until(lambda: len(heights()) == 1 and min(heights()) > 0, nodes)
         height = min(heights())
         assert root_at(addresses[0], height) == root_at(addresses[1], height)
-        on_gpu, on_cpu = (status(each).training for each in addresses)
+        on_gpu, on_cpu = (status(*each).training for each in zip(addresses, homes, strict=True))
         assert (on_gpu.device, on_cpu.device) == (DEVICE, "cpu")
         # The activation cache needs documents, and this data is one stream of text.
         assert on_gpu.fallbacks == on_cpu.fallbacks and len(on_gpu.fallbacks) == 1

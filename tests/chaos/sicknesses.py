@@ -86,7 +86,8 @@ def doctor_lines(directory: Path) -> list[str]:
 def page_line(address: str, log: Path) -> str:
     """The first line of the page, or why there is none."""
     try:
-        with urllib.request.urlopen(f"http://{address}/events", timeout=10) as events:
+        token = log.read_text().partition("?")[2].partition(" ")[0]
+        with urllib.request.urlopen(f"http://{address}/events?{token}", timeout=10) as events:
             mesh = json.loads(events.readline().removeprefix(b"data: "))["mesh"]
     except OSError:
         return log.read_text().strip().removeprefix("error: ") or "none"
@@ -269,14 +270,10 @@ def page(mesh: Mesh, directory: Path) -> Iterator[str]:
     address = any_address()
     words = command("dashboard", directory, "--listen", address)
     with (mesh.place / "page.log").open("wb") as log:
-        server = subprocess.Popen(words, stdout=subprocess.DEVNULL, stderr=log)
+        server = subprocess.Popen(words, stdout=log, stderr=log)
     try:
-        while server.poll() is None:
-            try:
-                urllib.request.urlopen(f"http://{address}/", timeout=1).close()
-                break
-            except OSError:
-                time.sleep(0.2)
+        while server.poll() is None and "?token=" not in (mesh.place / "page.log").read_text():
+            time.sleep(0.2)
         time.sleep(4)
         yield address
     finally:

@@ -241,10 +241,10 @@ class Reader:
 
     def _page_opens(self, line: str, terminal: Terminal) -> None:
         """`shoal serve`, `shoal follow`, `shoal dashboard`: what it says to open, opens."""
-        path = "/" if "dashboard" in line else "/health"
+        token, path = (r"/\?token=\w+", "") if "dashboard" in line else ("", "/health")
 
         def opens() -> bool:
-            found = re.search(r"http://[\w.]+:\d+", terminal.shows())
+            found = re.search(rf"http://[\w.]+:\d+{token}", terminal.shows())
             try:
                 return found is not None and urlopen(found[0] + path, timeout=5).status == 200
             except URLError:

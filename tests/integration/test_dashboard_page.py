@@ -43,7 +43,7 @@ def test_the_page_follows_a_mesh_through_a_checkpoint_and_a_death(
         addresses = [load_settings(each).node.inspect_listen for each in directories]
         wait_until(lambda: all(status(each) for each in addresses), processes)
         with dashboard(str(directories[0])) as server:
-            watched = Watched(browser, server.address)
+            watched = Watched(browser, server.url)
             page = watched.page
             expect(page.locator("#graph .member.alive")).to_have_count(4, timeout=60_000)
             expect(page.locator("#graph .link:not(.down)")).to_have_count(6, timeout=60_000)
@@ -106,7 +106,7 @@ def test_what_a_peer_calls_itself_is_shown_and_never_run(browser: Browser) -> No
     for height, text in ((0, "at first"), (2, EVIL)):
         example.answers.add(height=height, text=text)
     with fake_node(reply, lasting=True) as address, dashboard(address) as server:
-        watched = Watched(browser, server.address)
+        watched = Watched(browser, server.url)
         page = watched.page
         expect(page.locator("#members tbody th").filter(has_text=EVIL)).to_have_count(2)
         expect(page.get_by_role("listitem", name=EVIL)).to_have_count(2)
@@ -139,7 +139,7 @@ def test_the_page_can_be_used_with_a_keyboard_and_on_a_phone(browser: Browser) -
     reply = example_reply()
     reply.peers[0].liveness, reply.peers[1].liveness = "alive", "dead"
     with fake_node(reply, lasting=True) as address, dashboard(address) as server:
-        watched = Watched(browser, server.address, **phone)
+        watched = Watched(browser, server.url, **phone)
         page = watched.page
         expect(page.locator("#graph .member")).to_have_count(3)
         wide = "document.documentElement.scrollWidth > document.documentElement.clientWidth"
@@ -178,7 +178,7 @@ def test_the_page_says_first_what_is_wrong_also_among_many(browser: Browser) -> 
         )
     reply.consensus.commit_seconds = 245.0
     with fake_node(reply, lasting=True) as address, dashboard(address) as server:
-        watched = Watched(browser, server.address, color_scheme="light")
+        watched = Watched(browser, server.url, color_scheme="light")
         page = watched.page
         wrong = "no checkpoint for 4 min 05 s: 2 of 4 validators answer, 3 are needed"
         expect(page.locator("#state")).to_have_text(wrong)
@@ -198,7 +198,7 @@ def test_a_page_that_is_opened_late_shows_the_whole_history(tmp_path, browser):
     keep(node, whole_run(rounds=40))
     keep(other, whole_run(rounds=12, mesh_id="dd" * 32))
     with dashboard(str(node), "--beside", other) as server:
-        watched = Watched(browser, server.address)
+        watched = Watched(browser, server.url)
         page = watched.page
         dots, chart = page.locator("#loss .dot"), page.locator("#loss")
         expect(dots).to_have_count(10)
@@ -230,7 +230,7 @@ def test_two_checkpoints_answer_side_by_side_and_one_is_exported(tmp_path, brows
     name_best(node, 4)
     shutil.copy(found_mesh(tmp_path / "mesh", nodes=1)[0] / "node.toml", node)
     with dashboard(str(node)) as server:
-        watched = Watched(browser, server.address, viewport={"width": 1400, "height": 900})
+        watched = Watched(browser, server.url, viewport={"width": 1400, "height": 900})
         page = watched.page
         page.get_by_role("button", name="Load the best checkpoint").click()
         page.get_by_label("Compare with").select_option("newest", timeout=180_000)
@@ -261,7 +261,7 @@ def test_the_jobs_of_a_mesh_are_listed_compared_and_inspected(
     (tmp_path / "program.py").write_text(MEASURING)
     home = sites.directories[0]
     with sites, dashboard(str(home)) as server:
-        watched = Watched(browser, server.address)
+        watched = Watched(browser, server.url)
         page = watched.page
         expect(page.locator("#state")).to_have_text(
             "ready for jobs, with 3 members", timeout=60_000
@@ -302,7 +302,7 @@ def _a_running_job_is_inspected(sites: Consortium, browser: Browser) -> None:
     home = sites.directories[0]
     sites.reach("first", "running", 0)
     with dashboard(str(home), "--job", "first") as server:
-        watched = Watched(browser, server.address)
+        watched = Watched(browser, server.url)
         expect(watched.page.locator("#mesh")).to_contain_text("job first", timeout=120_000)
         # The other site answers only through the two daemons.
         server.first(lambda each: each["mesh"].get("answering") == 2)

@@ -40,7 +40,7 @@ class Lab:
             self.running[index] = run_node(self.nodes[index])
 
     def status(self, index=0):
-        return status(load_settings(self.nodes[index]).node.inspect_listen)
+        return status(load_settings(self.nodes[index]).node.inspect_listen, self.nodes[index])
 
     def until(self, condition, index=0):
         wait_until(lambda: (it := self.status(index)) and condition(it), [self.running[index]])

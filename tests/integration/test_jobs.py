@@ -4,6 +4,7 @@ import asyncio
 import json
 import shutil
 import time
+from functools import partial
 
 import grpc
 import numpy as np
@@ -16,6 +17,7 @@ from shoal.node.common.errors import UnreachableError
 from shoal.node.identity.certificates import issue_leaf
 from shoal.node.network.channels import open_channel
 from shoal.node.network.job_service import JobClient
+from shoal.node.telemetry.status_client import credentials
 from shoal.node.verify.agreement import agreement_in
 from shoal.node.verify.formats import Refused
 from shoal.proto.inspect_pb2 import ListJobsRequest
@@ -99,7 +101,9 @@ def test_the_description_is_the_same_over_grpc(sites, first):
     for part in ("asked by", "each update", "declined; no approval", "and 0 Byzantine"):
         assert part in text
     with grpc.insecure_channel(sites.jobs[3].site.settings.node.inspect_listen) as channel:
-        (job,) = InspectStub(channel).ListJobs(ListJobsRequest(job="first"), timeout=30).jobs
+        ask = partial(InspectStub(channel).ListJobs, ListJobsRequest(job="first"), timeout=30)
+        (job,), (shown,) = ask(metadata=credentials(str(sites.directories[3]))).jobs, ask().jobs
+    assert shown.state == "finished" and not shown.description
     assert (job.state, job.decision) == ("finished", "declined")
     assert [it.takes_part for it in job.sites] == [True, True, True, False]
     assert job.description[:6] == text.splitlines()[:6]

@@ -6,14 +6,14 @@ from playwright.sync_api import Browser, Page
 class Watched:
     """A page, and everything that the browser had to say against it."""
 
-    def __init__(self, browser: Browser, address: str, **options: object) -> None:
+    def __init__(self, browser: Browser, url: str, **options: object) -> None:
         self.page: Page = browser.new_page(**options)  # type: ignore[arg-type]
         self.complaints: list[str] = []
         self.requests: list[str] = []
         self.page.on("console", lambda message: self.complaints.append(message.text))
         self.page.on("pageerror", lambda error: self.complaints.append(str(error)))
         self.page.on("request", lambda request: self.requests.append(request.url))
-        self.page.goto(f"http://{address}/", wait_until="domcontentloaded")
+        self.page.goto(url, wait_until="domcontentloaded")
 
     def done(self, address: str) -> None:
         """Nothing was wrong and nobody else was asked."""

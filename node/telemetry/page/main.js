@@ -15,13 +15,20 @@ let latest;
 // Only a dashboard that was given a node directory receives the jobs.
 let knowsJobs = false;
 
+// The cookie now has the token, so it need not be on the screen.
+history.replaceState(null, "", location.pathname + location.hash);
 const stream = new EventSource("events");
-// A restarted server sends everything again.
+// After a lost connection, the server sends everything again.
 stream.addEventListener("open", () => {
   forget();
   news = [];
 });
-stream.addEventListener("error", () => line("bad", "the dashboard's server does not respond"));
+stream.addEventListener("error", () => {
+  // A browser gives up once it is refused, which a restarted server does for the old token.
+  const isRefused = stream.readyState === EventSource.CLOSED;
+  const advice = isRefused ? "; open the address that it has printed" : "";
+  line("bad", `the dashboard's server does not respond${advice}`);
+});
 stream.addEventListener("message", (event) => show(JSON.parse(event.data)));
 
 for (const control of ["find", "order", "earlier"]) {

@@ -32,13 +32,17 @@ class Page:
     def __init__(self, process: "subprocess.Popen[str]") -> None:
         self.process = process
         assert process.stdout is not None
-        words = process.stdout.readline().split()
-        self.address = words[1].removeprefix("http://").rstrip("/")
+        self.url = process.stdout.readline().split()[1]
+        self.address, self.query = self.url.removeprefix("http://").split("/")
 
     @contextmanager
-    def get(self, path: str, host: str = "") -> Iterator[http.client.HTTPResponse]:
+    def get(
+        self, path: str, query: str | None = None, **headers: str
+    ) -> Iterator[http.client.HTTPResponse]:
         with closing(http.client.HTTPConnection(self.address, timeout=60)) as connection:
-            connection.request("GET", path, headers={"Host": host} if host else {})
+            connection.request(
+                "GET", path + (self.query if query is None else query), headers=headers
+            )
             with connection.getresponse() as answer:
                 yield answer
 
@@ -95,6 +99,20 @@ def test_the_browser_is_told_to_run_nothing_but_the_files_of_this_page() -> None
             assert answer.status == 400
 
 
+def test_every_route_needs_the_printed_token_or_its_cookie(tmp_path: Path) -> None:
+    (home,) = found_mesh(tmp_path / "mesh", nodes=1)
+    with dashboard(str(home)) as page:
+        with page.get("/") as answer:
+            cookie, *rules = str(answer.getheader("Set-Cookie")).split("; ")
+        assert {"HttpOnly", "SameSite=Strict"} <= {*rules}
+        for path in ("/", "/main.js", "/events", "/v1/models", "/export"):
+            for query in ("", "?token=", "?token=%C3%A9", page.query[:-1]):
+                with page.get(path, query, cookie=cookie[:-1]) as answer:
+                    assert (answer.status, answer.getheader("Set-Cookie")) == (403, None)
+        with page.get("/events", "", cookie=cookie) as answer:
+            assert answer.readline().startswith(b"data: ")
+
+
 def test_the_page_stands_on_its_own_files_and_never_makes_markup_of_text() -> None:
     pages = (server.PAGE, serve.PAGE, web_page.SHARED)
     files = [path for page in pages for path in page.iterdir()]
@@ -108,7 +126,7 @@ def test_the_page_stands_on_its_own_files_and_never_makes_markup_of_text() -> No
 @pytest.mark.parametrize(
     ("listen", "expected"),
     [
-        ("0.0.0.0:7800", "the dashboard has no login"),
+        ("0.0.0.0:7800", "the dashboard is unencrypted"),
         ("7800", "use host:port"),
     ],
 )
