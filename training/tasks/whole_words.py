@@ -18,6 +18,8 @@ from shoal.training.data.examples import Example
 
 # Up to this share of the entities may begin or end inside a word, as annotation errors do.
 PARTIAL_SHARE = 0.02
+# Further scripts without spaces between words, in which each token keeps its own tag.
+UNSPACED_SCRIPTS = ("THAI ", "LAO ", "KHMER ", "MYANMAR ")
 LINK = "link"
 # What some datasets treat as one word, and others as several. The patterns also match the several,
 # with spaces. Apostrophes always split, since raw text attaches "'s" to names.
@@ -96,7 +98,7 @@ def words_of(text: str, offsets: Iterable[Sequence[int]], rule: WordRule | None)
         start, end = trimmed(text, *offset)
         if start == end:
             continue
-        tokens = []
+        tokens: list[int] = []
         # Tokens also overlap where each has some of the bytes of one character.
         if words and start < words[-1].end:
             start, last_end, tokens = words.pop()
@@ -141,6 +143,7 @@ def _occurrences(text: str, forms: Iterable[str]) -> Iterator[tuple[str, int, in
 
 @cache
 def _is_word_character(character: str) -> bool:
-    # Chinese, Japanese and Korean characters are wide, and an entity may end after any of them.
+    # An entity may end after any Chinese, Japanese or Korean character, all of which are wide.
     is_wide = unicodedata.east_asian_width(character) == "W"
-    return unicodedata.category(character)[0] in "LMN" and not is_wide
+    is_unspaced = is_wide or unicodedata.name(character, "").startswith(UNSPACED_SCRIPTS)
+    return unicodedata.category(character)[0] in "LMN" and not is_unspaced

@@ -1,14 +1,16 @@
 """NER models tag whole words, in their metrics and in their predictions."""
 
+import random
+
 import pytest
 import torch
 import transformers as hf
 
 from shoal.training.data.examples import Example
-from shoal.training.models.config import WHOLE_WORDS
+from shoal.training.models.config import IGNORE_INDEX, WHOLE_WORDS, WORD_RULE
 from shoal.training.tasks.model import BuiltinModel
 from shoal.training.tasks.token_classification import TokenClassifier
-from shoal.training.tasks.whole_words import has_whole_words, is_inside_word
+from shoal.training.tasks.whole_words import WordRule, has_whole_words, is_inside_word
 from tests.training.tasks import tiny
 from tests.training.tasks.test_builtin_tasks import TAG, Member
 
@@ -73,7 +75,7 @@ def test_words_stay_whole_where_a_long_text_is_cut_into_chunks(tmp_path, tokeniz
     ("marked", "expected"),
     [
         *((each, True) for each in ("leuk|emia", "BRCA|1", "दि|ल्ली", "e|\u0301")),
-        *((each, False) for each in ("|a", "a|", "a |b", "a|-b", "北京|市", "서울|에서")),
+        *((each, False) for each in ("|a", "a|", "a |b", "a|-b", "北京|市", "서울|에서", "ไป|ลาว")),
     ],
 )
 def test_word_boundaries(marked, expected):
@@ -92,4 +94,72 @@ def test_the_test_data_decides_only_for_a_model_without_the_setting(config, expe
 
 
 def test_a_new_mesh_tags_whole_words(tmp_path):
-    assert Member(tmp_path, "distilbert", TAG).genesis.model_config[WHOLE_WORDS] is True
+    config = Member(tmp_path, "distilbert", TAG).genesis.model_config
+    assert config[WHOLE_WORDS] is True and config[WORD_RULE]["forms"] == []
+
+
+POST = "@ann_b saw #NewYork , an e-mail ( http://t.co/a-b ) and Zoë in Saint-Denis ."
+RAW_POST = "@ann_b saw #NewYork, an e-mail (http://t.co/a-b) and Zoë in Saint-Denis."
+UNTRAINED = {
+    "wordpiece": hf.DistilBertTokenizer,
+    "sentencepiece": hf.XLMRobertaTokenizer,
+    "bytes": hf.RobertaTokenizer,
+}
+POST_TAGS = "B-DISEASE O O O O O O O O O B-DISEASE I-DISEASE I-DISEASE O"
+
+
+def noisy_tagger(place, kind, rows):
+    """Return a task that is configured for `rows`, their examples, and a random model."""
+    processor = UNTRAINED[kind]().train_new_from_iterator([POST.replace("ë", "")], 60)
+    processor.model_max_length = 128
+    processor.save_pretrained(place)
+    torch.manual_seed(0)
+    sizes = {**tiny.SIZE, "vocab_size": len(processor), "max_position_embeddings": 128}
+    sizes |= {"hidden_dropout_prob": 0, "attention_probs_dropout_prob": 0}
+    module = hf.BertForTokenClassification(hf.BertConfig(**sizes, id2label=LABELS)).eval()
+    task = TokenClassifier(config := module.config.to_dict(), place)
+    examples = [Example(*task.validated(*row), None) for row in rows]
+    config |= task.configure(module, examples, {}, "")[0]
+    return TokenClassifier(config, place), examples, module
+
+
+@pytest.mark.parametrize("kind", UNTRAINED)
+def test_each_of_the_datas_words_has_one_label_and_raw_text_has_the_same(tmp_path, kind):
+    task, (example, *_), module = noisy_tagger(tmp_path, kind, [(POST, POST_TAGS)] * 10)
+    (labels,) = task.encode([example.inputs], [example.target])["labels"].tolist()
+    assert [LABELS[each] for each in labels if each != IGNORE_INDEX] == POST_TAGS.split()
+    spaced, raw = (
+        [(each["word"].replace(" ", ""), each["score"]) for each in task.predict(module, text)]
+        for text in (POST, RAW_POST)
+    )
+    assert spaced and raw == spaced
+    assert task.predict(module, POST, aggregation_strategy="simple") == task.predict(module, POST)
+
+
+@pytest.mark.parametrize("kind", UNTRAINED)
+@pytest.mark.parametrize("row", [(POST, POST_TAGS), (RAW_POST, [[12, 19, "DISEASE"]])])
+@torch.no_grad()
+def test_scores_count_exactly_the_entities_that_are_predicted(tmp_path, kind, row):
+    task, _, module = noisy_tagger(tmp_path, kind, [row] * 10)
+    draw, parts = random.Random(0), [*POST.split(), *" " * 9, *"\n'北😀\u200b\u0301"]
+    texts = ["".join(draw.choices(parts, k=8)) + "a" for _ in range(40)]
+    found = [task.predict(module, text) for text in texts]
+    spans = [[("DISEASE", each["start"], each["end"]) for each in row] for row in found]
+    batch = [Example(*each, None) for each in zip(texts, spans, strict=True)]
+    counts = BuiltinModel(task, module, None, has_adapters=False).score([batch]).labels["DISEASE"]
+    assert {*counts} == {sum(map(len, found))} != {0}
+
+
+@pytest.mark.parametrize(
+    ("marked", "forms", "is_spaced"),
+    [
+        ("[@ann] , #fun in [Saint-Denis] .", ["@", "#", "-"], True),
+        ("@ [ann] , e-mail [York] - based , [Ann] 's x - ray", [], True),
+        ("@ann, #[York] and [BRCA1]-linked www.a.org/b.", ["link", "@"], False),
+    ],
+)
+def test_the_rule_keeps_whole_only_what_the_data_does(marked, forms, is_spaced):
+    parts = marked.replace("]", "[").split("[")
+    edges = [len("".join(parts[:count])) for count in range(1, len(parts))]
+    spans = [("DISEASE", *each) for each in zip(edges[::2], edges[1::2], strict=True)]
+    assert WordRule.of([Example("".join(parts), spans, None)] * 10) == (forms, is_spaced)
