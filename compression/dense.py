@@ -1,7 +1,8 @@
 """The frame of a dense update, for exact rounds.
 
-    "D" | bits u8 | weight u64 | one scale f32 for each chunk (layout.py) | values  (little-endian)
+    "D" | bits u8 | weight u56 | basis u8 | one scale f32 for each chunk (layout.py) | values
 
+All numbers are little-endian. The basis says what the weight counts (gossip/weighting/basis.py).
 With 32 bits, the values are float32 and the scales are 1. With 16 or 8, they are signed integers
 to multiply by their chunk's scale. A chunk of zeros has the scale 0 and no values, so weights that
 a member does not train cost almost nothing. Frames are encoded and decoded a piece at a time.
@@ -22,7 +23,7 @@ from shoal.compression.select import NonFiniteError
 from shoal.compression.vectors import Array
 
 TYPES = {32: "<f4", 16: "<i2", 8: "<i1"}
-WEIGHT_MAX = 1 << 40
+WEIGHT_MAX, BASIS_MAX, _WEIGHT_BITS = 1 << 40, 3, 56
 # About this many values of each member are in memory at a time.
 PIECE_VALUES = 1 << 16
 _HEAD, _TAG = Struct("<cBQ"), b"D"
@@ -50,7 +51,7 @@ def dense_bytes(layout: Layout, bits: int) -> int:
     return _HEAD.size + 4 * int(layout.tensor_chunks[-1]) + layout.total * bits // 8
 
 
-def encode_dense(update: Array, layout: Layout, *, bits: int, weight: int) -> bytes:
+def encode_dense(update: Array, layout: Layout, *, bits: int, weight: int, basis: int = 0) -> bytes:
     """Encode an update and its sender's weight; raises NonFiniteError."""
     scales, parts = [], []
     for piece in pieces(layout):
@@ -68,7 +69,8 @@ def encode_dense(update: Array, layout: Layout, *, bits: int, weight: int) -> by
             values = np.rint(values).clip(-most, most)
         scales.append(scale.data)
         parts.append(values.astype(TYPES[bits], copy=False).data)
-    return b"".join((_HEAD.pack(_TAG, bits, min(max(1, weight), WEIGHT_MAX)), *scales, *parts))
+    head = _HEAD.pack(_TAG, bits, basis << _WEIGHT_BITS | min(weight, WEIGHT_MAX))
+    return b"".join((head, *scales, *parts))
 
 
 class DenseFrame:
@@ -78,12 +80,14 @@ class DenseFrame:
         start = _HEAD.size + 4 * int(layout.tensor_chunks[-1])
         if len(frame) < start:
             raise FrameError("bad-frame", "the dense update is truncated")
-        tag, found, weight = _HEAD.unpack(frame[: _HEAD.size])
-        if (tag, found) != (_TAG, bits) or not 1 <= weight <= WEIGHT_MAX:
+        tag, found, word = _HEAD.unpack(frame[: _HEAD.size])
+        basis, weight = divmod(word, 1 << _WEIGHT_BITS)
+        if (tag, found) != (_TAG, bits) or weight > WEIGHT_MAX or basis > BASIS_MAX:
             raise FrameError(
                 "bad-frame", f"the update is not a dense one with {bits} bits and a valid weight"
             )
         self.weight: int = weight
+        self.basis: int = basis
         self._scales = scales = np.frombuffer(frame[_HEAD.size : start], "<f4")
         is_valid = (scales == 0) | (scales == 1) if bits == 32 else scales >= 0
         sent = np.where(scales > 0, np.diff(layout.chunk_offsets), 0) * (bits // 8)

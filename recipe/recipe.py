@@ -18,8 +18,12 @@ EXACT_STRATEGIES = (FEDAVG, "fedprox", "fedadam", "diloco", "trimmed-mean", "med
 # A classifier's output layer: as transformers builds it, fixed at orthogonal rows, fixed at rows
 # that are aligned with the labels' names, trained by an optimiser of its own, or trained alone.
 STOCK, FIXED, ALIGNED, SEPARATE, PROBE = HEADS = ("stock", "fixed", "aligned", "separate", "probe")
+# The version of the arithmetic of exact rounds in a new mesh. Since version 2, weights state their
+# basis, the trimmed mean always trims, and secure sums of small tensors have no error.
+ARITHMETIC = 2
 # Inclusive ranges. The genesis comes from another member, so every number is bounded.
 RANGES = {
+    "arithmetic": (1, ARITHMETIC),
     "batch": (0, 65536),
     "momentum": (0.0, 0.999),
     "head_step": (0.0, 1e9),
@@ -55,6 +59,8 @@ class Recipe:
     # BatchNorm layers are combined like weights.
     update_bits: int = 32
     averages_statistics: bool = False
+    # A mesh keeps the version that has certified its checkpoints.
+    arithmetic: int = 1
 
     # Built-in tasks. The batch size is that of the initial members; 0 leaves it to each node.
     batch: int = 0

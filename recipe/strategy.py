@@ -7,7 +7,7 @@ from typing import Any
 from shoal.gossip.rule.mesh_parameters import OF_DELTA_LOG, OF_EXACT_ROUNDS, USUAL_STEPS
 from shoal.gossip.strategies.built_in import BUILT_IN
 from shoal.recipe.choose import BY_USER, USUAL_MOMENTUM, Choices
-from shoal.recipe.recipe import DELTA_LOG, Recipe, RecipeError
+from shoal.recipe.recipe import ARITHMETIC, DELTA_LOG, Recipe, RecipeError
 
 # The fields of a recipe that `with_strategy` sets.
 FIELDS = ("strategy", "strategy_options", "update_bits")
@@ -71,7 +71,7 @@ def with_strategy(
 
 
 def _with_options(choices: Choices) -> Choices:
-    """Store a built-in strategy's defaults too, so that a later release cannot change them."""
+    """Store the arithmetic and a strategy's defaults, so that a later release keeps them."""
     recipe, built_in = choices.recipe, BUILT_IN.get(choices.recipe.strategy)
     defaults = vars(built_in()) if built_in else {}
     if built_in and (unknown := sorted(recipe.strategy_options.keys() - defaults.keys())):
@@ -82,7 +82,8 @@ def _with_options(choices: Choices) -> Choices:
     reasons = dict.fromkeys(defaults, "the default") | dict.fromkeys(
         recipe.strategy_options, BY_USER
     )
-    recipe = replace(recipe, strategy_options={**defaults, **recipe.strategy_options})
+    options = {**defaults, **recipe.strategy_options}
+    recipe = replace(recipe, strategy_options=options, arithmetic=ARITHMETIC)
     return Choices(recipe, choices.mesh).with_reasons(
         {f"strategy.{n}": it for n, it in reasons.items()}
     )

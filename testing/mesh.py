@@ -127,7 +127,7 @@ class MadeUpTraining:
         self.steps_done = 0
         self.in_last_step = False
         self.awaits_program = self.has_failed = False
-        self.program_size = 0
+        self.program_weight = None
         self.evaluating = asyncio.Lock()
         self._slots = [torch.zeros(parameters) for _ in range(4)]
         self._start_in = self._slots[0]

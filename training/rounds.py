@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+from shoal.gossip.weighting.basis import Weight
 from shoal.training.optim.schedule import Schedule
 from shoal.training.privacy.budget import Spent
 
@@ -38,5 +39,5 @@ class RoundReport:
     spent: Spent | None = None
     # Further metrics that a user program reported, by name.
     metrics: Mapping[str, float] | None = None
-    # A user program's weight in an exact round: its dataset size, or else this round's examples.
-    size: int = 0
+    # A user program's weight in an exact round.
+    weight: Weight | None = None

@@ -39,7 +39,7 @@ def with_a_loop(node: Path) -> None:
     """The first member's program."""
     model, data = network(), batches(range(7))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
-    with shoal.join_training(node, model) as mesh:
+    with shoal.join_training(node, model, dataset_size=len(images(range(7))[1])) as mesh:
         while not mesh.done:
             for pixels, labels in data:
                 loss: Any = functional.cross_entropy(model(pixels), labels)

@@ -5,7 +5,7 @@
             | m u8 | m * (place u8 | share[33])
     update  "U" | width u8 | T * magnitude u32le | dataset size u32le, only in a weighted mesh
             | P values of `width` bits
-    update  "U" | 64 | (P + 1) * u64le, in exact rounds (wide.py)
+    update  "U" | 64 | (P + 1) * u64le | long integer | [basis u8], in exact rounds (wide.py)
 
 A member sends its keys right after each checkpoint, and its update once it has trained. The
 unencrypted shares unmask the sum of the previous round.
@@ -21,9 +21,18 @@ import numpy as np
 from shoal.compression.blob import Blob
 from shoal.gossip.errors import DeltaError
 from shoal.gossip.masking.ciphers import KEY_BYTES, TAG_BYTES, is_sound
-from shoal.gossip.masking.ring import WIDE, QuantizedUpdate, pack, packed_bytes, unpack, width_for
+from shoal.gossip.masking.ring import (
+    FULL_BYTES,
+    WIDE,
+    QuantizedUpdate,
+    pack,
+    packed_bytes,
+    unpack,
+    width_for,
+)
 from shoal.gossip.masking.shares import SHARE_BYTES
 from shoal.gossip.schema import ModelSchema
+from shoal.gossip.weighting.basis import Basis
 
 GROUP_MAX = 16
 SEALED_BYTES = 2 * SHARE_BYTES + TAG_BYTES
@@ -84,16 +93,18 @@ class Keys:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Update:
-    """A masked update; width: bits of each value."""
+    """A masked update; width: bits of each value; basis: of its weight in an exact round."""
 
     width: int
     quantized: QuantizedUpdate
+    basis: int = Basis.UNSTATED
 
     def to_bytes(self) -> bytes:
         """Encode the update as a frame."""
         if self.width == WIDE:
             words = self.quantized.levels.astype("<u8", copy=False)
-            return b"".join((_UPDATE, bytes([WIDE]), words.data))
+            basis = bytes([self.basis] if self.basis else [])
+            return b"".join((_UPDATE, bytes([WIDE]), words.data, self.quantized.full, basis))
         magnitudes = self.quantized.magnitudes.astype("<u4").tobytes()
         return _UPDATE + bytes([self.width]) + magnitudes + pack(self.quantized.levels, self.width)
 
@@ -103,26 +114,33 @@ class WideUpdate:
     """A masked update of an exact round, which is read from its frame only when it is needed."""
 
     frame: Blob
+    # Where its words end, and where its long integer does.
+    ends: tuple[int, int]
+    basis: int
     width = WIDE
 
     @property
     def quantized(self) -> QuantizedUpdate:
         """Its words."""
-        return QuantizedUpdate(np.frombuffer(self.frame[2:], "<u8"), np.empty(0, np.uint32))
+        words, full = self.frame[2 : self.ends[0]], self.frame[self.ends[0] : self.ends[1]]
+        return QuantizedUpdate(np.frombuffer(words, "<u8"), np.empty(0, np.uint32), bytes(full))
 
 
 Message: TypeAlias = Keys | Update | WideUpdate
 
 
-def wide_bytes(schema: ModelSchema) -> int:
-    """The size of a WideUpdate's frame."""
-    return 2 + WIDE // 8 * (schema.layout.total + 1)
+def wide_bytes(schema: ModelSchema, full: int) -> int:
+    """The size of a WideUpdate's frame without its basis. `full` values are in its long integer."""
+    return 2 + WIDE // 8 * (schema.layout.total + 1) + FULL_BYTES * full
 
 
-def parse_wide_message(frame: Blob, schema: ModelSchema) -> Message:
+def parse_wide_message(frame: Blob, schema: ModelSchema, full: int) -> Message:
     """Like `parse_message`, in exact rounds."""
-    if frame[:2] == _UPDATE + bytes([WIDE]) and len(frame) == wide_bytes(schema):
-        return WideUpdate(frame)
+    end = wide_bytes(schema, full)
+    if frame[:2] == _UPDATE + bytes([WIDE]) and len(frame) in (end, end + 1):
+        basis = frame[end : end + 1][0] if len(frame) > end else Basis.UNSTATED
+        if len(frame) - end <= basis <= max(Basis):
+            return WideUpdate(frame, (wide_bytes(schema, 0), end), basis)
     if is_keys(frame) and len(frame) <= KEYS_BYTES_MAX:
         return _parse_keys(frame[:])
     raise DeltaError("bad-frame", "the message is neither a key exchange nor this model's update")

@@ -13,6 +13,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 LEVEL_MAX, WIDE = 3, 64
+# Holds a group's sum of any float32 values times their weights: 277 + 40 + 4 bits, and a sign.
+FULL_BYTES = 41
 Levels = NDArray[np.unsignedinteger[Any]]
 Magnitudes = NDArray[np.uint32]
 
@@ -21,17 +23,21 @@ class QuantizedUpdate(NamedTuple):
     """One member's update for a round, or the sum of several, masked or not.
 
     levels: uint8 [P], where 3 means the largest decrease of a parameter; magnitudes: uint32 [T],
-    followed by the dataset size in a weighted mesh.
+    followed by the dataset size in a weighted mesh; full: in exact rounds, one long integer.
     """
 
     levels: Levels
     magnitudes: Magnitudes
+    full: bytes = b""
 
     def plus(self, mask: "QuantizedUpdate", *, sign: int) -> "QuantizedUpdate":
         """Add a mask, or remove it with sign -1. Call `reduced` on the result."""
-        if sign > 0:
-            return QuantizedUpdate(self.levels + mask.levels, self.magnitudes + mask.magnitudes)
-        return QuantizedUpdate(self.levels - mask.levels, self.magnitudes - mask.magnitudes)
+        combine = np.add if sign > 0 else np.subtract
+        return QuantizedUpdate(
+            combine(self.levels, mask.levels),
+            combine(self.magnitudes, mask.magnitudes),
+            added(self.full, mask.full, sign=sign),
+        )
 
     @property
     def is_wide(self) -> bool:
@@ -43,6 +49,15 @@ class QuantizedUpdate(NamedTuple):
         if self.is_wide:
             return self
         return QuantizedUpdate(self.levels & np.uint8((1 << width) - 1), self.magnitudes)
+
+
+def added(one: bytes, other: bytes, *, sign: int) -> bytes:
+    """Add or subtract two little-endian integers of one length, modulo their range.
+
+    Sums of separate words would reveal more than the sum of the integers.
+    """
+    result = int.from_bytes(one, "little") + sign * int.from_bytes(other, "little")
+    return (result & (1 << 8 * len(one)) - 1).to_bytes(len(one), "little")
 
 
 def width_for(members: int) -> int:

@@ -237,5 +237,8 @@ def own_mask(seed: bytes, label: bytes, like: QuantizedUpdate) -> QuantizedUpdat
 def mask_for(key: bytes, like: QuantizedUpdate) -> QuantizedUpdate:
     """A mask with the same shape as `like`."""
     tensors = len(like.magnitudes)
-    mask = mask_of(key_stream(key, 4 * tensors + like.levels.nbytes), tensors)
-    return mask._replace(levels=mask.levels.view(like.levels.dtype.newbyteorder("<")))
+    end = 4 * tensors + like.levels.nbytes
+    stream = key_stream(key, end + len(like.full))
+    mask = mask_of(stream[:end], tensors)
+    levels = mask.levels.view(like.levels.dtype.newbyteorder("<"))
+    return mask._replace(levels=levels, full=stream[end:].tobytes())

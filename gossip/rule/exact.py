@@ -5,6 +5,10 @@
 Nothing changes the model between checkpoints. An update that misses its round stays pending, and
 counts in the next. A checkpoint without updates only changes the members. node/member/closing.py
 decides when a round closes, and rule.py documents the methods.
+
+An update counts only if it has examples, and a weight that is comparable with the rest (basis.py).
+A first round with weights that are not is repeated, so that a mistake in the setup changes nothing.
+Later rounds go on without such updates, so that no member can hold up a run with them.
 """
 
 import math
@@ -40,21 +44,18 @@ from shoal.gossip.rule.rule import (
 from shoal.gossip.rule.shrinkage import no_initial_weights
 from shoal.gossip.schema import ModelSchema
 from shoal.gossip.strategies.strategy import Strategy, Values
+from shoal.gossip.weighting.basis import MIXED, outranked
 from shoal.gossip.weighting.contribution_trust import FULL_PERMILLE
 from shoal.gossip.weighting.delta_terms import DeltaTerms
 
 # An honest member has one pending delta, or with secure aggregation one for each recent height.
 PENDING_MAX = 8
+TOO_FEW = "a round left the model unchanged, because too few members had examples"
 
 
 def trainers(terms: DeltaTerms) -> frozenset[bytes]:
     """The members that have declared training data."""
     return frozenset(member for member, weight in terms.weights if weight)
-
-
-def updates_min(mesh: MeshParameters, terms: DeltaTerms) -> int:
-    """How many updates a round needs: by default, those of most members with data."""
-    return mesh.min_updates or len(trainers(terms)) // 2 + 1
 
 
 @dataclass
@@ -68,6 +69,10 @@ class ExactRule:
     bits: int = 32
     statistics: Container[str] = ()
     is_sparse, is_exact = False, True
+
+    def updates_min(self, mesh: MeshParameters, terms: DeltaTerms) -> int:
+        """How many updates a round needs: by default, those of most members with data."""
+        return max(self.strategy.min_updates, mesh.min_updates or len(trainers(terms)) // 2 + 1)
 
     def first_terms(self, roster: Roster) -> DeltaTerms:
         return self._terms(roster, height=0, tokens=0, rounds=0)
@@ -131,21 +136,36 @@ class ExactRule:
     ) -> Sequence[DeltaHeader]:
         """Return the updates that count; raises GossipError if the cut is no valid round."""
         senders = {delta.header.sender for delta in cut} & terms.members
-        if cut and not len(cut) == len(senders) >= updates_min(mesh, terms):
+        if cut and not len(cut) == len(senders) >= (least := self.updates_min(mesh, terms)):
             raise GossipError(
-                "bad-round",
-                f"a round needs one update each from at least {updates_min(mesh, terms)} members",
+                "bad-round", f"a round needs one update each from at least {least} members"
             )
+        if not terms.rounds and outranked(self._bases(self._frames(cut))):
+            return ()
         return [delta.header for delta in cut]
+
+    def _frames(self, cut: Deltas) -> dict[bytes, DenseFrame]:
+        return {delta.header.sender: self._frame(delta) for delta in cut}
+
+    def _bases(self, frames: Mapping[bytes, DenseFrame]) -> dict[bytes, int]:
+        """The bases of the weights that the strategy uses."""
+        return {who: it.basis for who, it in frames.items() if it.weight and self.strategy.weighted}
 
     def apply_cut(
         self, base: DeltaIndex, anchor: Anchor, cut: Deltas, terms: DeltaTerms, earlier: Earlier
     ) -> Outcome:
         for delta in cut:
             self._require_valid(delta, base)
-        frames = {delta.header.sender: self._frame(delta) for delta in cut}
-        total = sum(frame.weight for frame in frames.values())
-        shares = {member: frames[member].weight / total for member in sorted(frames)}
+        frames = self._frames(cut)
+        refused = outranked(bases := self._bases(frames))
+        weights = {who: it.weight for who, it in frames.items() if it.weight and who not in refused}
+        problems = (MIXED[max(bases.values())],) if refused else ()
+        if refused and not terms.rounds:
+            weights = {}
+        elif cut and len(weights) < self.strategy.min_updates:
+            weights, problems = {}, (*problems, TOO_FEW)
+        total = sum(weights.values())
+        shares = {member: weights[member] / total for member in sorted(weights)}
 
         def combined(parts: Sequence[Piece]) -> Values:
             start = parts[0].values.start
@@ -157,7 +177,8 @@ class ExactRule:
                     np.negative(frames[member].read(piece), out=row[place])
             return self.strategy.aggregate(updates, np.array([*shares.values()]))
 
-        return self._outcome(base, anchor, cut, terms, shares, combined)
+        everyone = dict.fromkeys(sorted(frames), 0.0) | shares
+        return self._outcome(base, anchor, cut, terms, everyone, combined, problems)
 
     def _outcome(
         self,
@@ -167,10 +188,10 @@ class ExactRule:
         terms: DeltaTerms,
         shares: Mapping[bytes, float],
         combined: Callable[[Sequence[Piece]], Values],
+        problems: tuple[str, ...],
     ) -> Outcome:
-        problems: tuple[str, ...] = ()
-        if shares:
-            problems = take_step(
+        if any(shares.values()):
+            problems += take_step(
                 anchor, self.strategy, combined, terms.rounds or 0, self.statistics
             )
         outcome = Outcome.of(base, anchor, cut, terms, no_initial_weights)
@@ -273,7 +294,7 @@ class ExactTally:
 
     def _count(self, mesh: MeshParameters) -> RollCall:
         height, sent = self.terms.height, frozenset(each.sender for each in self._for_cut())
-        least = updates_min(mesh, self.terms)
+        least = self.rule.updates_min(mesh, self.terms)
         return RollCall(height, sent, self._expected(), self._missed, least, len(sent) >= least)
 
     def deltas_per_cut(self, mesh: MeshParameters) -> int:

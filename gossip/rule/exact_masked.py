@@ -5,10 +5,11 @@
 
 So members always train from a certified model. A member that cannot take part in a round, for
 example after a restart, sends keys instead. If too few are left, the round starts again.
+So it does if the weights are not comparable (basis.py), since no update can be taken out of a sum.
 """
 
-from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
 from functools import cached_property
 
 from shoal.compression.dense import Piece
@@ -29,17 +30,32 @@ from shoal.gossip.masking.messages import (
 )
 from shoal.gossip.masking.round import Round, RoundMessages, open_all
 from shoal.gossip.relay.delta_index import DeltaIndex
-from shoal.gossip.rule.exact import ExactRule, ExactTally
+from shoal.gossip.rule.exact import TOO_FEW, ExactRule, ExactTally
 from shoal.gossip.rule.masked import MaskedRounds, cuts_before
 from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.gossip.rule.rule import Deltas, Earlier, Outcome, Part, RollCall
 from shoal.gossip.strategies.strategy import Values
+from shoal.gossip.weighting.basis import MIXED, outranked
 from shoal.gossip.weighting.delta_terms import DeltaTerms
+
+
+def _bases(messages: Iterable[tuple[bytes, Message]]) -> dict[bytes, int]:
+    return {member: each.basis for member, each in messages if not isinstance(each, Keys)}
 
 
 @dataclass
 class ExactMaskedRule(ExactRule):
-    """Applies a strategy to the weighted mean, which is all that a sum reveals."""
+    """Applies a strategy to the weighted mean, which is all that a sum reveals.
+
+    has_full: whether small tensors are summed without error (wide.py).
+    """
+
+    has_full: bool = True
+
+    @cached_property
+    def full(self) -> wide.Positions:
+        """The positions of the values of those tensors."""
+        return wide.full_positions(self.schema) if self.has_full else wide.NOWHERE
 
     @cached_property
     def rounds(self) -> MaskedRounds:
@@ -47,13 +63,13 @@ class ExactMaskedRule(ExactRule):
         return MaskedRounds(self._message)
 
     def frame_bytes_max(self, kept_per_chunk: int = CHUNK) -> int:
-        return max(KEYS_BYTES_MAX, wide_bytes(self.schema))
+        return max(KEYS_BYTES_MAX, wide_bytes(self.schema, len(self.full)) + 1)
 
     def looks_back_to(self, height: int) -> range:
         return cuts_before(height)
 
     def _message(self, delta: Delta) -> Message:
-        return parse_wide_message(delta.frame, self.schema)
+        return parse_wide_message(delta.frame, self.schema, len(self.full))
 
     def _decode(self, delta: Delta) -> bool:
         """Check a frame, and return whether it is an update."""
@@ -66,7 +82,8 @@ class ExactMaskedRule(ExactRule):
         if len(kinds) < len(cut) or any(each.header.height != terms.height for each in cut):
             raise GossipError("bad-round", "the round has a repeated or an outdated message")
         updates = [each.header for each in cut if is_update(each.frame)]
-        return updates if len(updates) >= summands_min(len(terms.members)) else ()
+        is_mixed = outranked(_bases((each.header.sender, self._message(each)) for each in cut))
+        return updates if len(updates) >= summands_min(len(terms.members)) and not is_mixed else ()
 
     def apply_cut(
         self, base: DeltaIndex, anchor: Anchor, cut: Deltas, terms: DeltaTerms, earlier: Earlier
@@ -75,16 +92,20 @@ class ExactMaskedRule(ExactRule):
             self._require_valid(delta, base)
         opening, _ = self.rounds(base, earlier)
         keys = RoundMessages.of(terms.height, [(it.header, self._message(it)) for it in cut]).keys
-        sums, problems = open_all(opening, keys)
+        sums, unopened = open_all(opening, keys)
         members = [member for each in sums for member in each.members]
-        mean = wide.Mean([each.quantized for each in sums], anchor.trainable)
+        mean = wide.Mean([each.quantized for each in sums], anchor.trainable, self.full)
 
         def combined(parts: Sequence[Piece]) -> Values:
             return -mean.of(parts)
 
-        shares = dict.fromkeys(members, 1 / max(1, len(members)))
-        outcome = self._outcome(base, anchor, cut, terms, shares, combined)
-        return replace(outcome, problems=(*map(str, problems), *outcome.problems))
+        problems, share = tuple(map(str, unopened)), 1 / max(1, len(members))
+        if outranked(bases := _bases(item for it in opening for item in it.updates.items())):
+            problems, share = (*problems, MIXED[max(bases.values())]), 0.0
+        elif members and not mean.weight:
+            problems, share = (*problems, TOO_FEW), 0.0
+        shares = dict.fromkeys(members, share)
+        return self._outcome(base, anchor, cut, terms, shares, combined, problems)
 
     def parts(self, base: DeltaIndex, cut: Deltas, outcome: Outcome) -> dict[bytes, Part]:
         """Individual contributions to a sum are unknown."""

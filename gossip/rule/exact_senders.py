@@ -5,6 +5,7 @@ update that no round has used is sent again. Both are then part of its next upda
 """
 
 from collections.abc import Callable
+from dataclasses import replace
 from typing import NamedTuple
 
 import numpy as np
@@ -12,6 +13,7 @@ import numpy as np
 from shoal.compression.blob import Blob
 from shoal.compression.dense import DenseFrame, encode_dense
 from shoal.compression.residual import Residual
+from shoal.compression.select import NonFiniteError
 from shoal.compression.vectors import Array
 from shoal.gossip.delta import TOKENS_MAX, Delta, DeltaHeader
 from shoal.gossip.masking import wide
@@ -21,6 +23,7 @@ from shoal.gossip.masking.round import Round
 from shoal.gossip.rule.exact import ExactTally
 from shoal.gossip.rule.exact_masked import ExactMaskedTally
 from shoal.gossip.rule.rule import KEYS_TOKENS, Change, Closed, Draft
+from shoal.gossip.weighting.basis import Weight
 from shoal.gossip.weighting.delta_terms import DeltaTerms, Restored
 
 STEPS_MAX = (1 << 32) - 1
@@ -31,6 +34,7 @@ class _Sent(NamedTuple):
 
     values: Array
     draft: Draft
+    weight: Weight
     header: DeltaHeader | None = None
     is_lost: bool = False
 
@@ -40,22 +44,31 @@ class ExactSender:
 
     starts_each_round, keys_made = False, 0
 
-    def __init__(self, tally: ExactTally, me: bytes, size: Callable[[], int]) -> None:
-        """size: returns the member's weight, which is its number of examples."""
-        self._tally, self._me, self._size = tally, me, size
+    def __init__(self, tally: ExactTally, me: bytes, weight: Callable[[], Weight]) -> None:
+        """weight: returns the member's weight for the round that it has just trained."""
+        self._tally, self._me, self._round_weight = tally, me, weight
         self._layout = tally.rule.schema.layout
         self.residual, self.local_update = Residual(self._zeros(), 1.0), np.empty(0, np.float32)
-        self._steps, self._tokens, self._weight = 0, 0, 1
+        self._steps, self._tokens, self._weight = 0, 0, Weight(0)
         self._sent: _Sent | None = None
 
     def _zeros(self) -> Array:
         return np.zeros(self._layout.total, np.float32)
 
     def absorb(self, delta: Array, steps: int, tokens: int) -> None:
-        with np.errstate(all="ignore"):
-            self.residual.error += delta
-        self.local_update, self._weight = delta, self._size()
+        # A round without examples adds nothing, and takes no weight from earlier training.
+        if (weight := self._round_weight()).size:
+            with np.errstate(all="ignore"):
+                self.residual.error += delta
+        if weight.size or not self._steps:
+            self._weight = weight
+        self.local_update = delta
         self._steps, self._tokens = self._steps + steps, self._tokens + tokens
+
+    @property
+    def basis(self) -> int:
+        """What the weight of its last round counts."""
+        return self._weight.basis
 
     @property
     def has_unsent(self) -> bool:
@@ -71,25 +84,37 @@ class ExactSender:
         if not (self.has_unsent and self.can_send(terms)):
             return None
         values, steps, tokens = self.residual.error, self._steps, self._tokens
+        weight = self._weight
         if (lost := self._sent) is not None:
-            values = values + lost.values
+            values, weight = values + lost.values, weight if steps and weight.size else lost.weight
             steps, tokens = steps + lost.draft.steps, tokens + lost.draft.tokens
-        frame, kept = self._encode(values)
-        draft = Draft(
-            frame, terms.height, min(steps, STEPS_MAX), min(tokens, TOKENS_MAX), kept=kept
-        )
-        self._sent = _Sent(values, draft._replace(frame=b""))
+        try:
+            frame = self._encode(values, weight)
+        except NonFiniteError:
+            # The caller clears the residual, and its zeros must not dilute the others' updates.
+            self._weight = weight._replace(size=0)
+            raise
+        except wide.OutOfRange:
+            self._forget()
+            raise
+        draft = Draft(frame, terms.height, min(steps, STEPS_MAX), min(tokens, TOKENS_MAX))
+        self._sent = _Sent(values, draft._replace(frame=b""), weight)
         self.residual.error, self._steps, self._tokens = self._zeros(), 0, 0
         return draft
 
-    def _encode(self, values: Array) -> tuple[bytes, float]:
-        bits = self._tally.rule.bits
-        return encode_dense(values, self._layout, bits=bits, weight=self._weight), 1.0
+    def _encode(self, values: Array, weight: Weight) -> bytes:
+        return self._dense(values, weight, self._tally.rule.bits)
+
+    def _dense(self, values: Array, weight: Weight, bits: int) -> bytes:
+        return encode_dense(values, self._layout, bits=bits, weight=weight.size, basis=weight.basis)
+
+    def _forget(self) -> None:
+        self.residual.clear()
+        self._sent, self._steps, self._tokens = None, 0, 0
 
     def on_change(self, change: Change) -> bool:
         if isinstance(change, Restored):
-            self.residual.clear()
-            self._sent, self._steps, self._tokens = None, 0, 0
+            self._forget()
         if (sent := self._sent) is not None and not sent.is_lost:
             if isinstance(change, Closed):
                 self._sent = self._after(sent, change)
@@ -124,7 +149,7 @@ class ExactSender:
 
     def unsent(self) -> Draft:
         """Return the residual, for `resume`. Raises NonFiniteError."""
-        frame = encode_dense(self.residual.error, self._layout, bits=32, weight=self._weight)
+        frame = self._dense(self.residual.error, self._weight, 32)
         return Draft(frame, self._tally.terms.height, self._steps, self._tokens)
 
     def resume(self, newest: Delta | None, unsent: Draft | None) -> None:
@@ -135,14 +160,14 @@ class ExactSender:
             header = newest.header
             draft = Draft(b"", header.height, header.steps, header.tokens)
             values = self._decode(newest.frame, self._tally.rule.bits)
-            self._sent = self._after(_Sent(values, draft, header), Closed(None))
+            self._sent = self._after(_Sent(values, draft, self._weight, header), Closed(None))
         if unsent is not None and unsent.height >= restored:
             self.residual.error = self._decode(unsent.frame, 32)
             self._steps, self._tokens = unsent.steps, unsent.tokens
 
     def _decode(self, frame: Blob, bits: int) -> Array:
         dense = DenseFrame(frame, self._layout, bits=bits)
-        self._weight = dense.weight
+        self._weight = Weight(dense.weight, dense.basis)
         return np.concatenate([*dense])
 
 
@@ -152,9 +177,9 @@ class ExactMaskedSender(ExactSender):
     _tally: ExactMaskedTally
 
     def __init__(
-        self, tally: ExactMaskedTally, member: Masker, made: int, size: Callable[[], int]
+        self, tally: ExactMaskedTally, member: Masker, made: int, weight: Callable[[], Weight]
     ) -> None:
-        super().__init__(tally, member.me, size)
+        super().__init__(tally, member.me, weight)
         self._member = member
         # In earlier runs, every second delta was an update.
         self.keys_made, self._spoke_at = made - made // 2, -1
@@ -165,12 +190,12 @@ class ExactMaskedSender(ExactSender):
     def can_send(self, terms: DeltaTerms) -> bool:
         return super().can_send(terms) and self._open_round() is not None
 
-    def _encode(self, values: Array) -> tuple[bytes, float]:
-        begun = self._open_round()
+    def _encode(self, values: Array, weight: Weight) -> bytes:
+        begun, tally = self._open_round(), self._tally
         assert begun is not None, "it can send"
-        quantized, kept = wide.quantize(values, self._weight, self._tally.live.trainable)
+        quantized = wide.quantize(values, weight.size, tally.live.trainable, tally.rule.full)
         self._spoke_at = begun.height
-        return self._member.update(begun, quantized).to_bytes(), kept
+        return replace(self._member.update(begun, quantized), basis=weight.basis).to_bytes()
 
     def _after(self, sent: _Sent, closed: Closed) -> _Sent | None:
         tally, age = self._tally, self._tally.terms.height - sent.draft.height

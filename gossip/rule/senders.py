@@ -31,6 +31,7 @@ from shoal.gossip.rule.exact_masked import ExactMaskedTally
 from shoal.gossip.rule.exact_senders import ExactMaskedSender, ExactSender
 from shoal.gossip.rule.masked import MaskedTally
 from shoal.gossip.rule.rule import KEYS_TOKENS, Change, Draft, Expired, Summed, Tally
+from shoal.gossip.weighting.basis import Weight
 from shoal.gossip.weighting.delta_terms import DeltaTerms, Restored, clip_scales, message_norms
 
 # Rounds for which a member keeps the levels it sent, until it knows which of them are in a sum.
@@ -93,18 +94,18 @@ class Sender(Protocol):
 
 
 def sender_of(
-    tally: Tally, member: Masker, made: int, size: Callable[[], int] = lambda: 1
+    tally: Tally, member: Masker, made: int, weight: Callable[[], Weight] = lambda: Weight(1)
 ) -> Sender:
     """Create the sender for a tally's rule.
 
-    made: the number of this member's deltas so far; size: returns its dataset size, once it trains.
+    made: the number of this member's deltas so far; weight: returns its weight, once it trains.
     """
     if isinstance(tally, ExactMaskedTally):
-        return ExactMaskedSender(tally, member, made, size)
+        return ExactMaskedSender(tally, member, made, weight)
     if isinstance(tally, ExactTally):
-        return ExactSender(tally, member.me, size)
+        return ExactSender(tally, member.me, weight)
     if isinstance(tally, MaskedTally):
-        return MaskedSender(tally, member, made, size)
+        return MaskedSender(tally, member, made, lambda: weight().size)
     return ClearSender(tally, member.me)
 
 

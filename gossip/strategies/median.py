@@ -8,7 +8,7 @@ from shoal.gossip.strategies.strategy import Strategy, Values, mean_of
 class Median(Strategy):
     """The median of the members' values."""
 
-    coordinatewise = True
+    coordinatewise, weighted = True, False
 
     def aggregate(self, updates: Values, weights: Values) -> Values:
         trimmed = (len(updates) - 1) // 2

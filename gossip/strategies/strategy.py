@@ -30,13 +30,18 @@ class Strategy:
     piece of the model at a time, instead of on all updates in memory at once."""
     proximal_mu: float = 0.0
     """Members add mu / 2 * |w - w_start|^2 to their loss."""
+    weighted: bool = True
+    """Whether `aggregate` uses its `weights`. If so, all members must count them in one way."""
+    min_updates: int = 1
+    """The fewest updates that `aggregate` can combine. A round waits for that many."""
 
     def aggregate(self, updates: Values, weights: Values) -> Values:
         """Combine the members' updates; by default, return their weighted mean.
 
-        `updates` has one row for each member: its trained weights minus the round's initial ones.
-        `weights` has their shares of the examples, which add up to 1. A strategy that overrides
-        this method cannot use secure aggregation, which reveals only that mean.
+        `updates` has one row for each member that had examples: its trained weights minus the
+        round's initial ones. `weights` has their shares of the examples, which add up to 1. A
+        strategy that overrides this method cannot use secure aggregation, which reveals only that
+        mean.
         """
         return weighted_sum(updates, weights)
 

@@ -57,6 +57,15 @@ def with_strategy_class(plan: MeshPlan, anchor: Anchor) -> tuple[MeshPlan, Ancho
     strategy = strategies.build_strategy(name, recipe.strategy_options)
     if plan.privacy and plan.privacy.masked_sums and not needs_only_sum(strategy):
         raise UserError(strategies.NEEDS_UPDATES.format(name))
+    if (least := strategy.min_updates) > max(1, plan.parameters.min_members):
+        if 1 < len(plan.nodes) < least:
+            raise UserError(
+                f"the strategy {name} needs at least {least} members; create that many nodes, or "
+                f"set mesh.min_members = {least} to wait for others to join"
+            )
+        plan = plan._replace(parameters=replace(plan.parameters, min_members=least))
+        why = {"mesh.min_members": f"the strategy needs {least} updates in each round"}
+        recipe = replace(recipe, reasons={**recipe.reasons, **why})
     if name not in BUILT_IN:
         recipe = replace(recipe, strategy_fingerprint=strategies.fingerprint(name, strategy))
         if strategies.depends_on_cpu(name, recipe.strategy_options):

@@ -25,6 +25,7 @@ from shoal.gossip.masking import member as masking
 from shoal.gossip.relay.relay_events import Held, LinkDown, LinkUp
 from shoal.gossip.rule.senders import sender_of
 from shoal.gossip.rule.shrinkage import is_relearning
+from shoal.gossip.weighting.basis import Weight
 from shoal.gossip.weighting.delta_terms import Stage
 from shoal.node.common.addresses import split_peer
 from shoal.node.common.clock import now_ms
@@ -182,18 +183,16 @@ class Node:
         own = self.state.best.own.items()
         return collapsed({height: loss for height, loss in own if first <= height in stage})
 
-    def _weight(self) -> int:
+    def _weight(self) -> Weight:
         """Return this node's number of examples, as far as the mesh may weight it by them."""
-        state, privacy = self.state, self._genesis.privacy
-        if not self._genesis.recipe.is_exact:
+        privacy, recipe = self._genesis.privacy, self._genesis.recipe
+        if not recipe.is_exact:
             # Rounded, because two sums that differ by one member reveal its size.
-            return coarse(state.shard_tokens)
+            return Weight(coarse(self.state.shard_tokens))
+        own = self.state.weight
         if privacy is not None and not privacy.weighted:
-            return 1
-        of_program = state.trainer.program_size if state.trainer else 0
-        if of_program and state.unit == "tokens":
-            return of_program * self._settings.train.sequence
-        return of_program or state.shard_tokens
+            return Weight(min(1, own.size))
+        return own if recipe.arithmetic > 1 else Weight(own.size)
 
     def _step(self, now: float, event: Event) -> list[Effect]:
         effects = self.member.step(now, event)

@@ -25,8 +25,11 @@ from shoal.compression.select import NonFiniteError
 from shoal.gossip.delta import DeltaHeader
 from shoal.gossip.errors import DeltaError
 from shoal.gossip.masking.groups import MEMBERS_MIN
-from shoal.gossip.rule.rule import KEYS_TOKENS, Change, Expired, Summed
+from shoal.gossip.masking.wide import OutOfRange
+from shoal.gossip.rule.exact_senders import ExactSender
+from shoal.gossip.rule.rule import KEYS_TOKENS, Change, Closed, Expired, Summed
 from shoal.gossip.weighting.barrier import Barrier
+from shoal.gossip.weighting.basis import Basis
 from shoal.gossip.weighting.batch_sizes import applied_factors, batch_factors
 from shoal.gossip.weighting.delta_terms import Restored
 from shoal.gossip.weighting.pace import Pace
@@ -64,6 +67,10 @@ PROGRAM_FOLDS, FIRST_ROUND_S = 10, 5.0
 # Nor are they prepared during this share of the shortest of the last few rounds.
 PROGRAM_QUIET, ROUNDS_REMEMBERED = 0.85, 4
 ROUNDS_IN_FLIGHT = 2
+UNWEIGHTED = (
+    "the strategy delta-log does not weight programs by `dataset_size`; fedavg and the other "
+    "strategies with exact rounds do"
+)
 
 
 class RoundLoop:
@@ -101,7 +108,11 @@ class RoundLoop:
         self._me = publisher.identity.node_id
         self._model = model = publisher.model
         self._trainer = trainer
-        self._train, self._is_secure, self._lost = train, is_secure, LostUpdates(trainer)
+        self._train, self._is_secure, self._lost = (
+            train,
+            is_secure,
+            LostUpdates(trainer, publisher.facts),
+        )
         self._exact = (
             ExactRounds(publisher, trainer, directory, presence) if recipe.is_exact else None
         )
@@ -255,6 +266,9 @@ class RoundLoop:
         except NonFiniteError:
             log.error("round.skipped", round=result.round, why="its delta is not finite")
             self._lost.refused("its values are not finite")
+        except OutOfRange as error:
+            log.error("round.refused", round=facts.sequence, why=str(error))
+            self._lost.warn(f"an update was refused: {error}", is_fatal=True)
         except DeltaError as error:
             # Peers would reject it too: a step is out of range, or the membership has ended.
             log.error("round.refused", round=facts.sequence, why=str(error))
@@ -297,6 +311,13 @@ class RoundLoop:
         if isinstance(change, Summed) and change.sign > 0:
             missing = self._model.terms.members - change.step.members
             self._loop.call_soon_threadsafe(self._on_sum, missing)
+        if (
+            isinstance(change, Closed)
+            and isinstance(self._sender, ExactSender)
+            and change.members is not None
+        ):
+            problems, basis = self._model.problems, self._sender.basis
+            self._loop.call_soon_threadsafe(self._lost.closed, problems, basis)
         if self._residual.on_change(change):
             self._loop.call_soon_threadsafe(self._peer_updates.set)
 
@@ -556,6 +577,9 @@ class RoundLoop:
 
     def _record_round(self, result: RoundResult, frame_bytes: int, stages: Stages) -> None:
         facts = self.facts
+        weight = self._trainer.program_weight
+        if weight and weight.basis == Basis.DATASET and not (self._exact or facts.steps):
+            self._lost.warn(UNWEIGHTED)
         facts.loss = result.loss
         facts.losses.add(self._loop.time(), result.loss)
         metrics = other_metrics(result.metrics or {})

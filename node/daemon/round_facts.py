@@ -41,6 +41,8 @@ class RoundFacts:
     # The members that this node is waiting for, and all that it has ever given up waiting for.
     awaited: tuple[bytes, ...] = ()
     skipped: set[bytes] = field(default_factory=set)
+    # Why training has been refused or changed, in the order in which that happened.
+    problems: dict[str, None] = field(default_factory=dict)
     # Awaited members that have just reported that they are waiting too.
     also_waiting: set[bytes] = field(default_factory=set)
     frame_bytes: int = 0

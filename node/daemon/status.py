@@ -21,6 +21,7 @@ from shoal.gossip.delta import COUNTER_MAX
 from shoal.gossip.liveness.messages import Opinion, State
 from shoal.gossip.rule.exact import ExactTally
 from shoal.gossip.rule.mesh_parameters import MeshParameters
+from shoal.gossip.weighting.basis import Basis, Weight
 from shoal.gossip.weighting.screening import Finding
 from shoal.gossip.weighting.spot_check import Strikes
 from shoal.node.common.counters import LoopLag, Meters
@@ -246,6 +247,14 @@ class NodeState:
     def unit(self) -> Literal["tokens", "examples"]:
         """What the mesh counts its training data in."""
         return self.genesis.workload.unit
+
+    @property
+    def weight(self) -> Weight:
+        """The size of this node's data in that unit. A program states it with each round."""
+        if not self.settings.train.program:
+            return Weight(self.shard_tokens, Basis.DATASET)
+        size, basis = (self.trainer and self.trainer.program_weight) or Weight(0)
+        return Weight(size * (self.settings.train.sequence if self.unit == "tokens" else 1), basis)
 
     @property
     def announces_size(self) -> bool:

@@ -29,6 +29,7 @@ from shoal.compression.layout import Layout
 from shoal.compression.select import NonFiniteError
 from shoal.compression.vectors import Array
 from shoal.gossip.rule.mesh_parameters import MeshParameters
+from shoal.gossip.weighting.basis import Weight
 from shoal.gossip.weighting.delta_terms import DeltaTerms
 from shoal.node.common.errors import UserError
 from shoal.node.daemon.trainer_process import LINE_BYTES_MAX, ProgramThread, Trainer, command_line
@@ -54,7 +55,6 @@ class RoundResult:
     """The result of one round of local steps; its delta is in `delta_slot`.
 
     With differential privacy, `spent` is the cost of all rounds (training/privacy/budget.py).
-    `size` is a user program's number of examples.
     """
 
     round: int
@@ -64,7 +64,6 @@ class RoundResult:
     seconds: float
     spent: Mapping[str, Any] | None = None
     metrics: Mapping[str, float] | None = None
-    size: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,7 +121,8 @@ class TrainerProcess:
         # Whether members share one dataset (shared_text.py); set by `shard_tokens`.
         self.shares_text = False
         # A user program's number of examples, as of its last round.
-        self.program_size = 0
+        # A user program's weight in its last round.
+        self.program_weight: Weight | None = None
         # Steps completed in the current round.
         self.steps_done = 0
         # Whether a multi-step round is in its last step. Fast steps are not reported.
@@ -420,7 +420,7 @@ class TrainerProcess:
             elif kind == "round":
                 self.steps_done, self.in_last_step, self._reported_at = 0, False, now
                 loss = math.nan if event["loss"] is None else event["loss"]
-                self.program_size = event.get("size", 0)
+                self.program_weight = Weight(*event.pop("weight")) if "weight" in event else None
                 self._rounds.put_nowait(RoundResult(**{**event, "loss": loss}))
             elif kind == "program":
                 if not event["there"]:

@@ -84,6 +84,8 @@ class Asking:
         minimum = self.minimum or max(min(2, count), least)
         if minimum < least or minimum > count:
             why = " for secure aggregation" if facts["is_secure"] and least == MEMBERS_MIN else ""
+            if "draft" in facts and least > 1 and least >= minimum:
+                why = why or " for its strategy, mesh.min_members or mesh.min_updates"
             raise UserError(
                 f"the job needs at least {max(least, minimum)} sites{why}, but "
                 + (f"only {count} can be asked" if minimum > count else f"--min-sites is {minimum}")
@@ -187,7 +189,7 @@ def propose_model(
         raise UserError("[access] does not apply to a job, whose model only its sites receive")
     draft, size = draft_of(genesis, ask.name), genesis.initial_members[0].shard_tokens
     terms = ask.terms(
-        genesis.parameters.min_members,
+        max(genesis.parameters.min_members, genesis.parameters.min_updates),
         **facts_of(genesis),
         draft=hashlib.sha256(draft).hexdigest(),
         train={key: given[f"train.{key}"] for key in SHARED_SETTINGS if f"train.{key}" in given},

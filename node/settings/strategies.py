@@ -18,6 +18,7 @@ import numpy as np
 from shoal.gossip.strategies import determinism
 from shoal.gossip.strategies.built_in import BUILT_IN
 from shoal.gossip.strategies.strategy import Strategy, Values, require_range
+from shoal.gossip.strategies.trimmed_mean import FirstTrimmedMean, TrimmedMean
 from shoal.node.common.errors import UserError
 from shoal.recipe.recipe import Recipe
 
@@ -73,6 +74,7 @@ def build_strategy(name: str, options: Mapping[str, Any]) -> Strategy:
         if not len(names) == len({*names}) <= STATES_MAX:
             raise ValueError(f"`state` must have at most {STATES_MAX} different names")
         require_range("proximal_mu", strategy.proximal_mu, 0, 1e6)
+        require_range("min_updates", strategy.min_updates, 1, 1025)
         return strategy
 
 
@@ -86,6 +88,8 @@ def installed_strategy(recipe: Recipe, allowed: str | None) -> Strategy:
             "as --strategy"
         )
     strategy = build_strategy(name, recipe.strategy_options)
+    if type(strategy) is TrimmedMean and recipe.arithmetic == 1:
+        return FirstTrimmedMean(strategy.beta)
     if name not in BUILT_IN and fingerprint(name, strategy) != recipe.strategy_fingerprint:
         raise UserError(
             f'the strategy "{name}" gives other results here than where the mesh was created; '

@@ -191,9 +191,12 @@ class Genesis:
         return self._rule(read_initial)
 
     def _exact_rule(self, strategy: Strategy) -> Rule:
-        schema, rule = self.schema.trainable, ExactMaskedRule if self.is_secure else ExactRule
+        schema, bits = self.schema.trainable, self.recipe.update_bits
         statistics = {each.name for each in schema.tensors if is_statistic(each.name)}
-        return rule(schema, verify, strategy, self.recipe.update_bits, statistics)
+        if not self.is_secure:
+            return ExactRule(schema, verify, strategy, bits, statistics)
+        has_full = self.recipe.arithmetic > 1
+        return ExactMaskedRule(schema, verify, strategy, bits, statistics, has_full)
 
     def _rule(self, read_initial: ReadInitial) -> Rule:
         schema, recipe = self.schema.trainable, self.recipe

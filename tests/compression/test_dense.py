@@ -81,7 +81,7 @@ def test_chunks_of_zeros_have_no_values(bits, zeros):
     assert not decoded(frame, bits)[zeros].any()
 
 
-@pytest.mark.parametrize(("weight", "sent"), [(0, 1), (7, 7), (2**70, WEIGHT_MAX)])
+@pytest.mark.parametrize(("weight", "sent"), [(0, 0), (7, 7), (2**70, WEIGHT_MAX)])
 def test_the_weight_is_kept_in_range(weight, sent):
     assert DenseFrame(frame_of(32, weight=weight), SMALL, bits=32).weight == sent
 
@@ -106,7 +106,7 @@ MALFORMED = {
     "trailing byte": lambda frame: frame + b"\0",
     "another tag": lambda frame: b"U" + frame[1:],
     "another width": lambda frame: changed(frame, 1, "B", 4),
-    "no weight": lambda frame: changed(frame, 2, "<Q", 0),
+    "unknown basis": lambda frame: changed(frame, 2, "<Q", 4 << 56),
     "too much weight": lambda frame: changed(frame, 2, "<Q", WEIGHT_MAX + 1),
     "values without a scale": lambda frame: changed(frame, HEAD, "<f", 0),
     "negative scale": lambda frame: changed(frame, HEAD, "<f", -1),

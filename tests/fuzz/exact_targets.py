@@ -18,6 +18,7 @@ from tests.gossip.builders import member
 SCHEMA = ModelSchema(tuple(TensorSchema(f"t{size}", (size,), dtype=FLOAT32) for size in (9, 1, 4)))
 # The scalar is a chunk of zeros.
 UPDATE = np.arange(-9, 5, dtype=np.float32)
+FULL = np.arange(9, 14)
 
 
 def dense(data: bytes) -> None:
@@ -39,20 +40,20 @@ def dense_seeds() -> list[bytes]:
 def wide(data: bytes) -> None:
     """Keys or a masked update. Any words are a sum with a finite mean."""
     try:
-        message = parse_wide_message(data, SCHEMA)
+        message = parse_wide_message(data, SCHEMA, len(FULL))
     except DeltaError:
         return
     if isinstance(message, Keys):
         assert message.to_bytes() == data
         return
-    assert Update(WIDE, message.quantized).to_bytes() == data
-    mean = Mean([message.quantized], Anchor.zeros(SCHEMA))
+    assert Update(WIDE, message.quantized, message.basis).to_bytes() == data
+    mean = Mean([message.quantized], Anchor.zeros(SCHEMA), FULL)
     assert np.isfinite(mean.of([*pieces(SCHEMA.layout)])).all()
 
 
 def wide_seeds() -> list[bytes]:
     """One of each kind."""
     masker = Masker(member(1), draw=random.Random(1).randbytes, shared_with=lambda other: other)
-    words, _ = quantize(UPDATE, 5, Anchor.zeros(SCHEMA))
+    words = quantize(UPDATE, 5, Anchor.zeros(SCHEMA), FULL)
     keys = masker.keys(1, map(member, (1, 2, 3)), None)
-    return [keys.to_bytes(), Update(WIDE, words).to_bytes()]
+    return [keys.to_bytes(), Update(WIDE, words, 3).to_bytes()]

@@ -160,7 +160,7 @@ class ArrayTraining(AbstractContextManager["ArrayTraining"]):
 
         `steps` and `examples` count that training, `loss` is its mean loss, and `metrics` has other
         values to display, by name. Raises ValueError if the names or shapes differ from the mesh's.
-        Constants and local tensors are ignored.
+        Constants and local tensors are ignored. In exact rounds, `examples=0` has no weight.
         """
         unknown = weights.keys() - self.shared.keys()
         unknown = {n for n in unknown if not is_local(n, self.local) and n not in self.constants}
@@ -226,6 +226,7 @@ class ArrayTraining(AbstractContextManager["ArrayTraining"]):
         self, *, steps: int, examples: int | None, loss: float | None, metrics: Mapping[str, Any]
     ) -> None:
         """Return `shared`, which now holds the trained weights, to the node."""
+        examples = checked_size(examples, "examples")
         if not self.has_weights:
             # The run has ended or the node has restarted, so these weights are not needed.
             return
@@ -233,7 +234,7 @@ class ArrayTraining(AbstractContextManager["ArrayTraining"]):
         self._channel.send(
             "trained",
             steps=int(steps),
-            examples=examples and int(examples),
+            examples=examples,
             dataset_size=self._dataset_size,
             loss=_finite_scalars({"loss": loss}).get("loss"),
             metrics=_finite_scalars(metrics),

@@ -1,19 +1,24 @@
 """The number of examples that a program trains on, which is its weight in an exact round."""
 
 from collections.abc import Mapping
-from numbers import Integral
+from contextlib import suppress
 from typing import Any
 
+# Below the largest weight of an update.
+SIZE_MAX = 10**12
 
-def checked_size(size: object) -> int | None:
-    """Return the `dataset_size` argument; raises ValueError unless it is a count or None."""
+
+def checked_size(size: Any, name: str = "dataset_size") -> int | None:
+    """Return a number of examples, of any framework; raises ValueError unless it is one or None."""
     if size is None:
         return None
-    if isinstance(size, bool) or not isinstance(size, Integral) or int(size) < 1:
-        raise ValueError(
-            f"dataset_size must be a positive integer, such as len(dataset), not {size!r:.60}"
-        )
-    return int(size)
+    with suppress(TypeError, ValueError, OverflowError, RuntimeError):
+        if not isinstance(size, bool) and size == int(size) and 0 <= int(size) <= SIZE_MAX:
+            return int(size)
+    raise ValueError(
+        f"{name} must be a number of examples from 0 to {SIZE_MAX:.0e}, such as len(data), not "
+        f"{size!r:.60}"
+    )
 
 
 def size_of(loader: Any) -> int | None:

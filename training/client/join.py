@@ -63,8 +63,9 @@ def join_training(
     `local` names tensors or submodules that stay at this member, besides those in `local` of
     `create_mesh`. Patterns such as `"*.norm"` work too. They are never sent or overwritten.
 
-    `dataset_size` is the number of your training examples, which weights your updates in exact
-    rounds. The default is the number of examples in each round.
+    `dataset_size` is the number of your training examples, which weights your scores, and your
+    updates in exact rounds. The default is the number of examples in each round. If another member
+    passes it, you must too.
     """
     if module is None:
         return ArrayTraining(directory, measure, local=local, dataset_size=dataset_size)

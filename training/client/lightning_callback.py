@@ -72,7 +72,7 @@ class LightningCallback(Callback):
             # Lightning has divided the loss by this factor.
             loss = loss * trainer.accumulate_grad_batches
         self._mesh.log(trainer.callback_metrics)
-        self._mesh.step(self._examples, loss)
+        self._mesh.step(self._examples or None, loss)
         self._steps, self._examples = trainer.global_step, 0
         if self._mesh.done:
             trainer.should_stop = True

@@ -78,7 +78,8 @@ class ModuleTraining(AbstractContextManager["ModuleTraining"]):
         self._client: ArrayTraining | None = None
         # Removes the hooks from the module.
         self._hooks = ExitStack()
-        self._local_steps, self._examples = 0, 0
+        self._local_steps = 0
+        self._examples: int | None = None
         self._reported_losses: list[torch.Tensor] = []
         self._output_losses: list[torch.Tensor] = []
         # Whether the module's losses are partial sums of one step (gradient accumulation).
@@ -128,7 +129,8 @@ class ModuleTraining(AbstractContextManager["ModuleTraining"]):
         to those of the last exchange, and a warning is logged.
         """
         self._local_steps += 1
-        self._examples += examples or 0
+        if examples is not None:
+            self._examples = (self._examples or 0) + examples
         if loss is not None:
             self._reported_losses.append(torch.as_tensor(loss).detach())
         if self._has_jumped(after_step=True) or self._is_replaced:
@@ -270,7 +272,10 @@ class ModuleTraining(AbstractContextManager["ModuleTraining"]):
         if self._client is not None:
             if self._proximal is not None:
                 self._proximal.warn_if_unused()
-            examples = self._ranks.count * self._examples or None
+            examples = self._examples and self._ranks.count * self._examples
+            if self._ranks.is_distributed:
+                # The other processes may have had some.
+                examples = examples or None
             self._client.hand_over(
                 steps=self._local_steps, examples=examples, loss=loss, metrics=self._metrics
             )
@@ -282,7 +287,7 @@ class ModuleTraining(AbstractContextManager["ModuleTraining"]):
             self._warn_if_costly((self._exchanged_at - trained_at) / step_s)
 
     def _begin_round(self) -> None:
-        self._local_steps = self._examples = 0
+        self._local_steps, self._examples = 0, None
         self._reported_losses, self._output_losses, self._metrics = [], [], {}
 
     def _warn_if_costly(self, cost: float) -> None:

@@ -241,7 +241,7 @@ class CommandLoop:
             seconds=round(report.seconds - self._evaluating_s, 6),
             **spent,
             **({"metrics": report.metrics} if report.metrics else {}),
-            **({"size": report.size} if report.size else {}),
+            **({"weight": report.weight} if report.weight else {}),
         )
 
     def _delta_buffer(self, number: int) -> Any:

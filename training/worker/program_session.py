@@ -16,6 +16,7 @@ from typing import Any, NoReturn, Self
 import numpy as np
 
 from shoal.compression.vectors import Array
+from shoal.gossip.weighting.basis import Basis, Weight
 from shoal.training.client.ipc import ProgramServer
 from shoal.training.models.checkpoint_values import read_checkpoint
 from shoal.training.models.config import is_statistic
@@ -145,7 +146,11 @@ class ProgramSession:
             program.send("refused", why=reason)
         steps = max(1, int(trained["steps"]))
         examples = int(trained["examples"] or steps * self._config.batch)
-        size = int(trained.get("dataset_size") or examples)
+        weight = Weight(examples, Basis.STEPS if trained["examples"] is None else Basis.EXAMPLES)
+        if (size := trained.get("dataset_size")) is not None:
+            weight = Weight(int(size), Basis.DATASET)
+        if trained["examples"] == 0:
+            weight = weight._replace(size=0)
         if self._config.hides_size:
             # Other members see these numbers, and a round may be one pass over the data.
             steps, examples = order.steps, order.steps * self._config.batch
@@ -156,7 +161,7 @@ class ProgramSession:
             tokens=max(1, examples * self._config.example_tokens),
             seconds=seconds,
             metrics=trained["metrics"],
-            size=size,
+            weight=weight,
         )
 
     def _accept_update(self, delta: Array) -> str | None:

@@ -1,5 +1,7 @@
 """The 64-bit updates of secure aggregation in exact rounds."""
 
+from functools import partial
+
 import numpy as np
 import pytest
 from hypothesis import given, settings
@@ -14,9 +16,11 @@ from shoal.gossip.masking.messages import GROUP_MAX, Update, parse_wide_message
 from shoal.gossip.masking.ring import WIDE, total
 from shoal.gossip.schema import FLOAT32, ModelSchema, TensorSchema
 
-SIZES = (5000, 3)
+SIZES = (wide.FULL_VALUES, 3)
 SCHEMA = ModelSchema(tuple(TensorSchema(f"t{size}", (size,), dtype=FLOAT32) for size in SIZES))
 ONES = np.ones(sum(SIZES), np.float32)
+FULL = wide.full_positions(SCHEMA)
+quantize = partial(wide.quantize, full=FULL)
 
 
 def model_of(values):
@@ -24,9 +28,9 @@ def model_of(values):
 
 
 def mean_of(updates, weights, model, groups=1):
-    words = [wide.quantize(*each, model)[0] for each in zip(updates, weights, strict=True)]
+    words = [quantize(*each, model) for each in zip(updates, weights, strict=True)]
     sums = [total(words[group::groups]) for group in range(groups)]
-    return wide.Mean(sums, model).of([*pieces(SCHEMA.layout)])
+    return wide.Mean(sums, model, FULL).of([*pieces(SCHEMA.layout)])
 
 
 @settings(max_examples=40, deadline=None, derandomize=True, database=None)
@@ -48,29 +52,47 @@ def test_a_tensor_of_zeros_can_change():
 
 
 @pytest.mark.parametrize("sign", [1, -1])
-def test_clipping_is_reported_and_keeps_a_whole_group_from_wrapping_around(sign):
+def test_a_whole_group_cannot_wrap_around(sign):
     model, weight = model_of(0.99 * ONES), 2**10
-    assert wide.quantize(sign * 2.0**24 * ONES, weight, model)[1] == 1
-    assert wide.quantize(sign * 2.0**26 * ONES, weight, model)[1] == pytest.approx(0.25)
-    found = mean_of([sign * 3e38 * ONES] * GROUP_MAX, [weight] * GROUP_MAX, model)
-    assert (found == sign * 2.0**24).all()
+    assert (
+        mean_of([sign * 2.0**24 * ONES] * GROUP_MAX, [weight] * GROUP_MAX, model) == sign * 2.0**24
+    ).all()
+    with pytest.raises(wide.OutOfRange, match="too large"):
+        quantize(sign * 2.0**25 * ONES, weight, model)
+    largest = np.float32([0] * SIZES[0] + [sign * np.finfo(np.float32).max] * SIZES[1])
+    assert (mean_of([largest] * GROUP_MAX, [WEIGHT_MAX] * GROUP_MAX, model) == largest).all()
 
 
-@pytest.mark.parametrize(("weight", "sent"), [(0, 1), (2**70, WEIGHT_MAX)])
+def test_an_update_that_rounding_would_lose_is_refused():
+    with pytest.raises(wide.OutOfRange, match="too small"):
+        quantize(1e-12 * ONES, 1, model_of(0 * ONES))
+
+
+def test_a_sum_of_long_integers_reveals_nothing_of_its_parts():
+    def summed(*values):
+        parts = (np.float32([0] * SIZES[0] + [each] * SIZES[1]) for each in values)
+        return total(quantize(each, 1, model_of(ONES)) for each in parts).full
+
+    assert summed(1e30, -1e30, 3) == summed(1, 1, 1)
+
+
+@pytest.mark.parametrize(("weight", "sent"), [(0, 0), (2**70, WEIGHT_MAX)])
 def test_the_weight_is_kept_in_range(weight, sent):
-    assert wide.quantize(ONES, weight, model_of(ONES))[0].levels[-1] == sent
+    assert quantize(ONES / 2**20, weight, model_of(ONES)).levels[-1] == sent
 
 
 @pytest.mark.parametrize("value", [np.nan, np.inf])
 def test_values_that_are_not_finite_are_refused(value):
     with pytest.raises(NonFiniteError):
-        wide.quantize(np.append(ONES[1:], value), 1, model_of(ONES))
+        quantize(np.append(ONES[1:], value), 1, model_of(ONES))
 
 
 def test_a_frame_round_trips_and_must_match_the_model():
-    words, _ = wide.quantize(-ONES, 7, model_of(ONES))
+    words = quantize(-ONES, 7, model_of(ONES))
     frame = Update(WIDE, words).to_bytes()
-    assert np.array_equal(parse_wide_message(frame, SCHEMA).quantized.levels, words.levels)
+    found = parse_wide_message(frame + b"\2", SCHEMA, len(FULL))
+    assert np.array_equal(found.quantized.levels, words.levels)
+    assert (found.quantized.full, found.basis) == (words.full, 2)
     for wrong in (b"", frame[:-8], frame + b"\0", b"K" + frame[1:], b"U\x06" + frame[2:]):
         with pytest.raises(DeltaError):
-            parse_wide_message(wrong, SCHEMA)
+            parse_wide_message(wrong, SCHEMA, len(FULL))

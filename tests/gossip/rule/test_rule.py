@@ -19,6 +19,7 @@ from shoal.gossip.rule.masked import MaskedRule
 from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.gossip.rule.rule import Roster
 from shoal.gossip.rule.senders import sender_of
+from shoal.gossip.weighting.basis import Weight
 from tests.gossip.builders import MESH, SCHEMA, members
 
 PARAMETERS = MeshParameters(local_steps=5, rounds_per_checkpoint=1, trust=False, budget=8.0)
@@ -32,20 +33,23 @@ def common_secret(*both):
 
 
 class Mesh:
-    """Four members that hear each other at once."""
+    """Members that hear each other at once."""
 
-    def __init__(self, kind, sizes=(1, 1, 1, 1), targets=(TARGET,) * 4):
+    def __init__(self, kind, sizes=(1, 1, 1, 1), targets=(TARGET,) * 4, first=None):
+        self.roster = Roster(PARAMETERS, members(len(sizes)))
+        self.ids = [me for me, *_ in self.roster.members]
         self.targets = dict(zip(IDS, targets, strict=True))
-        self.rule = kind(SCHEMA, lambda *signed: True)
-        self.settled = SettledState.genesis(self.rule.first_terms(ROSTER), staleness=2)
-        self.committed, self.cuts, self.deltas = Anchor.zeros(SCHEMA), {}, {}
+        self.committed, self.cuts, self.deltas = first or Anchor.zeros(SCHEMA), {}, {}
+        self.rule = kind(self.committed.schema.trainable, lambda *signed: True)
+        self.settled = SettledState.genesis(self.rule.first_terms(self.roster), staleness=2)
         self.tallies, self.senders = {}, {}
-        for me, size in zip(IDS, sizes, strict=True):
+        for me, size in zip(self.ids, sizes, strict=True):
             tally = self.rule.tally(me, DeltaIndex(MESH, self.settled), self.committed.copy())
             draw = random.Random(me).randbytes
             member = Masker(me, draw=draw, shared_with=partial(common_secret, me))
             self.tallies[me] = tally
-            self.senders[me] = sender_of(tally, member, 0, partial(int, size))
+            weight = size if isinstance(size, tuple) else (size,)
+            self.senders[me] = sender_of(tally, member, 0, partial(Weight, *weight))
 
     def publish(self, me, draft):
         if draft is None:
@@ -74,11 +78,11 @@ class Mesh:
 
     def commit(self, *, empty=False):
         base = DeltaIndex(MESH, self.settled)
-        cut = () if empty else self.tallies[IDS[0]].cut(100)
+        cut = () if empty else self.tallies[self.ids[0]].cut(100)
         self.cuts[base.height + 1] = deltas = [self.deltas[each] for each in cut]
-        terms = self.rule.terms_after(base, deltas, ROSTER)
-        outcome = self.rule.apply_cut(base, self.committed, deltas, terms, self.earlier())
-        self.settled = outcome.settled
+        terms = self.rule.terms_after(base, deltas, self.roster)
+        outcome = self.rule.apply_cut(base, self.committed.copy(), deltas, terms, self.earlier())
+        self.committed, self.settled = outcome.anchor, outcome.settled
         for me, tally in self.tallies.items():
             if shortcut := tally.shortcut(cut):
                 surplus = [self.deltas[each] for each in shortcut.surplus]
@@ -87,6 +91,7 @@ class Mesh:
             expired = [self.deltas[h.reference] for h in tally.index.commit(cut, terms).expired]
             for change in tally.commit(base, outcome, (), expired, self.earlier()):
                 self.senders[me].on_change(change)
+        return outcome
 
     def run(self, heights):
         for _ in range(heights):

@@ -43,7 +43,7 @@ def diloco(eta=0.7, momentum=0.9):
 
 def trimmed_mean(beta=0.2):
     def change(updates, weights):
-        count = int(beta * len(updates))
+        count = max(int(beta * len(updates)), len(updates) >= 3)
         return np.array([np.mean(sorted(each)[count : len(each) - count]) for each in updates.T])
 
     return change
@@ -64,7 +64,7 @@ OPTIONS = (
 )
 
 
-@pytest.mark.parametrize("members", [1, 2, 5, 10])
+@pytest.mark.parametrize("members", [1, 2, 3, 4, 5, 10])
 @pytest.mark.parametrize(("name", "options"), [*((each, {}) for each in BUILT_IN), *OPTIONS])
 def test_a_strategy_follows_its_formula(name, options, members):
     strategy, formula = BUILT_IN[name](**options), FORMULAS[name](**options)

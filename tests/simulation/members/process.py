@@ -22,6 +22,7 @@ from shoal.gossip.masking import member as masking
 from shoal.gossip.relay.relay_events import Held, Tick
 from shoal.gossip.rule.rule import Expired
 from shoal.gossip.rule.senders import sender_of
+from shoal.gossip.weighting.basis import Weight
 from shoal.gossip.weighting.delta_terms import Restored
 from shoal.node.common.counters import Meters
 from shoal.node.common.errors import DamagedError
@@ -119,7 +120,9 @@ class Process:
         secrets = masking.Masker(
             self.me, draw=mesh.chance.randbytes, shared_with=self.machine.shared_with
         )
-        sender = sender_of(self.model.tally, secrets, self.sequence, lambda: self.machine.size)
+        sender = sender_of(
+            self.model.tally, secrets, self.sequence, lambda: Weight(self.machine.size)
+        )
         self.publisher = Publisher(identity, self.model, sender, self.facts, asyncio.Event())
         self.model.on_pending.append(lambda header: self.driver.feed(Held(header)))
         await self.model.restore_pending()

@@ -7,6 +7,7 @@ from torch import nn
 from torch.utils.data import DataLoader, SubsetRandomSampler
 
 import shoal
+from shoal.gossip.weighting.basis import Basis
 from shoal.training.client.dataset_size import size_of
 from tests.training.client.fake_node import fake_node
 
@@ -33,20 +34,30 @@ def test_a_new_learning_rate_is_read_or_warned_about(tmp_path, caplog, reads):
     assert caplog.text.count("does not affect the program's own optimiser") == (not reads)
 
 
-@pytest.mark.parametrize(("declared", "size"), [(None, 9), (500, 500)])
-def test_the_size_is_the_true_one_even_if_the_mesh_hides_it(tmp_path, declared, size):
+@pytest.mark.parametrize(
+    ("declared", "examples", "weight"),
+    [
+        (None, None, (4, Basis.STEPS)),
+        (None, 9, (9, Basis.EXAMPLES)),
+        (None, 0, (0, Basis.EXAMPLES)),
+        (500, 9, (500, Basis.DATASET)),
+        (500, 0, (0, Basis.DATASET)),
+        (0, None, (0, Basis.DATASET)),
+    ],
+)
+def test_the_weight_is_the_true_one_even_if_the_mesh_hides_it(tmp_path, declared, examples, weight):
     with (
         fake_node(tmp_path, {"w": torch.zeros(1)}, hides_size=True) as rounds,
         shoal.join_training(tmp_path, dataset_size=declared) as mesh,
     ):
-        mesh.send(mesh.receive(), examples=9)
+        mesh.send(mesh.receive(), examples=examples)
         mesh.receive()
-    assert (rounds.reports[0].size, rounds.reports[0].tokens) == (size, 16)
+    assert (rounds.reports[0].weight, rounds.reports[0].tokens) == (weight, 16)
 
 
-@pytest.mark.parametrize("size", [0, -1, 2.5, True, [1, 2]])
+@pytest.mark.parametrize("size", [-1, 2.5, True, [1, 2], "3", 10**13, float("nan")])
 def test_a_size_must_be_a_count(tmp_path, size):
-    with pytest.raises(ValueError, match="dataset_size must be a positive integer"):
+    with pytest.raises(ValueError, match="dataset_size must be a number of examples"):
         shoal.join_training(tmp_path, dataset_size=size)
 
 
@@ -65,7 +76,7 @@ def test_the_trainers_callback_reports_the_size_and_keeps_local_tensors(tmp_path
     with fake_node(tmp_path, {"weight": model.weight}) as rounds:
         rows = [{"labels": 0}] * 11
         transformers.Trainer(model, arguments, train_dataset=rows, callbacks=callbacks).train()
-    assert [each.size for each in rounds.reports] == [11]
+    assert [each.weight.size for each in rounds.reports] == [11]
 
 
 @pytest.mark.filterwarnings("ignore")
@@ -93,5 +104,5 @@ def test_lightnings_callback_does_too_and_takes_the_proximal_term(tmp_path):
             enable_checkpointing=False,
             enable_progress_bar=False,
         ).fit(module, DataLoader(torch.zeros(11)))
-    assert [each.size for each in rounds.reports] == [11]
+    assert [each.weight.size for each in rounds.reports] == [11]
     assert float(rounds[0]) == pytest.approx(0.1 + 0.1 * (1 - 2 * 0.1))
