@@ -10,10 +10,11 @@ from shoal.analysis.cells import Style, column_key, read_cell
 from shoal.analysis.column import Table, TableBuilder
 from shoal.analysis.errors import SiteError
 from shoal.analysis.request import COLUMNS_MAX
+from shoal.tables.source import DOCUMENTATION
 from shoal.training.data.layout import NUMBERED
 from shoal.training.data.report import NoColumns, Report, Unreadable
 from shoal.training.data.rows import DataFile, Rows
-from shoal.training.data.source import DOCUMENTATION, DataSource
+from shoal.training.data.source import DataSource
 from shoal.training.errors import TrainingError
 
 ROWS_MAX = 100_000_000

@@ -22,6 +22,7 @@ from shoal.cli import (
     compress,
     dashboard,
     data,
+    dictionary,
     evaluate,
     export,
     follow,
@@ -286,6 +287,7 @@ follow.register(app)
 compress.register(app)
 jobs.register(app)
 analyses.register(app)
+dictionary.register(app)
 add_job_option(app)
 
 

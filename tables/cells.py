@@ -100,6 +100,13 @@ def floats_of(array: Any) -> Floats:
     return floats
 
 
+def single_precision(numbers: Floats) -> Floats:
+    """Return the shortest decimals of float32 values: 5.7 as it was measured, not 5.6999998."""
+    content = pa.py_buffer(numbers.astype(np.float32))
+    singles = pa.Array.from_buffers(pa.float32(), len(numbers), [None, content])
+    return floats_of(singles.cast(pa.large_string()))
+
+
 def text_array(texts: Sequence[str]) -> Any:
     """Return an Arrow array of strings."""
     encoded = [each.encode(errors="replace") for each in texts]
@@ -126,8 +133,9 @@ def cells_of_arrow(array: Any) -> Cells:
         return replace(cells_of_arrow(array.dictionary_decode()), is_text=True)
     if types.is_string(kind) or types.is_large_string(kind) or types.is_string_view(kind):
         return Cells(array.cast(pa.large_string()), is_text=True)
-    if types.is_float32(kind) or types.is_decimal(kind):
-        # The shortest decimal is what was measured: 5.7, and not 5.699999809.
+    if types.is_float32(kind):
+        return Cells(numbers=single_precision(floats_of(array)))
+    if types.is_decimal(kind):
         return Cells(numbers=floats_of(array.cast(pa.large_string())))
     if types.is_floating(kind) or types.is_integer(kind) or types.is_null(kind):
         try:

@@ -82,6 +82,11 @@ def read_column(parts: Sequence[Cells], rule: Rule) -> Column:
     return _any_texts(words, rule.entry.kind, absent)
 
 
+def is_like_date(text: str, date_format: str = "") -> bool:
+    """Return whether a text has the shape of a date, even if its order is unknown."""
+    return bool(_LIKE_DATE.fullmatch(text)) or not math.isnan(read_date(text, date_format))
+
+
 def _undeclared(parts: Sequence[Cells], rule: Rule) -> Column:
     own = rule.own
     if rule.is_categorical:
@@ -102,6 +107,12 @@ def _undeclared(parts: Sequence[Cells], rule: Rule) -> Column:
         return _yes_or_no(_words(parts, rule))
     if words.used & DASHES and np.isin(present, _GRADES).all():
         _refuse_maybe_missing(words, DASHES)
+    if any(each.labels for each in parts):
+        words.refuse(
+            lambda text: text not in ABSENT,
+            "has labels for only some of its values",
+            f"{rule.declare(type='number', missing=['CODE'])}, or use the type category",
+        )
     words.refuse(
         lambda text: text not in ABSENT,
         "has text among numbers",
@@ -210,13 +221,10 @@ def _of_words(words: _Words) -> Column:
         # Next to "Y" alone, a dash may mean no.
         _refuse_maybe_missing(words, DASHES if len({*map(truth, present)}) == 1 else ())
         return _yes_or_no(words)
-    dates = (
-        _LIKE_DATE.fullmatch(each) or read_date(each, rule.date_format) > 0 for each in present
-    )
-    if 2 * sum(map(bool, dates)) > len(present):
+    if 2 * sum(is_like_date(each, rule.date_format) for each in present) > len(present):
         return _dates(words)
     are_measures = len(present) > _DOSES_MAX and all(map(_MEASURE.fullmatch, present))
-    if are_measures or all(map(_AMOUNT.fullmatch, present)):
+    if (are_measures and not any(map(is_number, present))) or all(map(_AMOUNT.fullmatch, present)):
         words.refuse(
             present.__contains__,
             "has numbers that are written as text, with a unit or a sign",

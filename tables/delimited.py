@@ -3,8 +3,7 @@
 import csv
 import io
 import re
-from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
@@ -27,23 +26,36 @@ from shoal.tables.grid import (
     grid_part,
     kept_rows,
 )
-from shoal.tables.spelling import read_number, shown_marks, tidy
+from shoal.tables.separated import (
+    DOUBLE_COLON,
+    SEPARATORS,
+    common_width,
+    numbered_sample,
+    sampled_rows,
+    split_lines,
+)
+from shoal.tables.spelling import is_number, read_number, shown_marks, tidy
 from shoal.tables.table import Integers, Mask
-from shoal.tables.text_encoding import explained, open_text
+from shoal.tables.text_encoding import HEAD_BYTES, is_text, text_of_file
 
-SEPARATORS = ("\t", ";", "|", ",")
-# The separator of MovieLens and similar datasets, which have no quoting.
-DOUBLE_COLON = "::"
 _QUOTED = re.compile(r'"[^"]*"')
 _UNQUOTED_BY_R = re.compile(r"NA|NaN|TRUE|FALSE|-?Inf|(?<=\d)e")
 
 
 def delimited_parts(path: Path, reading: Reading) -> list[Part]:
     """Return the table in a text file; raises TableError or InputError."""
-    with explained(path), path.open("rb") as file:  # noqa: SIM117
-        with open_text(file, reading.mapping.encoding or None) as text:
-            content = text.read().encode()
-    return [_Text(str(path), content, reading).part()]
+    with text_of_file(path, reading.mapping.encoding or None) as text:
+        content = text.read().encode()
+    return [_Text(str(path), content, reading).part()] if content and not content.isspace() else []
+
+
+def is_delimited(path: Path, reading: Reading) -> bool:
+    """Return whether a file begins like a table, for extensions that do not tell."""
+    if not is_text(path):
+        return False
+    with text_of_file(path, reading.mapping.encoding or None) as text:
+        content = "".join(text.readlines(HEAD_BYTES)).encode()
+    return bool(content.strip()) and _Text(str(path), content, reading).looks_like_table
 
 
 @dataclass(frozen=True)
@@ -78,21 +90,33 @@ class _Text:
         if stated := self.reading.mapping.separator or (declared and declared[1]):
             return stated
 
-        def score(separator: str) -> tuple[int, int]:
-            rows = [row for _, row in _parsed(head, separator)]
-            count = max(Counter(len(row) for row in rows if len(row) > 1).values(), default=0)
-            first = next((row for row in rows if len(row) > 1), [])
-            # One column of decimal commas has a header without a comma.
-            if separator == "," and rows and len(rows[0]) == 1 and "".join(first).isdigit():
-                count = 0
+        def score(separator: str) -> tuple[int, int, bool]:
+            rows = [*filter(any, sampled_rows(head, separator))]
+            count, _ = common_width(rows)
+            # A single column has no separator, but may have decimal commas.
+            if 2 * count < len(rows) - HEAD_ROWS // 2 or (
+                separator == ","
+                and all(map(is_number, filter(str.strip, head[1:])))
+                and "," not in head[0]
+            ):
+                count = -1
             found = max(map(self.reading.matches, rows[:HEAD_ROWS]), default=0)
-            return found, count if 2 * count >= sum(map(any, rows)) - HEAD_ROWS // 2 else 0
+            return found, count, separator != ","
 
         return max((*SEPARATORS, DOUBLE_COLON), key=score)
 
+    @property
+    def looks_like_table(self) -> bool:
+        rows = [*filter(any, self.sample[1])]
+        if any(map(self.reading.matches, rows[:HEAD_ROWS])) and self.sample[1][1:]:
+            return common_width(rows)[0] > len(rows) / 2
+        is_prose = "".join(self.head).count(f"{self.separator} ") > len(rows) / 2
+        has_numbers = sum(any(map(is_number, row)) for row in rows) > len(rows) / 2
+        return common_width(rows)[0] >= max(2, 0.8 * len(rows)) and (has_numbers or not is_prose)
+
     @cached_property
     def sample(self) -> tuple[list[int], list[list[str]]]:
-        parsed = _parsed(self.head, self.separator)
+        parsed = numbered_sample(self.head, self.separator, skipinitialspace=True)
         return [line for line, _ in parsed], [[*map(tidy, row)] for _, row in parsed]
 
     @cached_property
@@ -114,12 +138,15 @@ class _Text:
     def read_regular(
         self, start: int, width: int, places: Sequence[int]
     ) -> tuple[Integers, list[Cells]] | None:
-        """Read a file with one row of equal width on each line, or return None."""
+        """Read a file with one header, and one row of equal width on each line, or return None."""
         separator, (numbers, rows) = self.separator, self.sample
         if len(separator) > 1 or any(f'{separator} "' in each for each in self.head):
             return None
         above = numbers[start - 1] if start else 0
-        body = np.frombuffer(self.content, np.uint8)[len("".join(self.head[:above]).encode()) :]
+        offset = len("".join(self.head[:above]).encode())
+        if above and self.content.find(self.head[above - 1].encode(), offset) >= 0:
+            return None
+        body = np.frombuffer(self.content, np.uint8)[offset:]
         names = [*map(str, range(width))]
         wanted = [names[each] for each in dict.fromkeys(places)] or names[:1]
         table = pyarrow.csv.read_csv(
@@ -146,7 +173,7 @@ class _Text:
         keep = _has_content(body, starts, ends, separator)
         filled = np.flatnonzero(keep)
         last = [body[starts[at] : ends[at]].tobytes().decode() for at in filled[-TAIL_ROWS:]]
-        tail = [[*map(tidy, row)] for _, row in _parsed(last, separator)]
+        tail = [[*map(tidy, row)] for row in sampled_rows(last, separator)]
         head = [*filter(any, rows[start:])]
         keep[filled] = kept_rows(self.name, filled + above + 1, head, tail, self.reading)
         columns = (table[names[each]] for each in places)
@@ -160,30 +187,16 @@ class _Text:
             before = re.escape(self.separator)
             text = re.sub(rf'("[^"]*")|(?<![^\n{before}])NA(?![^\n{before}])', r"\1", text)
         try:
-            parsed = [*_rows(io.StringIO(text), self.separator, strict=True)]
+            parsed = [
+                *split_lines(io.StringIO(text), self.separator, skipinitialspace=True, strict=True)
+            ]
         except csv.Error as error:
-            raise fault_in(self.name, "the table is not valid CSV", f": {error}") from None
+            detail = ": line {} ({})".format(*str(error).split(": not valid CSV: "))
+            raise fault_in(
+                self.name, "the table is not valid CSV", detail, "check its quotes"
+            ) from None
         lines, rows = zip(*parsed, strict=True)
         return grid_part(self.name, rows, lines, self.reading, self.mark).read(places)
-
-
-def _rows(lines: Iterable[str], separator: str, *, strict: bool) -> Iterator[tuple[int, list[str]]]:
-    """Yield the last line number and the cells of each row; raises csv.Error."""
-    if separator == DOUBLE_COLON:
-        yield from enumerate((line.rstrip("\n").split(separator) for line in lines), start=1)
-        return
-    reader = csv.reader(lines, delimiter=separator, skipinitialspace=True, strict=strict)
-    try:
-        yield from ((reader.line_num, cells) for cells in reader)
-    except csv.Error as error:
-        raise csv.Error(f"{error} on line {reader.line_num}") from None
-
-
-def _parsed(lines: Sequence[str], separator: str) -> list[tuple[int, list[str]]]:
-    rows: list[tuple[int, list[str]]] = []
-    with suppress(csv.Error):
-        rows.extend(_rows(lines, separator, strict=False))
-    return rows
 
 
 def _has_content(body: Any, starts: Integers, ends: Integers, separator: str) -> Mask:

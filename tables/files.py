@@ -5,10 +5,12 @@ from dataclasses import replace
 from pathlib import Path
 
 from shoal.tables.cells import Part
-from shoal.tables.delimited import delimited_parts
+from shoal.tables.delimited import delimited_parts, is_delimited
 from shoal.tables.errors import InputError
 from shoal.tables.grid import Reading
 from shoal.tables.mapping import SiteMapping, read_mapping
+from shoal.tables.row_files import json_parts, workbook_parts
+from shoal.tables.sheets import WORKBOOK_MAGIC, WORKBOOK_SUFFIXES
 from shoal.tables.source import (
     DOCUMENTATION,
     ENCODING,
@@ -16,16 +18,26 @@ from shoal.tables.source import (
     FORMAT,
     MAPPING,
     files_in,
+    is_saved_dataset,
     listed,
     options_of,
     path_of,
     suffix_of,
 )
 from shoal.tables.text_encoding import known_encoding
-from shoal.tables.typed_files import parquet_parts
+from shoal.tables.typed_files import (
+    STATISTICS_READERS,
+    arrow_parts,
+    parquet_parts,
+    statistics_parts,
+)
 
 FORMATS: dict[str, Callable[[Path, Reading], list[Part]]] = {
-    **dict.fromkeys((".csv", ".tsv"), delimited_parts),
+    # Workbooks are recognised by their content, because programs also export CSV as .xls.
+    **dict.fromkeys((".csv", ".tsv", *WORKBOOK_SUFFIXES), delimited_parts),
+    **dict.fromkeys((".json", ".jsonl", ".ndjson"), json_parts),
+    **dict.fromkeys((".arrow", ".feather"), arrow_parts),
+    **dict.fromkeys(STATISTICS_READERS, statistics_parts),
     ".parquet": parquet_parts,
 }
 
@@ -47,7 +59,11 @@ def files_of(source: str) -> list[Path]:
     if not path.is_dir():
         return [path]
     files = files_in(path, listed(options_of(source).get(FILES, "")))
-    return [each for each in files if not DOCUMENTATION.fullmatch(each.name)]
+    if is_saved_dataset(path):
+        return [each for each in files if each.match("data-*.arrow")]
+    # Excel keeps a file ~$NAME next to an open workbook.
+    others = (each for each in files if each.suffix != ".toml" and not each.name.startswith("~$"))
+    return [each for each in others if not DOCUMENTATION.fullmatch(each.name)]
 
 
 def parts_of(source: str, reading: Reading) -> Iterator[Part]:
@@ -55,4 +71,10 @@ def parts_of(source: str, reading: Reading) -> Iterator[Part]:
     chosen = options_of(source).get(FORMAT)
     for path in files_of(source):
         suffix = f".{chosen}" if chosen else suffix_of(path)
-        yield from FORMATS.get(suffix, delimited_parts)(path, reading)
+        if not (suffix in FORMATS or path == path_of(source) or is_delimited(path, reading)):
+            reading.notes.append(f"{path}: skipped, because it is not a table")
+            continue
+        with path.open("rb") as file:
+            is_workbook = file.read(4) in WORKBOOK_MAGIC
+        reader = workbook_parts if is_workbook else FORMATS.get(suffix, delimited_parts)
+        yield from reader(path, reading)

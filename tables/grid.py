@@ -1,9 +1,10 @@
 """Find the table in a sheet or a text file: its header, its rows, and what stands around them."""
 
+import math
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
-from itertools import compress
+from itertools import chain, compress
 from typing import Any
 
 import numpy as np
@@ -11,17 +12,15 @@ import numpy as np
 from shoal.tables.cells import Cells, Part, cells_of_objects, text_of
 from shoal.tables.errors import TableError
 from shoal.tables.mapping import SiteMapping
-from shoal.tables.spelling import is_number, name_key, read_date, read_number
+from shoal.tables.spelling import TOTALS, is_number, name_key, read_date, read_number
 from shoal.tables.table import Integers, Mask
 
 # The header is among the first HEAD_ROWS rows. The layout is judged by the first SAMPLE_ROWS.
 HEAD_ROWS, SAMPLE_ROWS = 50, 1000
 # The number of last rows that are searched for totals.
 TAIL_ROWS = 20
-TOTALS = re.compile(
-    r"(grand |sub ?)?totals?|sum|average|avg|mean|median|gesamt(summe|ergebnis)?|summe|mittelwert"
-    r"|durchschnitt|total general|moyenne|promedio|totale|totaal|suma|итого|合计|总计|合計"
-)
+# Fewer numbers than this may add up to another by chance.
+_TERMS_MIN = 5
 Texts = Sequence[str]
 
 
@@ -125,6 +124,11 @@ def grid_part(
 
     def read(places: Sequence[int]) -> tuple[Integers, list[Cells]]:
         filled_at = [at for at in range(start, len(rows)) if any(map(text_of, rows[at]))]
+        # Exports that were appended to each other repeat their header.
+        own = rows[start - 1] if start and len(header) > 1 else None
+        if repeats := sum(rows[at] == own for at in filled_at):
+            reading.notes.append(f"{name}: skipped {_rows(repeats)} equal to the header")
+            filled_at = [at for at in filled_at if rows[at] != own]
         body, numbers = [rows[at] for at in filled_at], np.array(lines, np.int64)[filled_at]
         keep = kept_rows(
             name, numbers, texts(body[:SAMPLE_ROWS]), texts(body[-TAIL_ROWS:]), reading
@@ -171,30 +175,54 @@ def _refuse_footer(name: str, sample: dict[int, Texts], reading: Reading) -> Non
             f"add `skip_last = {count}` to the site's mapping, or `skip_last = 0` if it is data"
         )
         raise fault_in(name, "the last row looks like totals or a note", detail, advice)
+    _refuse_subtotals(name, sample)
+
+
+def _refuse_subtotals(name: str, sample: dict[int, Texts]) -> None:
+    """Raise TableError for a row that has a word such as "Total" and sums up the rows above it."""
+    group: list[Texts] = []
+    labels = {cell for cell in {*chain(*sample.values())} if _is_label(cell)}
+    for line, row in sample.items():
+        if labels.isdisjoint(row):
+            group.append(row)
+        elif _is_sum(row, group):
+            advice = (
+                "list such lines under `skip_lines` in the site's mapping, or add "
+                "`skip_last = 0` if they are data"
+            )
+            raise fault_in(name, "a row looks like a subtotal", f": line {line}", advice)
+        else:
+            group = []
 
 
 def _is_footer(last: Texts, others: Sequence[Texts]) -> bool:
-    def column(at: int) -> list[str]:
-        return [row[at] for row in others if at < len(row) and row[at]]
+    words = {
+        at: cell
+        for at, cell in enumerate(last)
+        if any(map(str.isalpha, cell)) and not is_number(cell)
+    }
+    new = [cell for at, cell in words.items() if cell not in _column(others, at)]
+    is_wide = 2 * sum(filled(row) > 1 for row in others) > len(others)
+    is_note = is_wide and filled(last) == 1 and any(" " in each for each in new)
+    return is_note or any(map(_is_label, new)) or (len(words) < 2 and _is_sum(last, others))
 
-    def is_sum(at: int) -> bool:
-        numbers = np.array([read_number(each)[0] for each in column(at)])
-        total, terms = read_number(last[at])[0], numbers[numbers > 0]
-        return len(terms) > 4 and numbers.min() >= 0 and bool(np.isclose(terms.sum(), total))
 
-    words = {at: cell for at, cell in enumerate(last) if any(map(str.isalpha, cell))}
-    words = {at: cell for at, cell in words.items() if not is_number(cell)}
-    new = [cell for at, cell in words.items() if cell not in column(at)]
-    if any(TOTALS.fullmatch(name_key(re.sub(r"\(.*\)|:", "", each))) for each in new):
-        return True
-    if (
-        new
-        and filled(last) == 1
-        and " " in new[0]
-        and 2 * sum(filled(r) > 1 for r in others) > len(others)
-    ):
-        return True
-    return len(words) < 2 and any(is_sum(at) for at, cell in enumerate(last) if is_number(cell))
+def _is_label(cell: str) -> bool:
+    """Whether a cell begins like "Total (n = 40)" or "Sum:"."""
+    return cell[:1].isalpha() and TOTALS.fullmatch(name_key(re.split("[(:]", cell)[0])) is not None
+
+
+def _is_sum(row: Texts, others: Sequence[Texts]) -> bool:
+    for at in (at for at, cell in enumerate(row) if is_number(cell)):
+        terms = [read_number(each)[0] for each in _column(others, at) if is_number(each)]
+        is_telling = sum(each > 0 for each in terms) >= _TERMS_MIN and min(terms) >= 0
+        if is_telling and math.isclose(sum(terms), read_number(row[at])[0], rel_tol=1e-6):
+            return True
+    return False
+
+
+def _column(rows: Sequence[Texts], at: int) -> list[str]:
+    return [row[at] for row in rows if at < len(row)]
 
 
 def _rows(count: int) -> str:

@@ -53,6 +53,9 @@ def read_table(
     with explained_to_others():
         stored = read_cells(source, names, dictionary, with_others=with_others)
     columns, faults = dict[str, Column](), dict(stored.faults)
+    for name in faults:
+        if name in names or dictionary:
+            raise faults[name]
     for name, rule in stored.rules.items():
         try:
             rule = replace(rule, is_categorical=name in categorical, is_strict=strict)
@@ -109,7 +112,7 @@ class Stored:
     lines: Integers
     cells: dict[str, list[Cells]] = field(default_factory=dict)
     rules: dict[str, Rule] = field(default_factory=dict)
-    # The columns that nobody asked for by name, and that are repeated or absent in some file.
+    # The columns that are repeated or absent in some file.
     faults: dict[str, TableError] = field(default_factory=dict)
     notes: list[str] = field(default_factory=list)
     header: Sequence[str] = ()
@@ -127,7 +130,7 @@ def read_cells(
     known = [_own(name, mapping).column for name in (*names, *dictionary, *mapping.columns)]
     given = tuple(map(tidy, listed(options_of(source).get(NAMES, ""))))
     reading = Reading(mapping, frozenset(map(name_key, known)), given)
-    stored, required = Stored(np.zeros(0, np.int64), notes=reading.notes), {*names}
+    stored = Stored(np.zeros(0, np.int64), notes=reading.notes)
     files = list[tuple[str, Integers]]()
     for part in parts_of(source, reading):
         if not files:
@@ -140,8 +143,6 @@ def read_cells(
                     _own(name, mapping).column, part.header, known, part.name, name
                 )
             except TableError as error:
-                if name in required:
-                    raise
                 stored.faults[name] = error
         lines, columns = part.read([*places.values()])
         files.append((part.name, lines))

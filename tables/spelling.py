@@ -25,6 +25,11 @@ _PLAIN = re.compile(r"[-+]?(?:\d+(?:([.,])\d*)?|([.,])\d+)(?:[eE][-+]?\d+)?")
 _GROUPED = re.compile(r"[-+]?[1-9]\d{0,2}([.,' ’])\d{3}(?:\1\d{3})*(?:(?!\1)([.,])\d+)?")  # noqa: RUF001
 _WHOLE = re.compile(r"(-?(?:0|[1-9]\d*))[.,]0+")
 _ISO_DATE = re.compile(r"\d{4}-\d\d-\d\d(?:[T ]\d\d:\d\d.*)?")
+# The labels of a row that summarises a table.
+TOTALS = re.compile(
+    r"(grand |sub ?)?totals?|sum|average|avg|mean|median|gesamt(summe|ergebnis)?|summe|mittelwert"
+    r"|durchschnitt|total general|moyenne|promedio|totale|totaal|suma|итого|合计|总计|合計"
+)
 OTHER_MARK = {".": ",", ",": "."}
 
 

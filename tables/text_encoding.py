@@ -59,6 +59,13 @@ def open_text(file: BinaryIO, encoding: str | None = None) -> Iterator[TextIO]:
             content.close()
 
 
+@contextmanager
+def text_of_file(path: Path, encoding: str | None = None) -> Iterator[TextIO]:
+    """Like `open_text`, for a path; raises InputError."""
+    with explained(path), path.open("rb") as file, open_text(file, encoding) as text:
+        yield text
+
+
 def is_text(path: Path) -> bool:
     """Return whether a file begins with text, in Unicode or a legacy encoding; raises OSError."""
     with path.open("rb") as file:

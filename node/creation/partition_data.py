@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 from shoal.node.common.errors import UserError
 from shoal.node.common.terminal import printable
 from shoal.node.settings.hub import local_data
+from shoal.tables.source import ENCODING, FILES, FORMAT, RECORD, options_of
 from shoal.training.data.annotations import single_class_columns, unwrapped
 from shoal.training.data.chats import export_messages
 from shoal.training.data.column_names import COMPLETION, LABEL, NAMES, PROMPT, TEXT
@@ -27,16 +28,7 @@ from shoal.training.data.published_splits import TRAIN, VALIDATION
 from shoal.training.data.records import Grouping, level_of
 from shoal.training.data.report import NoColumns, Report, Unreadable
 from shoal.training.data.rows import DataFile, Row
-from shoal.training.data.source import (
-    ENCODING,
-    FILES,
-    FORMAT,
-    MEMBERS,
-    RECORD,
-    SPLIT,
-    DataSource,
-    options_of,
-)
+from shoal.training.data.source import MEMBERS, SPLIT, DataSource
 from shoal.training.tasks.text_table import FEW_VALUES, LABELS, SCORE, TextTable
 from shoal.training.tasks.token_classification import OUTSIDE, spans_of
 

@@ -15,8 +15,9 @@ from typing import Any, NamedTuple, TypeVar
 from shoal.node.common.atomic_files import locked, write_durably
 from shoal.node.common.errors import DamagedError, UserError
 from shoal.node.jobs.records import NAME_PATTERN, NAME_RULE
-from shoal.node.settings.data_sources import MAPPING, absolute_source, split_source, with_options
+from shoal.node.settings.data_sources import absolute_source, split_source, with_options
 from shoal.node.settings.hub import PREFIX
+from shoal.tables.source import MAPPING
 
 FILE_NAME, HISTORY_NAME = "datasets.json", "dataset_history.json"
 EPSILON_MAX = 1000.0

@@ -6,8 +6,8 @@ from pathlib import Path
 
 from shoal.node.settings.hub import PREFIX
 from shoal.node.settings.node_settings import PolicySettings, TrainSettings
+from shoal.tables.source import MAPPING
 
-MAPPING = "mapping"
 _OPTIONS = re.compile(r"\?([a-z_]+=[^?&]+(?:&[a-z_]+=[^?&]+)*)$")
 
 

@@ -20,8 +20,8 @@ import structlog
 from shoal.node.common.errors import UnreachableError, UserError
 from shoal.node.common.progress import report_progress
 from shoal.node.settings.hub_splits import as_patterns, training_files
+from shoal.tables.source import FILES, OPTION_NAMES
 from shoal.training.data.documents import FileDocuments
-from shoal.training.data.source import FILES, OPTION_NAMES
 from shoal.training.errors import TrainingError
 from shoal.training.lora import INDEX, SHARDS, WHOLE
 

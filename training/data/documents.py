@@ -15,6 +15,8 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import Self
 
+from shoal.tables.json_values import BLOCK_CHARACTERS
+from shoal.tables.source import DOCUMENTATION, RECORD, suffix_of
 from shoal.tables.text_encoding import is_text
 from shoal.training.data import chats, office
 from shoal.training.data.columns import AS_IT_IS, DocumentColumns, require_text
@@ -23,27 +25,8 @@ from shoal.training.data.layout import HEAD_ROWS, SAMPLE_ROWS, numbered, split_a
 from shoal.training.data.parallel import parallel_files
 from shoal.training.data.records import Grouping, is_named, level_of
 from shoal.training.data.report import NoColumns, Report, Unreadable
-from shoal.training.data.rows import (
-    BLOCK_CHARACTERS,
-    CONLL,
-    FORMATS,
-    SNIFFED_FILES,
-    XML,
-    DataFile,
-    Row,
-    Rows,
-    suffix_of,
-)
-from shoal.training.data.source import (
-    ADVICE,
-    ANSWERS,
-    DATA_SUFFIXES,
-    DOCUMENTATION,
-    RECORD,
-    SPLIT,
-    DataSource,
-)
-from shoal.training.data.source import options_of as options_of
+from shoal.training.data.rows import CONLL, FORMATS, SNIFFED_FILES, XML, DataFile, Row, Rows
+from shoal.training.data.source import ADVICE, ANSWERS, DATA_SUFFIXES, SPLIT, DataSource
 from shoal.training.errors import TrainingError
 
 PIECE_CHARACTERS = 16 * 1024

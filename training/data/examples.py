@@ -15,6 +15,7 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from shoal.tables.source import DOCUMENTATION, suffix_of
 from shoal.training.data import annotations, label_folders, passages
 from shoal.training.data.column_names import LABEL, ignored_note
 from shoal.training.data.columns import ExampleColumns, cell, is_prose
@@ -23,8 +24,8 @@ from shoal.training.data.parallel import parallel_files
 from shoal.training.data.published_splits import TRAIN, named_split
 from shoal.training.data.records import ROW, Leniency
 from shoal.training.data.report import Report, Unreadable
-from shoal.training.data.rows import FORMATS, SNIFFED_FILES, XML, DataFile, Row, Rows, suffix_of
-from shoal.training.data.source import ADVICE, DATA_SUFFIXES, DOCUMENTATION, DataSource
+from shoal.training.data.rows import FORMATS, SNIFFED_FILES, XML, DataFile, Row, Rows
+from shoal.training.data.source import ADVICE, DATA_SUFFIXES, DataSource
 from shoal.training.errors import TrainingError
 
 # The columns of a table are judged by this many rows.

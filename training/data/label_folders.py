@@ -5,10 +5,9 @@ from collections import defaultdict
 from collections.abc import Sequence
 from pathlib import Path
 
+from shoal.tables.source import DOCUMENTATION, suffix_of
 from shoal.training.data.column_names import plain
 from shoal.training.data.published_splits import named_split
-from shoal.training.data.rows import suffix_of
-from shoal.training.data.source import DOCUMENTATION
 
 NOTE = (
     "using each text file as an example and its folder's name as the label; to train on the text "

@@ -1,14 +1,14 @@
 """Infer the layout of a table from its first lines: the separator, the header, or CoNLL."""
 
-import csv
 import re
-from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import islice
 from typing import Any, NamedTuple
 
+from shoal.tables.separated import DOUBLE_COLON, SEPARATORS, common_width, sampled_rows
+from shoal.tables.spelling import TOTALS
 from shoal.training.data.column_names import plain
 from shoal.training.data.report import NoColumns
 
@@ -19,9 +19,6 @@ HEAD_ROWS = 20
 SAMPLE_ROWS = 1000
 # Long lines are sampled up to this size, because each possible separator parses all of them.
 SAMPLE_CHARACTERS = 1 << 20
-SEPARATORS = (",", ";", "\t", "|")
-# The separator of MovieLens and similar datasets, which have no quoting.
-DOUBLE_COLON = "::"
 NUMBERED = re.compile(r"column \d+")
 DOCUMENT_START = "-DOCSTART-"
 # A column's name has fewer words than this.
@@ -31,10 +28,6 @@ _OTHER_TAG = re.compile(r"[^a-z\s]{1,8}")
 # The fields are the ID, form, lemma, part of speech, two more tags, the head, and three others.
 _CONLLU_WORD = re.compile(r"[\d.-]+(\t[^\t]+){2}\t[A-Z_]+(\t[^\t]+){2}\t[\d_]+(\t[^\t]+){3}")
 _SUMMARY_CHARACTERS = 24
-_SUMMARY = re.compile(
-    r"(grand |sub ?)?totals?|sum|average|avg|mean|median|gesamt(summe|ergebnis)?|summe|mittelwert"
-    r"|durchschnitt|total general|moyenne|promedio|totale|totaal|suma|итого|合计|总计|合計"
-)
 _NUMBER = re.compile(r"[-+]?(\d+([.,]\d*)?|[.,]\d+)(e[-+]?\d+)?|\?|n/?an?|", re.IGNORECASE)
 _FULL_WIDTH = {ord(each) + 0xFEE0: each for each in "0123456789+-.,eE"}
 
@@ -61,7 +54,7 @@ class HeaderFinder:
         """Return the separator and header with the most known names, else the most equal rows."""
         separators = SEPARATORS if self.legacy else (*SEPARATORS, DOUBLE_COLON)
         sample = lines[:HEAD_ROWS] if self.legacy else lines
-        parsed = {each: _parsed(sample, each) for each in separators}
+        parsed = {each: sampled_rows(sample, each) for each in separators}
         known = {each: header for each in parsed if (header := self._known_header(parsed[each]))}
 
         def score(separator: str) -> tuple[int, int]:
@@ -70,7 +63,7 @@ class HeaderFinder:
             return len(self.select(names)), equal_rows
 
         def regularity(separator: str) -> tuple[int, ...]:
-            count, width = _common_width(parsed[separator])
+            count, width = common_width(parsed[separator])
             if self.legacy or not count:
                 return count, width
             # Texts contain commas and semicolons, but hardly ever tabs.
@@ -131,25 +124,11 @@ def numbered(cells: Iterable[Any]) -> dict[str, Any]:
     return {f"column {number}": cell for number, cell in enumerate(cells, start=1)}
 
 
-def split_lines(
-    lines: Iterable[str], separator: str, *, quoted: bool = True, **options: Any
-) -> Iterator[tuple[int, list[str]]]:
-    """Yield the last line number and the cells of each row; raises csv.Error with that number."""
-    if separator == DOUBLE_COLON or not quoted:
-        yield from enumerate((line.rstrip("\r\n").split(separator) for line in lines), start=1)
-        return
-    reader = csv.reader(lines, delimiter=separator, **options)
-    try:
-        yield from ((reader.line_num, cells) for cells in reader)
-    except csv.Error as error:
-        raise csv.Error(f"{reader.line_num}: not valid CSV: {error}") from None
-
-
 def is_delimited(lines: Sequence[str]) -> bool:
     """Return whether nearly all lines have equally many cells, and are not prose or code."""
     for separator in (*SEPARATORS, DOUBLE_COLON):
-        rows = [row for row in _parsed(lines, separator) if any(map(str.strip, row))]
-        count, _ = _common_width(rows)
+        rows = [row for row in sampled_rows(lines, separator) if any(map(str.strip, row))]
+        count, _ = common_width(rows)
         if count < max(2, 0.8 * len(rows)):
             continue
         # In code a tab begins a line.
@@ -205,7 +184,7 @@ def is_summary(cells: Sequence[str]) -> bool:
     if len(words) != 1 or len(words[0]) > _SUMMARY_CHARACTERS:
         return False
     has_number = any(map(str.isdigit, "".join(cells)))
-    return has_number and _SUMMARY.fullmatch(plain(words[0])) is not None
+    return has_number and TOTALS.fullmatch(plain(words[0])) is not None
 
 
 def is_conll(lines: Sequence[str]) -> bool:
@@ -223,20 +202,6 @@ def is_conll(lines: Sequence[str]) -> bool:
     # Part-of-speech tags or tag numbers. Unlike labelled words, they come in sentences.
     is_tagged = all(map(_OTHER_TAG.fullmatch, tags)) and not all(is_number(row[0]) for row in words)
     return is_tagged and 1 < breaks < len(rows) / 2
-
-
-def _parsed(lines: Sequence[str], separator: str) -> list[list[str]]:
-    rows: list[list[str]] = []
-    # A quoted field may continue beyond these lines.
-    with suppress(csv.Error):
-        rows.extend(cells for _, cells in split_lines(lines, separator))
-    return rows
-
-
-def _common_width(rows: Sequence[list[str]]) -> tuple[int, int]:
-    """Return the row count and the width of the most common row width above 1."""
-    widths = Counter(len(row) for row in rows if len(row) > 1)
-    return max(((count, width) for width, count in widths.items()), default=(0, 1))
 
 
 def _is_prose(rows: Sequence[list[str]]) -> bool:

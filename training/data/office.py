@@ -11,6 +11,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
+from shoal.tables.sheets import visible_sheets
 from shoal.training.data.conversations import as_seen
 from shoal.training.data.report import Unreadable
 
@@ -45,12 +46,8 @@ def _library(library: str) -> Iterator[Any]:
 def sheets(path: Path) -> Iterator[tuple[str, list[list[str]]]]:
     """Yield the name and the cells of each visible sheet."""
     with _library("python_calamine") as calamine:
-        book = calamine.load_workbook(str(path))
-        for sheet in book.sheets_metadata:
-            is_table = sheet.typ == calamine.SheetTypeEnum.WorkSheet
-            if is_table and sheet.visible == calamine.SheetVisibleEnum.Visible:
-                rows = book.get_sheet_by_name(sheet.name).to_python(skip_empty_area=False)
-                yield sheet.name, [[*map(as_seen, row)] for row in rows]
+        for name, rows in visible_sheets(calamine, path):
+            yield name, [[*map(as_seen, row)] for row in rows]
 
 
 def document_text(path: Path) -> Iterator[str]:

@@ -16,11 +16,22 @@ from pathlib import Path
 from typing import Any, BinaryIO, TextIO
 from xml.etree.ElementTree import ParseError, XMLPullParser
 
+from shoal.tables.json_tables import tables_in
+from shoal.tables.json_values import (
+    BLOCK_CHARACTERS,
+    EXPORT_CHARACTERS_MAX,
+    NOT_A_ROW,
+    ROW_CHARACTERS_MAX,
+    has_list_per_line,
+    json_values,
+)
 from shoal.tables.optional import library
+from shoal.tables.separated import split_lines
+from shoal.tables.sheets import WORKBOOK_MAGIC, WORKBOOK_SUFFIXES
+from shoal.tables.source import COMPRESSED, suffix_of
 from shoal.tables.text_encoding import explained, is_text, open_text
 from shoal.training.data import office
-from shoal.training.data.column_names import SPLIT, ignored_note, plain
-from shoal.training.data.json_tables import tables_in
+from shoal.training.data.column_names import SPLIT, ignored_note, is_known, plain
 from shoal.training.data.layout import (
     DOCUMENT_START,
     SAMPLE_ROWS,
@@ -35,7 +46,6 @@ from shoal.training.data.layout import (
     is_summary,
     numbered,
     sample_lines,
-    split_lines,
 )
 from shoal.training.data.published_splits import TRAIN, named_split
 from shoal.training.data.report import NoColumns, Report, Unreadable
@@ -45,12 +55,6 @@ Row = dict[str, Any]
 # Rows with their line or row numbers.
 Rows = Iterator[tuple[int, Row]]
 
-# Longer documents are rejected: they are tokenised in one piece, and a small compressed file could
-# contain one that exceeds memory.
-ROW_CHARACTERS_MAX = 16 * 1024 * 1024
-# The limit for an object that fills a .json file, which may hold all messages of a chat.
-EXPORT_CHARACTERS_MAX = 256 * 1024 * 1024
-BLOCK_CHARACTERS = 256 * 1024
 # The number of Parquet or dataset rows held in memory at a time.
 BATCH_ROWS = 256
 # The number of lines by which a file of unknown format is recognised.
@@ -61,14 +65,8 @@ FASTTEXT_LABEL = re.compile(r"(?<!\S)__label__(\S+)\s*")
 XML = ".xml"
 # A table is read once for each split that its column of splits names.
 SPLITS_MAX = 8
-COMPRESSED = (".gz", ".zst", ".bz2", ".xz")
 CONLL = (".conll", ".iob", ".iob2", ".bio")
-# The first bytes of ZIP-based and of legacy binary workbooks.
-_WORKBOOK_MAGIC = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0")
 _CODE_FENCE = re.compile(r"\s*(```|~~~)[`~\w\s]*")
-_VALUE_START = re.compile(r"[^\s,]")
-# The decoder reports an incomplete word, like "fals", at its first character.
-_WORD_CHARACTERS = 12
 # A longer sentence of CoNLL suggests that the file has lost its empty lines.
 _CONLL_SENTENCE_WORDS = 1000
 
@@ -112,7 +110,7 @@ class DataFile:
 
     def is_workbook(self) -> bool:
         """Return whether the content is a workbook, whatever the extension says."""
-        return self.head(4) in _WORKBOOK_MAGIC
+        return self.head(4) in WORKBOOK_MAGIC
 
     @contextmanager
     def text(self) -> Iterator[TextIO]:
@@ -172,12 +170,6 @@ class DataFile:
         return bool(_line_format(lines)) or is_delimited(lines) or is_numeric(lines)
 
 
-def suffix_of(path: Path) -> str:
-    """Return a file's extension, apart from that of its compression."""
-    name = Path(path.name.lower())
-    return Path(name.stem).suffix if name.suffix in COMPRESSED else name.suffix
-
-
 def language_of(path: Path) -> str:
     """Return what may be the language of a parallel file, such as train.en or train.en.txt."""
     name = path.name.lower()
@@ -219,9 +211,7 @@ def _by_split_column(
 
 
 def _json_lines_rows(file: DataFile) -> Rows:
-    # One list may hold all rows, or each line may be a list of cells.
-    lines = [] if file.legacy else [*filter(str.strip, file.lines())][:2]
-    is_list_per_line = len(lines) == 2 and all(re.fullmatch(r"\[.*\]\s*", each) for each in lines)
+    is_list_per_line = not file.legacy and has_list_per_line(file.lines())
     with file.text() as text:
         yield from _json_objects(file, text, ROW_CHARACTERS_MAX, may_be_list=not is_list_per_line)
 
@@ -241,7 +231,7 @@ def _json_tables(file: DataFile) -> Iterator[tuple[str, Rows]]:
     """Read a .json file, whose only object may hold whole tables."""
     rows = _json_rows(file)
     head = [*islice(rows, 2)]
-    tables = tables_in(head[0][1]) if len(head) == 1 else {}
+    tables = tables_in(head[0][1], named_split, is_known) if len(head) == 1 else {}
     for key, values in tables.items():
         rows = ((number, _json_row(each) or {}) for number, each in enumerate(values, start=1))
         yield f"{file.path}, {key}" if key else str(file.path), rows
@@ -267,56 +257,11 @@ def _json_row(value: Any) -> Row | None:
 def _json_objects(
     file: DataFile, text: TextIO, object_max: int, *, may_be_list: bool = True
 ) -> Rows:
-    """Parse objects that are one per line, in a list, or spread over several lines.
-
-    `object_max` limits the characters of an object outside a list.
-    """
-    decoder = json.JSONDecoder()
-    buffer, index, line, size = "", 0, 1, BLOCK_CHARACTERS
-    opened = closed = False
-
-    def error_at(position: int, reason: str) -> TrainingError:
-        number = line + buffer.count("\n", index, position)
-        return TrainingError(f"{file.path}:{number}: {reason}")
-
-    def check_length(end: int) -> None:
-        if end - index > (ROW_CHARACTERS_MAX if opened else object_max):
-            reason = f"the row has more than {ROW_CHARACTERS_MAX:,} characters"
-            raise error_at(index, f"{reason}; split it into several documents")
-
-    while block := text.read(size):
-        buffer, index = buffer[index:] + block, 0
-        while token := _VALUE_START.search(buffer, index):
-            line += buffer.count("\n", index, token.start())
-            index = token.start()
-            if may_be_list and token[0] == ("]" if opened else "["):
-                opened, closed, index = True, opened, index + 1
-                continue
-            try:
-                value, end = decoder.raw_decode(buffer, index)
-            except json.JSONDecodeError as error:
-                is_cut_string = error.msg.startswith("Unterminated string")
-                if is_cut_string or error.pos > len(buffer) - _WORD_CHARACTERS:
-                    break
-                raise error_at(error.pos, f"invalid JSON: {error.msg}") from None
-            except (ValueError, RecursionError):
-                reason = "invalid JSON: a value is too large or too deeply nested"
-                raise error_at(index, reason) from None
-            check_length(end)
-            row = _json_row(value)
-            if row is None or closed or (file.legacy and isinstance(value, list)):
-                raise error_at(index, 'each row must be a JSON object, such as {"text": "..."}')
-            yield line, row
-            line += buffer.count("\n", index, end)
-            index, size = end, BLOCK_CHARACTERS
-        else:
-            line, index = line + buffer.count("\n", index), len(buffer)
-        check_length(len(buffer))
-        # The incomplete value will be parsed again, so at least double the buffer.
-        size = max(size, len(buffer) - index)
-    if index < len(buffer) or opened != closed:
-        reason = "invalid JSON: the last value is incomplete; the file may be truncated"
-        raise error_at(index, reason)
+    for line, value in json_values(file.path, text, object_max, may_be_list=may_be_list):
+        row = _json_row(value)
+        if row is None or (file.legacy and isinstance(value, list)):
+            raise TrainingError(f"{file.path}:{line}: {NOT_A_ROW}")
+        yield line, row
 
 
 def _csv_rows(file: DataFile) -> Rows:
@@ -486,8 +431,9 @@ def _xml_rows(file: DataFile, blocks: int | None = None) -> Rows:
 
 
 def _parquet_rows(file: DataFile) -> Rows:
-    user = f"{file.path}: reading Parquet"
-    arrow, parquet = (library(name, "parquet", user) for name in ("pyarrow", "pyarrow.parquet"))
+    import pyarrow as arrow
+    from pyarrow import parquet
+
     try:
         with parquet.ParquetFile(file.path, buffer_size=1 << 20) as table:
             metadata = (file.labelled and table.schema_arrow.metadata) or {}
@@ -583,5 +529,5 @@ FORMATS: dict[str, Callable[[DataFile], Rows]] = {
     ".parquet": _parquet_rows,
     **dict.fromkeys(CONLL, _conll_rows),
     # `DataFile.tables` recognises real workbooks by their content.
-    **dict.fromkeys((".xlsx", ".xlsm", ".xlsb", ".xls", ".ods"), _misnamed_workbook_rows),
+    **dict.fromkeys(WORKBOOK_SUFFIXES, _misnamed_workbook_rows),
 }

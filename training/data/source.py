@@ -1,13 +1,24 @@
-"""The syntax of a data source, PATH?NAME=VALUE&NAME=VALUE, and the files that it selects."""
+"""What the options of a data source mean for training, and the files and splits that it selects."""
 
-import os
-import re
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
-from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Self, TypeVar
 
+from shoal.tables.source import (
+    ENCODING,
+    FILES,
+    FORMAT,
+    MAPPING,
+    NAMES,
+    RECORD,
+    files_in,
+    is_saved_dataset,
+    listed,
+    options_of,
+    path_of,
+    suffix_of,
+)
 from shoal.tables.text_encoding import known_encoding
 from shoal.training.data.column_names import COMPLETION, LABEL, PROMPT, plain
 from shoal.training.data.columns import PURPOSES
@@ -15,28 +26,13 @@ from shoal.training.data.layout import Select
 from shoal.training.data.published_splits import TEST, TRAIN, TRAIN_ONLY, VALIDATION, find_splits
 from shoal.training.data.records import Grouping, Leniency
 from shoal.training.data.report import Report, Unreadable
-from shoal.training.data.rows import FORMATS, DataFile, Rows, suffix_of
+from shoal.training.data.rows import FORMATS, DataFile, Rows
 from shoal.training.errors import TrainingError
 
-FILES, ENCODING, LEARN, RECORD, ANSWERS = "files", "encoding", "learn", "record", "answers"
+LEARN, ANSWERS = "learn", "answers"
 SPLIT, MEMBERS, NO_SPLITS = "split", "members", "none"
-FORMAT, LABEL_NAMES = "format", "names"
 # The formats that users can choose, by their usual extensions.
 CHOSEN_FORMATS = ("txt", "csv", "jsonl", "json", "conll")
-OPTION_NAMES = (
-    *PURPOSES,
-    LABEL,
-    FILES,
-    ENCODING,
-    LEARN,
-    RECORD,
-    ANSWERS,
-    SPLIT,
-    FORMAT,
-    LABEL_NAMES,
-)
-_OPTION = rf"(?:{'|'.join(OPTION_NAMES)})=[^?&]+"
-OPTIONS = re.compile(rf"\?({_OPTION}(?:&{_OPTION})*)$")
 # Advice for common formats that contain text but are not supported.
 ADVICE = {
     suffix: advice
@@ -50,11 +46,6 @@ ADVICE = {
 }
 # Extensions that often belong to tables, whose format is recognised by the content.
 DATA_SUFFIXES = (".data", ".dat", ".tab", ".train", ".dev", ".test", ".testa", ".testb", ".conllu")
-# The files that describe a dataset.
-DOCUMENTATION = re.compile(
-    r"(read_?me|licen[cs]e|copying|credits?|citation|notice|changelog)(\.(md|txt|rst|cff))?",
-    re.IGNORECASE,
-)
 T = TypeVar("T")
 
 
@@ -92,8 +83,13 @@ class DataSource:
 
     @classmethod
     def parse(cls, source: str, *, legacy: bool = False, for_test: bool = False) -> Self:
-        """Parse a path, optionally followed by options with OPTION_NAMES."""
+        """Parse a path, optionally followed by options."""
         options = options_of(source)
+        if MAPPING in options:
+            raise TrainingError(
+                f"{source}: a mapping applies only to statistics; for training, name the data "
+                "without it"
+            )
         if (PROMPT in options) != (COMPLETION in options):
             raise TrainingError(
                 f"{source}: prompt and completion must be given together, as "
@@ -110,8 +106,8 @@ class DataSource:
         if options.get(FORMAT, "txt") not in CHOSEN_FORMATS:
             raise TrainingError(f"{source}: format must be one of {', '.join(CHOSEN_FORMATS)}")
         return cls(
-            Path(OPTIONS.sub("", source)),
-            patterns=tuple(each for each in options.get(FILES, "").split(",") if each),
+            path_of(source),
+            patterns=listed(options.get(FILES, "")),
             columns={name: options[name] for name in PURPOSES if name in options},
             encoding=known_encoding(options[ENCODING]) if ENCODING in options else None,
             learns_all=options.get(LEARN) == "all",
@@ -120,7 +116,7 @@ class DataSource:
             is_shared=options.get(SPLIT) == MEMBERS,
             ignores_splits=options.get(SPLIT) == NO_SPLITS,
             format=options.get(FORMAT, ""),
-            label_names=tuple(filter(None, options.get(LABEL_NAMES, "").split(","))),
+            label_names=listed(options.get(NAMES, "")),
             legacy=legacy,
             for_test=for_test,
             label=options.get(LABEL, ""),
@@ -129,15 +125,10 @@ class DataSource:
     @property
     def is_dataset(self) -> bool:
         """Whether the path is a directory written by `save_to_disk` of `datasets`."""
-        is_split = all((self.path / name).is_file() for name in ("dataset_info.json", "state.json"))
-        return is_split or (self.path / "dataset_dict.json").is_file()
+        return is_saved_dataset(self.path)
 
     def files(self) -> list[Path]:
         """Return the file, or the directory's files that match and are not hidden, in order."""
-
-        def fail(error: OSError) -> None:
-            raise TrainingError(f"{error.filename}: {error.strerror}; check its permissions")
-
         try:
             if not self.path.exists():
                 raise TrainingError(
@@ -145,16 +136,14 @@ class DataSource:
                     "or builtin:I/N"
                 )
         except OSError as error:
-            fail(error)
+            raise TrainingError(
+                f"{error.filename}: {error.strerror}; check its permissions"
+            ) from None
         if not self.path.is_dir():
             if advice := ADVICE.get(suffix_of(self.path)):
                 raise TrainingError(f"{self.path}: {advice}")
             return [self.path]
-        files: list[Path] = []
-        for folder, folders, names in os.walk(self.path, onerror=fail):
-            folders[:] = sorted(name for name in folders if not name.startswith("."))
-            files += (Path(folder, name) for name in sorted(names) if not name.startswith("."))
-        return [*filter(self._matches, files)] if self.patterns else files
+        return files_in(self.path, self.patterns)
 
     def open(self, path: Path, select: Select, report: Report) -> DataFile:
         """Return one of the files, to be read with these options."""
@@ -226,13 +215,3 @@ class DataSource:
             if split == VALIDATION and not self.for_test:
                 report.note(prefix + part, "held out as the validation split")
         return chosen
-
-    def _matches(self, path: Path) -> bool:
-        name = path.relative_to(self.path).as_posix()
-        return any(fnmatchcase(name, pattern) for pattern in self.patterns)
-
-
-def options_of(source: str) -> dict[str, str]:
-    """Return the options that follow the path of a data source."""
-    found = OPTIONS.search(source)
-    return {} if found is None else dict(each.split("=", 1) for each in found[1].split("&"))

@@ -21,12 +21,12 @@ from pathlib import Path
 import numpy as np
 import torch
 
+from shoal.tables.source import RECORD, options_of
 from shoal.training.data.builtin_text import builtin_documents
 from shoal.training.data.conversations import Conversation, Document, record_of, size_of
 from shoal.training.data.documents import FileDocuments, ReadProgress
 from shoal.training.data.published_splits import TRAIN, VALIDATION
 from shoal.training.data.records import ONE_RECORD, Leniency, RecordError
-from shoal.training.data.source import RECORD, options_of
 from shoal.training.data.split import DOCUMENTS_SHARE, content_hash, is_held_out
 from shoal.training.errors import TrainingError
 from shoal.training.lm.encoding import TARGET, DocumentEncoder, Marks

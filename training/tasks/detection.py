@@ -6,6 +6,7 @@ from contextlib import suppress
 from itertools import chain, islice
 from typing import Any
 
+from shoal.tables.source import FORMAT, options_of
 from shoal.training.data.column_names import LABEL, NAMES, TEXT, is_identifier
 from shoal.training.data.columns import PURPOSES, guess_label, pick_column
 from shoal.training.data.conversations import parse_list
@@ -13,7 +14,7 @@ from shoal.training.data.documents import FileDocuments
 from shoal.training.data.examples import Columns, Example, ExampleReader, Layout
 from shoal.training.data.layout import HEAD_ROWS, is_number
 from shoal.training.data.rows import Row
-from shoal.training.data.source import FORMAT, DataSource, options_of
+from shoal.training.data.source import DataSource
 from shoal.training.errors import TrainingError
 from shoal.training.models.config import is_masked_lm
 from shoal.training.tasks.classification import ImageClassifier, TextClassifier

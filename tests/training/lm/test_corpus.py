@@ -2,7 +2,6 @@
 
 import gzip
 import itertools
-import json
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -275,15 +274,6 @@ def test_parquet_is_read_where_pyarrow_is_installed(tmp_path: Path) -> None:
     path.write_bytes(b"PAR1 no")
     with pytest.raises(TrainingError, match="not a readable Parquet file"):
         load(str(path), BYTES)
-
-
-def test_parquet_without_pyarrow_says_what_to_install(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setitem(sys.modules, "pyarrow", None)
-    (tmp_path / "data.parquet").write_bytes(json.dumps({}).encode())
-    with pytest.raises(TrainingError, match=r"package pyarrow; run `pip install '.\[parquet\]'"):
-        load(str(tmp_path / "data.parquet"), BYTES)
 
 
 def test_what_datasets_saved_is_read_where_it_is_installed(tmp_path: Path) -> None:

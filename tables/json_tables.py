@@ -1,10 +1,7 @@
 """Find the tables in a JSON file that consists of one object."""
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any
-
-from shoal.training.data.column_names import is_known
-from shoal.training.data.published_splits import named_split
 
 # The usual keys of a list of rows.
 ROW_KEYS = ("data", "rows", "examples", "records", "items")
@@ -12,19 +9,22 @@ ROW_KEYS = ("data", "rows", "examples", "records", "items")
 FIELDS_USUAL = 5
 
 
-def tables_in(whole: Mapping[str, Any]) -> dict[str, Iterable[Any]]:
+def tables_in(
+    whole: Mapping[str, Any], is_table: Callable[[str], object], is_column: Callable[[str], bool]
+) -> dict[str, Iterable[Any]]:
     """Return the rows of each table by its key, or by "" if the whole object is the table.
 
-    The result is empty if the object is a single row.
+    `is_table` recognises more keys of tables, and `is_column` the names of columns. The result is
+    empty if the object is a single row.
     """
     lists = {
         key: _with_names(value, whole.get("columns"))
         for key, value in whole.items()
-        if isinstance(value, list) and (named_split(key) or key in ROW_KEYS)
+        if isinstance(value, list) and (is_table(key) or key in ROW_KEYS)
     }
     if lists:
         return lists
-    rows = _of_lists(whole) or _of_objects(whole)
+    rows = _of_lists(whole) or _of_objects(whole, is_column)
     return {"": rows} if rows else {}
 
 
@@ -50,23 +50,25 @@ def _of_lists(whole: Mapping[str, Any]) -> Iterable[Any] | None:
     return (dict(zip(whole, cells, strict=True)) for cells in zip(*columns, strict=True))
 
 
-def _of_objects(whole: Mapping[str, Any]) -> Iterable[Any] | None:
+def _of_objects(whole: Mapping[str, Any], is_column: Callable[[str], bool]) -> Iterable[Any] | None:
     """Return the rows of {column: {ID: value}}, the default of pandas, or of {ID: row}."""
     if not whole or not all(isinstance(each, dict) for each in whole.values()):
         return None
     first, *others = whole.values()
-    if _are_ids(first, whole) and all(each.keys() == first.keys() for each in others):
+    if _are_ids(first, whole, is_column) and all(each.keys() == first.keys() for each in others):
         return ({name: column[row] for name, column in whole.items()} for row in first)
-    return whole.values() if _are_ids(whole, first) else None
+    return whole.values() if _are_ids(whole, first, is_column) else None
 
 
-def _are_ids(keys: Collection[str], columns: Collection[str]) -> bool:
+def _are_ids(
+    keys: Collection[str], columns: Collection[str], is_column: Callable[[str], bool]
+) -> bool:
     """Return whether keys identify rows, and are not the nested fields of a single row."""
+
+    def known_share(names: Collection[str]) -> float:
+        return sum(map(is_column, names)) / max(1, len(names))
+
     are_numbered = all(any(map(str.isdigit, key)) for key in keys)
     # A single row has few fields, whereas one of many IDs may happen to be a word like "topic".
-    are_named = len(keys) > FIELDS_USUAL and _known_share(keys) < _known_share(columns) / 2
+    are_named = len(keys) > FIELDS_USUAL and known_share(keys) < known_share(columns) / 2
     return len(keys) > 1 and (are_numbered or are_named)
-
-
-def _known_share(names: Collection[str]) -> float:
-    return sum(map(is_known, names)) / max(1, len(names))
