@@ -174,8 +174,10 @@ def _cell(value: Any) -> str | float:
         return value
     if isinstance(value, bool | np.bool_):
         return str(value).lower()
-    if isinstance(value, float | int | np.integer):
-        return float(value) if isinstance(value, float) or abs(value) <= _EXACT_MAX else str(value)
+    if isinstance(value, float):
+        return value
+    if isinstance(value, int | np.integer):
+        return float(value) if abs(int(value)) <= _EXACT_MAX else str(value)
     if isinstance(value, np.floating | Decimal):
         return float(str(value))
     if isinstance(value, date):

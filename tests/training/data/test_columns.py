@@ -242,9 +242,9 @@ def test_long_documents_do_not_multiply_the_work_of_finding_the_header(tmp_path,
         (f"Is room {n} free?", "Yes, it is upstairs; go on. " * 500 + "Bye.") for n in range(400)
     ]
     as_csv(path := tmp_path / "notes.csv", ("question", "answer"), rows)
-    parse = Mock(wraps=layout._parsed)
+    parse = Mock(wraps=layout.sampled_rows)
     normalise = Mock(wraps=column_names._normalised)
-    monkeypatch.setattr(layout, "_parsed", parse)
+    monkeypatch.setattr(layout, "sampled_rows", parse)
     monkeypatch.setattr(column_names, "_normalised", normalise)
     assert learned(FileDocuments.of(str(path))) == rows
     sampled = max(sum(map(len, call.args[0])) for call in parse.call_args_list)
