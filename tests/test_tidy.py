@@ -97,6 +97,7 @@ PROTO_USERS = {
     "node/network/dial_back_messages.py",
     "node/network/checked_stubs.py",
     "node/network/channels.py",
+    "node/network/public_replies.py",
     "node/daemon/harm_status.py",
     "node/daemon/status.py",
     "node/daemon/member_scores.py",

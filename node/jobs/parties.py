@@ -35,8 +35,8 @@ class Lineage(NamedTuple):
     @classmethod
     def of(cls, ledger: Ledger, initial: Collection[str]) -> Self:
         """Read a ledger."""
-        known = dict.fromkeys(ledger.members) | ledger.inviters
-        inviters = {member.hex(): by and by.hex() for member, by in known.items()}
+        inviters: dict[str, str | None] = dict.fromkeys(map(bytes.hex, ledger.members))
+        inviters |= {member.hex(): by.hex() for member, by in ledger.inviters.items()}
         possible = [
             member
             for member, each in ledger.members.items()

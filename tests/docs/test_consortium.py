@@ -84,6 +84,9 @@ def test_three_sites_get_from_nothing_to_their_second_experiment(operators: Oper
     for block in read_blocks(PAGE):
         operators.follow(block)
 
+    # West has joined last, so it knows south's inviter only from the ledger.
+    inviters = shoal.Jobs(operators.home / "west").show("first")["inviters"].values()
+    assert sorted(each[:5] for each in inviters) == ["", "north", "north"]
     listed = operators.typed["shoal status south"]
     assert re.search(r"first +tickets +accepted +finished +accuracy", listed), listed
     assert re.search(r"second +tickets +accepted +finished +accuracy", listed), listed
