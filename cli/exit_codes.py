@@ -7,7 +7,7 @@ import tempfile
 import traceback
 import warnings
 from collections.abc import Callable
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 import typer
 
@@ -24,6 +24,11 @@ _USAGE_ERROR = cast(type[Exception], typer.BadParameter.__mro__[1])
 _OF_STATS = ("matplotlib", "onnx", "pandas", "scipy")
 
 
+class _Failure(NamedTuple):
+    message: str
+    exit_code: int
+
+
 def _format_warning(message: Warning | str, category: type[Warning], *where: Any) -> str:
     """A fallback is a message for the user, so it needs no source location."""
     if category.__name__ == "FallbackWarning":
@@ -34,16 +39,28 @@ def _format_warning(message: Warning | str, category: type[Warning], *where: Any
 _PYTHON_FORMAT = warnings.formatwarning
 
 
-def exit_code_of(command: Callable[[], object]) -> int:
+def exit_code_of(
+    command: Callable[[], object], on_error: Callable[[UserError], None] = lambda error: None
+) -> int:
     """Run a command, print its error if it fails, and return its exit code."""
     warnings.formatwarning = _format_warning  # type: ignore[assignment]
+    if isinstance(result := _outcome(command), int):
+        return result
+    message, exit_code = result
+    on_error(UserError(message, exit_code))
+    # The newline is part of the same write, since several nodes may share the stream.
+    print(f"error: {' '.join(message.split())}\n", end="", file=sys.stderr)
+    return exit_code
+
+
+def _outcome(command: Callable[[], object]) -> int | _Failure:
     try:
         result = command()
         return result if isinstance(result, int) else errors.OK
     except UserError as error:
-        return _print_error(str(error), error.exit_code)
+        return _Failure(str(error), error.exit_code)
     except _USAGE_ERROR as error:
-        return _print_error(_usage_message(error), errors.BAD_INPUT)
+        return _Failure(_usage_message(error), errors.BAD_INPUT)
     except (KeyboardInterrupt, typer.Abort, asyncio.CancelledError):
         return errors.INTERRUPTED
     except ModuleNotFoundError as error:
@@ -52,7 +69,7 @@ def exit_code_of(command: Callable[[], object]) -> int:
         needs = f"this command needs {error.name}, which is not installed here; "
         what = "'.[stats]'" if error.name.partition(".")[0] in _OF_STATS else "."
         needs += f"run `pip install {what}` in a clone of Shoal"
-        return _print_error(needs, errors.BAD_INPUT)
+        return _Failure(needs, errors.BAD_INPUT)
     except BrokenPipeError:
         # The reader has gone (`shoal status | head`).
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
@@ -61,16 +78,16 @@ def exit_code_of(command: Callable[[], object]) -> int:
         return _explain_unexpected(error)
 
 
-def _explain_unexpected(error: Exception) -> int:
+def _explain_unexpected(error: Exception) -> _Failure:
     fault = disk_fault(error)
     if isinstance(error, TableError):
-        return _print_error(error.local, errors.BAD_INPUT)
+        return _Failure(error.local, errors.BAD_INPUT)
     if isinstance(error, InputError):
-        return _print_error(str(error), errors.NO_SPACE if fault else errors.BAD_INPUT)
+        return _Failure(str(error), errors.NO_SPACE if fault else errors.BAD_INPUT)
     if fault:
-        return _print_error(fault, errors.NO_SPACE)
+        return _Failure(fault, errors.NO_SPACE)
     if isinstance(error, OSError) and error.filename is not None:
-        return _print_error(f"{error.filename}: {error.strerror}", errors.BAD_INPUT)
+        return _Failure(f"{error.filename}: {error.strerror}", errors.BAD_INPUT)
     text = "".join(traceback.format_exception(error))
     try:
         path = _write_traceback(text)
@@ -78,7 +95,7 @@ def _explain_unexpected(error: Exception) -> int:
         print(text, file=sys.stderr)
         path = "the lines above"
     name = f"{type(error).__name__}: {error}" if str(error) else type(error).__name__
-    return _print_error(
+    return _Failure(
         f"unexpected {name}; this is a bug in Shoal, and the traceback is in {path}",
         errors.INTERNAL,
     )
@@ -99,9 +116,3 @@ def _usage_message(error: Any) -> str:
         verbs = ", ".join(context.command.list_commands(context))
         return f"`{command}` needs a subcommand: {verbs}; see `{command} --help`"
     return f"{error.format_message().rstrip('.')}; see `{command} --help`"
-
-
-def _print_error(message: str, exit_code: int) -> int:
-    # The newline is part of the same write, since several nodes may share the stream.
-    print(f"error: {' '.join(message.split())}\n", end="", file=sys.stderr)
-    return exit_code

@@ -103,12 +103,12 @@ def _resolve(given: str | Path, name: str | None, command: str) -> str | Path:
     found = chosen_job(Path(given), name, only_if_sole=command == "status")
     if found is None:
         return given
-    if command not in _OFFLINE and found.state != "running":
+    if command not in _OFFLINE and (state := found.why_not_running()):
         if name is None and command == "status":
             return given
         which = f"job {found.name}" if name else f"the only job, {found.name},"
         raise UserError(
-            f"{which} is {found.state}, not running; see `shoal job show {given} {found.name}`"
+            f"{which} is {state}, not running; see `shoal job show {given} {found.name}`"
         )
     if name is None:
         print(f"note: using the only job, {found.name}", file=sys.stderr)

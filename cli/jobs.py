@@ -397,7 +397,7 @@ def wait(
             timeout=timeout,
             progress=lambda now: report_progress(state_line(now)),
         )
-    if (facts["kind"], facts["state"], facts["detail"]) == ("analysis", "finished", ""):
+    if facts["kind"] == "analysis" and jobs.site.job(job).has_finished(jobs.site.id):
         print_result(jobs, job, report, as_json=as_json)
         return
     summary = facts["outcome"].get("summary", ())
@@ -415,12 +415,19 @@ def stop(directory: Directory, job: JobName, reason: Reason = "", as_json: AsJso
 
 
 @job_commands.command()
-def remove(directory: Directory, job: JobName, as_json: AsJson = False) -> None:
+def remove(
+    directory: Directory,
+    job: JobName,
+    force: Annotated[
+        bool, typer.Option("--force", help="Even if another site has yet to get the result.")
+    ] = False,
+    as_json: AsJson = False,
+) -> None:
     """Delete the files of a job that has ended. Its signed records remain.
 
     Example: shoal job remove runs/mesh/node0 first
     """
-    facts = jobs_of(directory).remove(job)
+    facts = jobs_of(directory).remove(job, force=force)
     answer(facts, [f"removed the files of job {facts['name']}"], as_json=as_json)
 
 

@@ -16,8 +16,9 @@ def site_jobs(directory: Path) -> list[dict[str, Any]]:
         return []
     from shoal.node.jobs.description import listing
     from shoal.node.jobs.site import Site
+    from shoal.node.jobs.standing import Standing
 
-    return listing(Site.load(directory))
+    return listing(Standing(Site.load(directory)))
 
 
 def node_of_job(directory: Path) -> Path | None:

@@ -40,6 +40,7 @@ from shoal.recipe.recipe import DELTA_LOG
 ENDED_JOBS_SHOWN = 5
 _LAG_WARNING_MS = 100.0
 _STYLES = {"good": "green", "plain": "", "warn": "bold yellow", "bad": "bold red"}
+_JOB_STYLES = {"waiting": _STYLES["warn"], "failed": _STYLES["bad"]}
 _BY = {
     "evidence": "proof of misbehaviour",
     "people": "a vote of the validators",
@@ -82,7 +83,8 @@ def jobs_table(jobs: Sequence[Facts]) -> RenderableType:
         table.add_column(name, overflow="fold")
     for job in shown:
         decision = Text(job["decision"], style="bold yellow" if awaits_decision(job) else "")
-        table.add_row(job["name"], job["dataset"], decision, job["state"], Text(note_of(job)))
+        state = Text(job["state"], style=_JOB_STYLES.get(job["state"], ""))
+        table.add_row(job["name"], job["dataset"], decision, state, Text(note_of(job)))
     if not (asked := [job["name"] for job in jobs if awaits_decision(job)]):
         return table
     advice = f"waiting for your decision: {', '.join(asked)}; see `shoal job show DIR {asked[0]}`"

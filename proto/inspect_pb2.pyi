@@ -1646,6 +1646,9 @@ class Job(_message.Message):
     DECISION_FIELD_NUMBER: _builtins.int
     SITES_FIELD_NUMBER: _builtins.int
     DESCRIPTION_FIELD_NUMBER: _builtins.int
+    SINCE_S_FIELD_NUMBER: _builtins.int
+    PROGRESS_FIELD_NUMBER: _builtins.int
+    WAITING_FOR_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """hex of the proposal's hash"""
     name: _builtins.str
@@ -1654,17 +1657,23 @@ class Job(_message.Message):
     dataset: _builtins.str
     proposer: _builtins.str
     state: _builtins.str
-    """proposed, queued, running, finished, failed or stopped"""
+    """proposed, queued, running, waiting, finished, failed or stopped"""
     detail: _builtins.str
-    """what the job waits for, or why it has ended"""
+    """its progress, whom it waits for and what to do, or why it ended"""
     decision: _builtins.str
     """of this site: accepted, declined, undecided or not asked"""
+    since_s: _builtins.int
+    """when it last advanced or ended, in seconds since 1970"""
+    progress: _builtins.float
+    """the completed share of the run; 0 if unknown"""
     @_builtins.property
     def sites(self) -> _containers.RepeatedCompositeFieldContainer[Global___JobSite]: ...
     @_builtins.property
     def description(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """the lines of `shoal job show`"""
 
+    @_builtins.property
+    def waiting_for(self) -> _containers.RepeatedCompositeFieldContainer[Global___AwaitedSite]: ...
     def __init__(
         self,
         *,
@@ -1678,14 +1687,45 @@ class Job(_message.Message):
         decision: _builtins.str = ...,
         sites: _abc.Iterable[Global___JobSite] | None = ...,
         description: _abc.Iterable[_builtins.str] | None = ...,
+        since_s: _builtins.int = ...,
+        progress: _builtins.float = ...,
+        waiting_for: _abc.Iterable[Global___AwaitedSite] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["dataset", b"dataset", "decision", b"decision", "description", b"description", "detail", b"detail", "id", b"id", "kind", b"kind", "name", b"name", "proposer", b"proposer", "sites", b"sites", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dataset", b"dataset", "decision", b"decision", "description", b"description", "detail", b"detail", "id", b"id", "kind", b"kind", "name", b"name", "progress", b"progress", "proposer", b"proposer", "since_s", b"since_s", "sites", b"sites", "state", b"state", "waiting_for", b"waiting_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Job: _TypeAlias = Job  # noqa: Y015
+
+@_typing.final
+class AwaitedSite(_message.Message):
+    """A site that holds a job up."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    CONDITION_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.str
+    name: _builtins.str
+    condition: _builtins.str
+    """one word, such as undecided, offline, disk or no-program"""
+    def __init__(
+        self,
+        *,
+        node_id: _builtins.str = ...,
+        name: _builtins.str = ...,
+        condition: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["condition", b"condition", "name", b"name", "node_id", b"node_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AwaitedSite: _TypeAlias = AwaitedSite  # noqa: Y015
 
 @_typing.final
 class JobSite(_message.Message):

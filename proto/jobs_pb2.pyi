@@ -154,6 +154,105 @@ class Site(_message.Message):
 Global___Site: _TypeAlias = Site  # noqa: Y015
 
 @_typing.final
+class ReportsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReportsRequest: _TypeAlias = ReportsRequest  # noqa: Y015
+
+@_typing.final
+class ReportsReply(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REPORTS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def reports(self) -> _containers.RepeatedCompositeFieldContainer[Global___JobReport]: ...
+    def __init__(
+        self,
+        *,
+        reports: _abc.Iterable[Global___JobReport] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["reports", b"reports"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReportsReply: _TypeAlias = ReportsReply  # noqa: Y015
+
+@_typing.final
+class JobReport(_message.Message):
+    """One job at one site (node/jobs/activity.py)."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    JOB_FIELD_NUMBER: _builtins.int
+    SITE_FIELD_NUMBER: _builtins.int
+    CONDITION_FIELD_NUMBER: _builtins.int
+    IS_OVERDUE_FIELD_NUMBER: _builtins.int
+    IS_MOVING_FIELD_NUMBER: _builtins.int
+    MOVED_S_FIELD_NUMBER: _builtins.int
+    DONE_FIELD_NUMBER: _builtins.int
+    TOTAL_FIELD_NUMBER: _builtins.int
+    SHARE_FIELD_NUMBER: _builtins.int
+    TURN_FIELD_NUMBER: _builtins.int
+    REPEAT_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
+    job: _builtins.str
+    """hex of the proposal's hash"""
+    site: _builtins.str
+    """hex of the node id"""
+    condition: _builtins.str
+    """one of a few words, such as working, idle or disk"""
+    is_overdue: _builtins.bool
+    """the site has been in this condition for unusually long"""
+    is_moving: _builtins.bool
+    """it has seen a step or a checkpoint in the last seconds"""
+    moved_s: _builtins.int
+    """when it last saw one, in seconds since 1970"""
+    done: _builtins.int
+    """rounds if `total` is set, and otherwise checkpoints or sums"""
+    total: _builtins.int
+    share: _builtins.float
+    """the completed share of the run"""
+    turn: _builtins.int
+    """with `repeat`, the job's place in the queue after a stall"""
+    repeat: _builtins.int
+    cause: _builtins.str
+    """only for the node's own key"""
+    def __init__(
+        self,
+        *,
+        job: _builtins.str = ...,
+        site: _builtins.str = ...,
+        condition: _builtins.str = ...,
+        is_overdue: _builtins.bool = ...,
+        is_moving: _builtins.bool = ...,
+        moved_s: _builtins.int = ...,
+        done: _builtins.int = ...,
+        total: _builtins.int = ...,
+        share: _builtins.float = ...,
+        turn: _builtins.int = ...,
+        repeat: _builtins.int = ...,
+        cause: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "condition", b"condition", "done", b"done", "is_moving", b"is_moving", "is_overdue", b"is_overdue", "job", b"job", "moved_s", b"moved_s", "repeat", b"repeat", "share", b"share", "site", b"site", "total", b"total", "turn", b"turn"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___JobReport: _TypeAlias = JobReport  # noqa: Y015
+
+@_typing.final
 class FileRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -46,6 +46,11 @@ class JobsStub:
                 request_serializer=shoal_dot_proto_dot_jobs__pb2.SitesRequest.SerializeToString,
                 response_deserializer=shoal_dot_proto_dot_jobs__pb2.SitesReply.FromString,
                 _registered_method=True)
+        self.Reports = channel.unary_unary(
+                '/shoal.v1.Jobs/Reports',
+                request_serializer=shoal_dot_proto_dot_jobs__pb2.ReportsRequest.SerializeToString,
+                response_deserializer=shoal_dot_proto_dot_jobs__pb2.ReportsReply.FromString,
+                _registered_method=True)
         self.File = channel.unary_stream(
                 '/shoal.v1.Jobs/File',
                 request_serializer=shoal_dot_proto_dot_jobs__pb2.FileRequest.SerializeToString,
@@ -72,6 +77,14 @@ class JobsServicer:
 
     def Sites(self, request, context):
         """Lists the members. Only the node's own key may call it.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Reports(self, request, context):
+        """Says what the open jobs are doing at the receiver. Its own key also gets the causes, and what
+        it has heard from the other sites.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -104,6 +117,11 @@ def add_JobsServicer_to_server(servicer, server):
                     servicer.Sites,
                     request_deserializer=shoal_dot_proto_dot_jobs__pb2.SitesRequest.FromString,
                     response_serializer=shoal_dot_proto_dot_jobs__pb2.SitesReply.SerializeToString,
+            ),
+            'Reports': grpc.unary_unary_rpc_method_handler(
+                    servicer.Reports,
+                    request_deserializer=shoal_dot_proto_dot_jobs__pb2.ReportsRequest.FromString,
+                    response_serializer=shoal_dot_proto_dot_jobs__pb2.ReportsReply.SerializeToString,
             ),
             'File': grpc.unary_stream_rpc_method_handler(
                     servicer.File,
@@ -172,6 +190,33 @@ class Jobs:
             '/shoal.v1.Jobs/Sites',
             shoal_dot_proto_dot_jobs__pb2.SitesRequest.SerializeToString,
             shoal_dot_proto_dot_jobs__pb2.SitesReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Reports(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/shoal.v1.Jobs/Reports',
+            shoal_dot_proto_dot_jobs__pb2.ReportsRequest.SerializeToString,
+            shoal_dot_proto_dot_jobs__pb2.ReportsReply.FromString,
             options,
             channel_credentials,
             insecure,

@@ -39,6 +39,10 @@ class JobsStub:
     """Passes on records that the receiver may lack. Without records, it only asks for the reply."""
     Sites: _grpc.UnaryUnaryMultiCallable[_jobs_pb2.SitesRequest, _jobs_pb2.SitesReply]
     """Lists the members. Only the node's own key may call it."""
+    Reports: _grpc.UnaryUnaryMultiCallable[_jobs_pb2.ReportsRequest, _jobs_pb2.ReportsReply]
+    """Says what the open jobs are doing at the receiver. Its own key also gets the causes, and what
+    it has heard from the other sites.
+    """
     File: _grpc.UnaryStreamMultiCallable[_jobs_pb2.FileRequest, _jobs_pb2.JobBytes]
     """Streams a file of a job to a site that may have it."""
     Connect: _grpc.StreamStreamMultiCallable[_jobs_pb2.JobBytes, _jobs_pb2.JobBytes]
@@ -57,6 +61,10 @@ class JobsAsyncStub(JobsStub):
     """Passes on records that the receiver may lack. Without records, it only asks for the reply."""
     Sites: _aio.UnaryUnaryMultiCallable[_jobs_pb2.SitesRequest, _jobs_pb2.SitesReply]  # type: ignore[assignment]
     """Lists the members. Only the node's own key may call it."""
+    Reports: _aio.UnaryUnaryMultiCallable[_jobs_pb2.ReportsRequest, _jobs_pb2.ReportsReply]  # type: ignore[assignment]
+    """Says what the open jobs are doing at the receiver. Its own key also gets the causes, and what
+    it has heard from the other sites.
+    """
     File: _aio.UnaryStreamMultiCallable[_jobs_pb2.FileRequest, _jobs_pb2.JobBytes]  # type: ignore[assignment]
     """Streams a file of a job to a site that may have it."""
     Connect: _aio.StreamStreamMultiCallable[_jobs_pb2.JobBytes, _jobs_pb2.JobBytes]  # type: ignore[assignment]
@@ -84,6 +92,16 @@ class JobsServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_jobs_pb2.SitesReply, _abc.Awaitable[_jobs_pb2.SitesReply]]:
         """Lists the members. Only the node's own key may call it."""
+
+    @_abc_1.abstractmethod
+    def Reports(
+        self,
+        request: _jobs_pb2.ReportsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_jobs_pb2.ReportsReply, _abc.Awaitable[_jobs_pb2.ReportsReply]]:
+        """Says what the open jobs are doing at the receiver. Its own key also gets the causes, and what
+        it has heard from the other sites.
+        """
 
     @_abc_1.abstractmethod
     def File(

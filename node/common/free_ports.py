@@ -5,6 +5,7 @@ import random
 import socket
 from collections import deque
 from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from functools import cache
 from itertools import cycle, islice
 
@@ -64,6 +65,26 @@ def free_ports(count: int) -> list[int]:
         f"cannot find {count} consecutive free ports from {CHANCE_PORTS[0]} upwards; stop other "
         "nodes or start fewer"
     )
+
+
+@contextmanager
+def claimed_ports(among: range, count: int) -> Iterator[list[int]]:
+    """Hold up to `count` free loopback ports of a range against other jobs and nodes."""
+    ports: list[int] = []
+    with ExitStack() as claims:
+        for port in among:
+            with suppress(OSError), ExitStack() as attempt, socket.socket() as probe:
+                attempt.enter_context(socket.socket(type=socket.SOCK_DGRAM)).bind(
+                    ("127.0.0.1", port)
+                )
+                # As the listeners do, so that closed connections do not use up a small range.
+                probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+                probe.bind(("127.0.0.1", port))
+                claims.push(attempt.pop_all())
+                ports.append(port)
+            if len(ports) == count:
+                break
+        yield ports
 
 
 @cache

@@ -17,11 +17,16 @@ def kept_in(directory: Path) -> Iterator[None]:
     try:
         yield
     except UserError as error:
-        left = {"time_s": round(time.time()), "exit_code": error.exit_code, "why": str(error)}
-        # If the disk is full, either this error reports it or the next write will.
-        with suppress(OSError):
-            (directory / NAME).write_text(json.dumps(left) + "\n", encoding="utf-8")
+        keep(directory, error)
         raise
+
+
+def keep(directory: Path, error: UserError) -> None:
+    """Record the error with which a node stops."""
+    left = {"time_s": round(time.time()), "exit_code": error.exit_code, "why": str(error)}
+    # If the disk is full, either this error reports it or the next write will.
+    with suppress(OSError):
+        (directory / NAME).write_text(json.dumps(left) + "\n", encoding="utf-8")
 
 
 def forget(directory: Path) -> None:

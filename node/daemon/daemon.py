@@ -45,11 +45,11 @@ from shoal.node.daemon.privacy_spent import SPENT
 from shoal.node.daemon.recorder import recording
 from shoal.node.daemon.round_facts import RoundFacts
 from shoal.node.daemon.shared_model import INLINE_BYTES, SharedModel
+from shoal.node.daemon.status import NodeState
 from shoal.node.daemon.trainer import TrainerProcess
 from shoal.node.daemon.trainer_process import ProgramThread, Trainer, TrainerChild
 from shoal.node.identity.identity import Identity, short
 from shoal.node.identity.key_backup import backup_warnings
-from shoal.node.jobs.description import listing
 from shoal.node.jobs.site import keep_outcome
 from shoal.node.member.member import restore_replica
 from shoal.node.membership.membership import MembershipEnded
@@ -376,7 +376,7 @@ async def _serve(
     epochs: float | None,
     program: "Popen[bytes] | None",
 ) -> None:
-    list_jobs = partial(listing, node.jobs.board.site) if node.jobs else None
+    list_jobs = node.jobs.listing(asyncio.get_running_loop()) if node.jobs else None
     places = settings.node
     token = renew_token(places.directory)
     server = Server(node, node.links, node.meters, node.jobs, list_jobs, token)
@@ -391,7 +391,7 @@ async def _serve(
     try:
         if prometheus:
             shown = node.status if is_loopback(prometheus) else node.status_for_others
-            metrics = serve_metrics(prometheus, lambda: public(shown()))
+            metrics = serve_metrics(prometheus, lambda: public(shown()), list_jobs)
         log.info(
             "node.listening",
             address=places.listen,
@@ -407,7 +407,7 @@ async def _serve(
         end = _reach_end(node, settings, until_done=until_done, epochs=epochs, program=program)
         ends = {work, stop, asyncio.create_task(end, name="end")}
         if program is not None:
-            ends.add(asyncio.create_task(_watch(program), name="program"))
+            ends.add(asyncio.create_task(_watch(program, node.state), name="program"))
         await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
         for each in ends - {work}:
             if each.done():
@@ -462,13 +462,23 @@ async def _reach_end(
         print("\n".join(lines), flush=True)
 
 
-async def _watch(program: "Popen[bytes]") -> None:
-    """Raise UserError once the training command has failed. Never returns."""
+class ProgramEnded(UserError):
+    """The training command has failed, or has ended although its job needs it."""
+
+    def __init__(self) -> None:
+        super().__init__(
+            "the training command failed, so the node has stopped; the cause is printed above"
+        )
+
+
+async def _watch(program: "Popen[bytes]", state: NodeState) -> None:
+    """Raise ProgramEnded if that happens. Never returns."""
     if await aside(program.wait, None) in (0, INTERRUPTED):
-        await asyncio.Event().wait()
-    raise UserError(
-        "the training command failed, so the node has stopped; the cause is printed above"
-    )
+        # The operator of a mesh can start another program, but nobody attends to a job.
+        if not state.genesis.job:
+            await asyncio.Event().wait()
+        await run_end.until_needed(state)
+    raise ProgramEnded
 
 
 def _raise_first(work: "asyncio.Task[None]") -> None:

@@ -16,8 +16,10 @@ import structlog
 
 from shoal.node.common.signals import Watch
 from shoal.node.common.terminal import printable
+from shoal.node.daemon.attendance import attendance
 from shoal.node.daemon.disclosed_status import disclosed_status
 from shoal.node.daemon.status import NodeState, StatusReply, status_reply
+from shoal.node.jobs.site import Attendance
 from shoal.node.settings.disclosures import Disclosed
 from shoal.node.storage.genesis import Genesis
 from shoal.node.telemetry.harm_text import checkpoint_name
@@ -53,7 +55,8 @@ async def keep_model_card(state: NodeState) -> None:
 
 def _update(state: NodeState) -> None:
     reply = status_reply(state, brief=True)
-    text = model_card(state.genesis, reply, [*state.shards().values()], state.disclosed)
+    sites = attendance(state) if state.genesis.job else Attendance()
+    text = model_card(state.genesis, reply, [*state.shards().values()], state.disclosed, sites)
     path = state.settings.node.directory / CARD
     try:
         if text and not (path.is_file() and path.read_bytes() == text.encode()):
@@ -70,13 +73,18 @@ def for_merged_model(card: str) -> str:
 
 
 def model_card(
-    genesis: Genesis, status: StatusReply, sizes: Sequence[int], disclosed: Disclosed | None = None
+    genesis: Genesis,
+    status: StatusReply,
+    sizes: Sequence[int],
+    disclosed: Disclosed | None = None,
+    sites: Attendance = Attendance(),  # noqa: B008 - it is immutable
 ) -> str:
     """Return the card, or "" before the first trained checkpoint.
 
     Args:
         sizes: The amount of training data that each member has declared.
         disclosed: What this node discloses; by default, all that its privacy mode allows.
+        sites: Who has taken part, in the mesh of a job.
     """
     disclosed = disclosed or Disclosed(genesis.privacy)
     reply = disclosed_status(copy(status), disclosed, ("status", "card"))
@@ -91,6 +99,7 @@ def model_card(
     for section in (
         _overview(genesis, reply, checkpoint),
         _data(genesis, reply, checkpoint, sizes, disclosed),
+        _dropouts(sites),
         _oversight(reply),
         _evaluation(genesis, reply),
         _privacy(genesis),
@@ -162,6 +171,14 @@ def _data(
     if len(labels := genesis.workload.labels) > 1 and "card.labels" in disclosed:
         more = f", and {len(labels) - LABELS_SHOWN:,} more" * (len(labels) > LABELS_SHOWN)
         yield f"Labels: {', '.join(map(_code, labels[:LABELS_SHOWN]))}{more}."
+
+
+def _dropouts(sites: Attendance) -> Iterator[str]:
+    if heights := sorted(sites.last[each] for each in sites.dropouts):
+        when = (
+            f"one after checkpoint {it}" if it else "one before its first update" for it in heights
+        )
+        yield f"{len(heights)} of the {len(sites.last)} sites dropped out: {', '.join(when)}."
 
 
 def _oversight(reply: StatusReply) -> Iterator[str]:

@@ -32,6 +32,7 @@ from shoal.node.common.clock import now_ms
 from shoal.node.common.counters import LoopLag, Meters
 from shoal.node.common.errors import UserError
 from shoal.node.common.signals import Watch
+from shoal.node.daemon.attendance import record_attendance
 from shoal.node.daemon.best_checkpoint import BestCheckpoint
 from shoal.node.daemon.disclosed_status import disclosed_status
 from shoal.node.daemon.driver import Driver
@@ -162,7 +163,10 @@ class Node:
 
     def _make_supervisor(self) -> Supervisor:
         site = Site(self._settings, self._identity, self.mesh_id.hex())
-        return Supervisor(site, self.links, lambda: self._replica.ledger, self.state.ledger_changed)
+        state = self.state
+        return Supervisor(
+            site, self.links, lambda: self._replica.ledger, state.ledger_changed, state.names
+        )
 
     def _vote(self, change: Change) -> None:
         operation = approval(self._identity, self.mesh_id, self._replica.validators.epoch, change)
@@ -370,7 +374,7 @@ class Node:
             ),
             watch_neighbours(self.state),
             log_state(self.status),
-            *([self.jobs.run()] if self.jobs else []),
+            self.jobs.run() if self.jobs else record_attendance(self.state),
         ]
         async with asyncio.TaskGroup() as group:
             for coroutine in coroutines:

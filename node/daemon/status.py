@@ -135,6 +135,8 @@ class NodeState:
     # Whether it said that this is final, under differential privacy.
     is_done: dict[bytes, bool] = field(default_factory=dict)
     checkpoints: dict[int, CheckpointFacts] = field(default_factory=dict)
+    # The newest checkpoint with a delta of each member.
+    last_updates: dict[bytes, int] = field(default_factory=dict)
     # In event loop time; 0 if nothing was committed since this node started.
     committed_at: float = 0.0
     # Seconds between the last checkpoints.
@@ -285,6 +287,8 @@ class NodeState:
             tokens=found.terms.tokens,
             materialised=materialised,
         )
+        for member in {each.member for each in found.record.cut}:
+            self.last_updates[member] = max(found.height, self.last_updates.get(member, 0))
         known = self.checkpoints.get(facts.height)
         if known is None and not materialised:
             if self.committed_at:

@@ -129,6 +129,8 @@ class TrainerProcess:
         self.in_last_step = False
         # Whether training is done by a user program that has not connected yet.
         self.awaits_program = False
+        # The rounds that have been ordered and have not ended.
+        self.rounds_owed = 0
         # Features that are switched off or replaced by slower ones, one sentence each.
         self.fallbacks: deque[str] = deque(maxlen=FALLBACKS_SHOWN)
         # Held while the evaluation slot is in use.
@@ -231,6 +233,7 @@ class TrainerProcess:
         `schedule` has the fields of the `Schedule` that applies from this round on.
         `batch` replaces the batch size, if the child has reported `batch_bounds`.
         """
+        self.rounds_owed += 1
         self._reported_at = self._reported_at or asyncio.get_running_loop().time()
         self._send(
             {
@@ -419,6 +422,7 @@ class TrainerProcess:
                     log.info("training.busy", what=f"step {event['done'] + 1} of {event['of']}")
             elif kind == "round":
                 self.steps_done, self.in_last_step, self._reported_at = 0, False, now
+                self.rounds_owed -= 1
                 loss = math.nan if event["loss"] is None else event["loss"]
                 self.program_weight = Weight(*event.pop("weight")) if "weight" in event else None
                 self._rounds.put_nowait(RoundResult(**{**event, "loss": loss}))

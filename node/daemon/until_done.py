@@ -8,7 +8,7 @@ from shoal.node.common.errors import UserError
 from shoal.node.common.signals import Watch, scaled
 from shoal.node.common.terminal import printable
 from shoal.node.daemon.model_card import CARD
-from shoal.node.daemon.status import StatusReply
+from shoal.node.daemon.status import NodeState, StatusReply
 from shoal.node.storage.checkpoint_dirs import BEST
 from shoal.node.telemetry.harm_text import harm_lines
 from shoal.node.telemetry.learning_state import loss_warning, no_gain, skipped_text
@@ -32,6 +32,8 @@ STALLED_S = 60.0
 COLLECT_S = 60.0
 # Once every member has every score, only `shoal status --watch` and dashboards need to catch up.
 LINGER_S = 1.5
+# A round that is still owed after this many checks will not be closed without this node at once.
+OWED_CHECKS = 8
 
 
 async def until_done(
@@ -70,6 +72,21 @@ async def until_done(
         elif loop.time() - since >= wait_s(reply, may_hurry=may_hurry()):
             return reply
         await asyncio.sleep(scaled(CHECK_S, members))
+
+
+async def until_needed(state: NodeState) -> None:
+    """After a user program has exited, return if the run turns out to need more of it."""
+    checks = 0
+    while checks < OWED_CHECKS:
+        await asyncio.sleep(CHECK_S)
+        is_owed = state.trainer is not None and state.trainer.rounds_owed > 0
+        is_exact, model = state.genesis.recipe.is_exact, state.model
+        is_complete = 0 < state.run_tokens() <= (model.terms.tokens if is_exact else model.tokens)
+        # With delta-log, a fast member may have done its share before the others.
+        has_done_its_share = (
+            not is_exact and state.facts.steps > 0 and state.has_training_neighbour()
+        )
+        checks = checks + 1 if is_owed and not (is_complete or has_done_its_share) else 0
 
 
 def has_ended(reply: StatusReply) -> bool:
@@ -133,7 +150,8 @@ def run_summary(
         yield printable(f"    reference: {each.wanted}")
     if advice := advice_to_continue(reply, directory):
         yield advice
-    model = directory / (BEST if reply.best_height else "checkpoints")
+    last = max((each.height for each in reply.checkpoints), default=0)
+    model = directory / (BEST if reply.best_height else f"checkpoints/{last}")
     yield f"The model is in {model}, and its model card in {directory / CARD}."
     if reply.training.by_program:
         return

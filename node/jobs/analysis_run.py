@@ -10,6 +10,7 @@ from typing import Any
 from shoal.analysis.result_file import RESULT_FILE
 from shoal.node.common.atomic_files import locked, write_durably
 from shoal.node.common.errors import UserError
+from shoal.node.jobs.activity import Condition, Position
 from shoal.node.jobs.board import Board
 from shoal.node.jobs.files import download
 from shoal.node.jobs.job import Job
@@ -62,7 +63,7 @@ async def run(board: Board, job: Job, checked: DataCheck) -> str:
         "key": str(site.directory / "identity.key"),
         "source": checked.dataset.source,
     }
-    await board.note(job, "running")
+    board.report(job, Condition.STARTING)
     for _ in range(ATTEMPTS):
         async with running("shoal.node.jobs.analysis_process", answers=True) as process:
             assert process.stdin is not None and process.stdout is not None
@@ -88,12 +89,12 @@ async def _fetch_summands(board: Board, job: Job, number: int, sites: Sequence[s
         for place, site in enumerate(sites)
     }
     try:
+        board.report(job, Condition.IDLE, position=Position(number, own=(number + 1, 0)))
         while pending := (await asyncio.wait(tasks, timeout=PATIENCE_S))[1]:
-            await board.note(
-                job, "running", f"waiting for {job.site_names([tasks[it] for it in pending])}"
-            )
+            names = job.site_names([tasks[it] for it in pending])
+            board.report(job, Condition.IDLE, f"this site is waiting for {names}")
         await asyncio.gather(*tasks)
-        await board.note(job, "running")
+        board.report(job, Condition.WORKING)
     finally:
         for task in tasks:
             task.cancel()

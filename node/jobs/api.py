@@ -12,8 +12,9 @@ from shoal.gossip.masking.groups import MEMBERS_MIN
 from shoal.node.common.errors import UserError
 from shoal.node.common.grpc_environment import configure_grpc
 from shoal.node.jobs import analyses, consent
+from shoal.node.jobs.activity import Condition
 from shoal.node.jobs.datasets import add_dataset, new_dataset, read_datasets, remove_dataset
-from shoal.node.jobs.description import described, facts_of, listing
+from shoal.node.jobs.description import described, listing
 from shoal.node.jobs.draft import DRAFT
 from shoal.node.jobs.job import Job
 from shoal.node.jobs.places import ID_FILE
@@ -27,6 +28,8 @@ from shoal.node.jobs.propose import (
 )
 from shoal.node.jobs.records import REASON_MAX, Decline, Start, Stop
 from shoal.node.jobs.site import DataCheck, Site, keep_data_check
+from shoal.node.jobs.standing import Standing
+from shoal.node.jobs.state import FAULTS
 from shoal.node.membership.join import MissingOptionsError
 from shoal.node.settings.hub import base_setting
 from shoal.node.telemetry.job_view import has_ended
@@ -36,7 +39,7 @@ if TYPE_CHECKING:
     from shoal.node.creation.request import MeshRequest
     from shoal.node.creation.user_weights import Model
 
-POLL_S = 0.1
+POLL_S, ENDS_S = 0.1, 30.0
 Facts = dict[str, Any]
 Names = Sequence[str]
 Listing = list[Facts]
@@ -103,20 +106,20 @@ class Jobs:
 
     def list(self) -> Listing:
         """Return the jobs, oldest first."""
-        jobs = listing(self.site)
-        if not all(map(has_ended, jobs)):
-            self._note_stopped_daemon()
+        jobs = listing(Standing(self.site))
+        self._note_stopped_daemon(*jobs)
         return jobs
 
-    def _note_stopped_daemon(self) -> None:
-        if not wake_daemon(self.site):
+    def _note_stopped_daemon(self, *jobs: Facts) -> None:
+        awaited = {(it["node_id"], it["condition"]) for job in jobs for it in job["waiting_for"]}
+        if (self.site.id, Condition.OFFLINE) in awaited:
             self._notify(
                 f"the node is not running; start it with `shoal run {self.site.directory}`"
             )
 
     def show(self, job: str) -> Facts:
         """Return a job with its description and its signed records."""
-        return described(self.site, self.site.job(job))
+        return described(Standing(self.site), self.site.job(job))
 
     def directory(self, job: str) -> Path:
         """Return a job's directory, which works wherever a node directory does."""
@@ -358,28 +361,42 @@ class Jobs:
         timeout: float | None = None,
         progress: Callable[[Facts], None] = lambda facts: None,
     ) -> Facts:
-        """Wait until a job has finished, or is running. Raises UserError if it ends otherwise."""
+        """Wait until a job has finished, or until this site runs it.
+
+        Raises UserError if it ends otherwise. `progress` receives the job while it has not.
+        """
         deadline = time.monotonic() + (float("inf") if timeout is None else timeout)
-        found, is_checked = self.site.job(job), False
-        while (facts := self._facts(found))["state"] not in (until, "finished"):
+        found, standing, is_checked = self.site.job(job), Standing(self.site), False
+        while (facts := self._facts(found, standing=standing))["state"] != "finished":
             state = ": ".join(filter(None, (facts["state"], facts["detail"])))
             if has_ended(facts):
                 raise UserError(f"job {found.name} has {state}", 1)
+            # The caller may be the program that the job waits for.
+            if until == "running" and (facts["state"] == until or standing.has_process(found)):
+                break
             if time.monotonic() > deadline:
                 raise UserError(f"after {timeout:g} s, job {found.name} is still {state}", 1)
             if not is_checked:
-                self._note_stopped_daemon()
+                self._note_stopped_daemon(facts)
             is_checked = True
             progress(facts)
             time.sleep(POLL_S)
         return facts
 
-    def remove(self, job: str) -> Facts:
-        """Delete the files of a job that has ended. Its records and spent budget remain."""
+    def remove(self, job: str, *, force: bool = False) -> Facts:
+        """Delete the files of a job that has ended. Its records and spent budget remain.
+
+        With `force`, do so even if another site still needs them to get the result.
+        """
         found = self.site.job(job)
         is_running = self.site.id in found.participants and self.site.id not in found.ends
         if is_running or not has_ended(self._facts(found)):
             raise UserError(f"job {found.name} has not ended; stop it first, with `shoal job stop`")
+        if not force and (late := self._late_sites(found)):
+            raise UserError(
+                f"{found.site_names(late)} has not finished job {found.name}, and needs these "
+                "files to get the result; wait for it, or remove them anyway with --force"
+            )
         place = self.site.place(found)
         # The draft is small, and `show` needs it.
         for each in (*place.glob("*"), *place.glob("genesis/*")):
@@ -391,10 +408,32 @@ class Jobs:
                 each.unlink()
         return self._facts(found)
 
-    def _facts(self, job: Job, with_description: bool = False) -> Facts:
+    def _late_sites(self, job: Job) -> Names:
+        """Return the sites that are still in a job which has finished here."""
+        standing, deadline = Standing(self.site), time.monotonic() + ENDS_S
+        while job.has_finished(self.site.id):
+            with self.site.store() as store:
+                job = store.job(job.id) or job
+                if store.is_closed(job):
+                    break
+            late = [each for each in job.participants if job.is_active_at(each, ())]
+            reports = standing.reports(job) if late else None
+            # Sites that are online end a job within seconds of each other.
+            is_coming = reports is not None and any(
+                each not in reports or reports[each].condition not in FAULTS for each in late
+            )
+            if not is_coming or time.monotonic() > deadline:
+                return late
+            time.sleep(POLL_S)
+        return ()
+
+    def _facts(
+        self, job: Job, with_description: bool = False, standing: Standing | None = None
+    ) -> Facts:
+        standing = standing or Standing(self.site)
         with self.site.store() as store:
             job, noted = store.job(job.id) or job, store.progress(job)
-        return described(self.site, job) if with_description else facts_of(self.site, job, noted)
+        return described(standing, job) if with_description else standing.facts(job, noted)
 
     def _changed(self, job: Job) -> Facts:
         if not wake_daemon(self.site):

@@ -1,6 +1,7 @@
 """The daemon's view of the jobs: those that are open, and access to the store from its loop."""
 
 import asyncio
+import time
 from collections.abc import Callable
 from typing import TypeVar
 
@@ -9,12 +10,15 @@ import structlog
 from shoal.consensus.ledger.ledger import Ledger
 from shoal.node.common.signals import Signal, Watch
 from shoal.node.common.threads import aside
+from shoal.node.jobs.activity import Activity, Condition, Position
 from shoal.node.jobs.job import Job
 from shoal.node.jobs.records import Body, Start, Stop
+from shoal.node.jobs.scheduling import Turn
 from shoal.node.jobs.site import Site
 from shoal.node.jobs.store import Progress, Store
 from shoal.node.network.job_service import JobClient
 from shoal.node.network.links import Links
+from shoal.node.storage.checkpoint_heights import last_written_s
 
 log = structlog.get_logger()
 
@@ -31,6 +35,9 @@ class Board:
         self.last = 0
         # Notified when a job, a link or the membership has changed, and when a file has appeared.
         self.changed, self.written = Signal(), Signal()
+        # What the jobs are doing here. It is only in memory, so that it survives a full disk.
+        self.activities: dict[str, Activity] = {}
+        self.turns: dict[str, Turn] = {}
         self._noted: dict[str, Progress] = {}
         self._refreshing = asyncio.Lock()
 
@@ -92,8 +99,16 @@ class Board:
         log.info(f"job.{body.says}", job=job.name, **body.model_dump(include={"outcome", "reason"}))
         await self.refresh()
 
+    def report(
+        self, job: Job, condition: Condition, cause: str = "", position: Position | None = None
+    ) -> None:
+        """Record what a job is doing here. Only this site's operator reads `cause`."""
+        if job.id not in self.activities:
+            self.activities[job.id] = Activity(last_written_s(self.site.place(job)))
+        self.activities[job.id].update(time.time(), condition, cause, position)
+
     async def note(self, job: Job, state: str, detail: str = "") -> None:
-        """Tell commands what the daemon is doing with a job."""
+        """Store why a job is still proposed, or has stopped, if its records do not say so."""
         if self._noted.get(job.id) != (progress := Progress(state, detail)):
             self._noted[job.id] = progress
             await self.using(lambda store: store.note(job, progress), writes=True)
@@ -111,4 +126,5 @@ class Board:
         await self.using(lambda store: store.close(job), writes=True)
         if self.jobs.get(job.id) is job:
             del self.jobs[job.id]
-            self._noted.pop(job.id, None)
+            for known in (self._noted, self.activities, self.turns):
+                known.pop(job.id, None)

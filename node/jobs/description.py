@@ -2,8 +2,6 @@
 
 import json
 from collections.abc import Iterator, Mapping
-from contextlib import suppress
-from datetime import UTC, datetime
 from typing import Any
 
 from shoal.consensus.quorum import faults, quorum
@@ -17,8 +15,9 @@ from shoal.node.jobs.job import ACCEPTED, DECLINED, UNDECIDED, Job
 from shoal.node.jobs.parties import inviters_of
 from shoal.node.jobs.places import full_name
 from shoal.node.jobs.records import Accept, Body, Decline, End, Propose, Record, Start
-from shoal.node.jobs.site import FAILURE_FILE, Site, read_outcome
-from shoal.node.jobs.store import Progress
+from shoal.node.jobs.site import Site
+from shoal.node.jobs.standing import Standing
+from shoal.node.jobs.state import time_text
 from shoal.node.settings.disclosures import JOB_DISCLOSURES, Disclosed
 from shoal.node.settings.policy import limits_of
 from shoal.node.settings.toml_file import toml_value
@@ -30,81 +29,22 @@ TO_SITES = "its sites see"
 Line = tuple[str, str]
 
 
-def progress_of(site: Site, job: Job, noted: Progress) -> Progress:
-    """Return a job's state at this site, and what it waits for or why it has ended."""
-    # Only the daemon knows who has left the mesh.
-    obstacle = job.obstacle(()) or (noted.detail if noted.state == "stopped" else "")
-    if end := job.ends.get(site.id):
-        if end.body.outcome == "failed":
-            with suppress(OSError):
-                return Progress(
-                    "failed", (site.place(job) / FAILURE_FILE).read_text("utf-8").strip()
-                )
-        is_stopped = end.body.outcome == "stopped"
-        return Progress(end.body.outcome, (obstacle or "this site has withdrawn") * is_stopped)
-    if site.id not in job.participants and any(map(job.has_finished, job.ends)):
-        return Progress("finished", "this site took no part")
-    if obstacle:
-        return Progress("stopped", obstacle)
-    if not job.start:
-        own = noted.detail if job.decision(site.id) != ACCEPTED else ""
-        waiting = job.undecided(())
-        return Progress(
-            "proposed", own or f"waiting for {job.site_names(waiting or [job.proposal.author])}"
-        )
-    if site.id not in job.participants:
-        return Progress("running", "this site takes no part")
-    return noted if noted.state in ("queued", "running") else Progress("queued")
-
-
-def facts_of(site: Site, job: Job, noted: Progress) -> dict[str, Any]:
-    """Return a job as `shoal job list --json` prints it."""
-    state, detail = progress_of(site, job, noted)
-    return {
-        "id": job.id,
-        "name": job.name,
-        "kind": job.terms.kind,
-        "dataset": job.terms.dataset,
-        "proposer": job.site_name(job.proposal.author),
-        "proposed_at": _time(job.proposal),
-        "state": state,
-        "detail": detail,
-        "decision": job.decision(site.id),
-        "directory": str(site.place(job)),
-        "sites": [_site_facts(job, each) for each in sorted(job.terms.sites, key=job.site_name)],
-        "outcome": read_outcome(site.place(job)),
-    }
-
-
-def _site_facts(job: Job, site: str) -> dict[str, Any]:
-    end = job.ends[site].body if site in job.ends else None
-    return {
-        "node_id": site,
-        "name": job.site_name(site),
-        "decision": job.decision(site),
-        "takes_part": site in job.participants,
-        "outcome": end.outcome if end else "",
-        "reason": job.reason(site),
-        "height": end.height if end else 0,
-        "root": (end.root if end else None) or "",
-    }
-
-
-def listing(site: Site, name: str = "") -> list[dict[str, Any]]:
+def listing(standing: Standing, name: str = "") -> list[dict[str, Any]]:
     """Return the newest jobs, or the one with this name and its description; raises UserError."""
     if name:
-        return [described(site, site.job(name))]
-    with site.store() as store:
+        return [described(standing, standing.site.job(name))]
+    with standing.site.store() as store:
         noted = [(each, store.progress(each)) for each in store.jobs(LISTED_MAX)]
-    return [facts_of(site, *each) for each in noted]
+    return [standing.facts(*each) for each in noted]
 
 
-def described(site: Site, job: Job) -> dict[str, Any]:
+def described(standing: Standing, job: Job) -> dict[str, Any]:
     """Return a job as `shoal job show --json` prints it. This reads none of the site's data."""
+    site = standing.site
     with site.store() as store:
         noted, spent = store.progress(job), spent_on(store, site, job.terms.dataset, besides=job.id)
         namesakes = store.namesakes(job)
-    facts = facts_of(site, job, noted)
+    facts = standing.facts(job, noted)
     count, inviters = len(job.participants) or len(job.terms.sites), inviters_of(site, job)
     lines = [
         ("job", f"{job.name} (id {job.id})"),
@@ -144,10 +84,6 @@ def _namesake(job: Job, other: Job) -> str:
         f"{other.site_name(other.proposal.author)} has proposed another job of this name; at every "
         f"site, that one is {theirs} and this one is {own}"
     )
-
-
-def _time(record: Record[Body]) -> str:
-    return f"{datetime.fromtimestamp(record.time_s, UTC):%Y-%m-%d %H:%M:%S} UTC"
 
 
 def _work(site: Site, job: Job) -> Iterator[Line]:
@@ -288,7 +224,7 @@ def _event(job: Job, record: Record[Body]) -> str:
             what = body.outcome
         case _:
             what = "stopped it"
-    return f"{_time(record)}  {job.site_name(record.author)} {what}"
+    return f"{time_text(record.time_s)}  {job.site_name(record.author)} {what}"
 
 
 def _next_step(site: Site, job: Job, state: str) -> Iterator[Line]:

@@ -19,8 +19,11 @@ REQUEST_S = 5.0
 
 
 @asynccontextmanager
-async def gateway(board: Board, job: Job) -> AsyncIterator[str]:
-    """Serve as the proxy of one job's process, and yield the URL for `node.proxy`."""
+async def gateway(board: Board, job: Job, port: int) -> AsyncIterator[str]:
+    """Serve as the proxy of one job's process, and yield the URL for `node.proxy`.
+
+    With port 0, the system chooses one.
+    """
     sites = {job_address(each).encode(): each for each in job.participants}
     tasks: set[asyncio.Task[None]] = set()
 
@@ -47,7 +50,7 @@ async def gateway(board: Board, job: Job) -> AsyncIterator[str]:
         task.add_done_callback(tasks.discard)
         task.add_done_callback(lambda _: writer.close())
 
-    server = await asyncio.start_server(accepted, "127.0.0.1", 0)
+    server = await asyncio.start_server(accepted, "127.0.0.1", port)
     try:
         yield f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
     finally:

@@ -1,13 +1,16 @@
 """Find the job that a command or a program means."""
 
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
 from shoal.node.common.errors import UserError
-from shoal.node.jobs.description import progress_of
 from shoal.node.jobs.job import Job
 from shoal.node.jobs.site import Site
+from shoal.node.jobs.standing import Standing
 from shoal.node.storage.genesis import load_document
+from shoal.node.telemetry.job_view import has_ended
 
 NAMES_SHOWN = 10
 
@@ -16,7 +19,8 @@ class Chosen(NamedTuple):
     """A job that this site takes part in."""
 
     name: str
-    state: str
+    # Returns why the job has no process here, or "". It may ask the daemon.
+    why_not_running: Callable[[], str]
 
 
 def chosen_job(directory: Path, name: str | None, *, only_if_sole: bool = False) -> Chosen | None:
@@ -44,9 +48,16 @@ def chosen_job(directory: Path, name: str | None, *, only_if_sole: bool = False)
 
 
 def _chosen(site: Site, job: Job) -> Chosen:
-    with site.store() as store:
-        state = progress_of(site, job, store.progress(job)).state
     if site.id not in job.participants:
         why = "this site takes no part in it" if job.start else "it has not started"
         raise UserError(f"job {job.name} has no result here, because {why}")
-    return Chosen(job.name, state)
+    return Chosen(job.name, partial(_why_not_running, site, job))
+
+
+def _why_not_running(site: Site, job: Job) -> str:
+    with site.store() as store:
+        noted = store.progress(job)
+    facts = (standing := Standing(site)).facts(job, noted)
+    if not has_ended(facts) and standing.has_process(job):
+        return ""
+    return str(facts["state"]) + f" ({facts['detail']})" * bool(facts["detail"])

@@ -1,31 +1,33 @@
 """Runs a job that trains a model, as a mesh of its own in a process of its own."""
 
 import asyncio
-from collections.abc import Mapping
-from contextlib import suppress
+import math
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from shoal.consensus.ledger.changes import Change, ChangeKind
 from shoal.consensus.ledger.records import Checkpoint, parse_operation
-from shoal.node.common.addresses import INSPECT_PORT_ABOVE, port_above
+from shoal.node.common.addresses import INSPECT_PORT_ABOVE
 from shoal.node.common.atomic_files import write_durably
-from shoal.node.common.errors import UserError
-from shoal.node.common.free_ports import free_ports
+from shoal.node.common.errors import NO_SPACE, UnreachableError, UserError
+from shoal.node.common.free_ports import claimed_ports, free_ports
 from shoal.node.common.refusal import last_refusal
 from shoal.node.common.threads import aside
+from shoal.node.jobs.activity import Condition, condition_of, position_of
 from shoal.node.jobs.board import Board
 from shoal.node.jobs.consent import OF_MACHINE, policy_for
 from shoal.node.jobs.draft import job_address, job_genesis
 from shoal.node.jobs.files import fetch_weights
 from shoal.node.jobs.gateway import gateway
 from shoal.node.jobs.job import Job
-from shoal.node.jobs.processes import first_of, running
+from shoal.node.jobs.processes import exit_text, first_of, running
 from shoal.node.jobs.site import OUTCOME_FILE, DataCheck, Site
 from shoal.node.membership.governance import offer
 from shoal.node.membership.membership import approval
-from shoal.node.settings.node_settings import OFF, write_settings
+from shoal.node.settings.node_settings import OFF, PORTS_PER_JOB, port_range, write_settings
 from shoal.node.settings.presets import flatten
 from shoal.node.storage.checkpoint_heights import checkpoint_directories
 from shoal.node.telemetry.status_client import fetch_status
@@ -35,6 +37,10 @@ ERRORS_MAX, KILLS_MAX = 3, 10
 # After running this long, it no longer counts as failing in a row.
 STABLE_S = 600.0
 RESTART_S, EXPEL_AGAIN_S = 1.0, 2.0
+# How often the process is asked for its status, and how long it may then take to answer.
+OBSERVE_S, SILENT_S = 1.0, 10.0
+# The pause before a job tries a full disk again.
+DISK_S = 5.0
 # What a job takes from its node's settings, by section.
 _INHERITED: Mapping[str, Any] = {
     "train": {*OF_MACHINE},
@@ -47,7 +53,7 @@ _INHERITED: Mapping[str, Any] = {
 
 
 def job_settings(
-    site: Site, job: Job, checked: DataCheck, listen: str, proxy: str
+    site: Site, job: Job, checked: DataCheck, listen: str, inspect: str, proxy: str
 ) -> dict[str, Any]:
     """Return a job's node.toml. It is written at each start, so the site's policy is current."""
     settings = site.settings
@@ -60,6 +66,7 @@ def job_settings(
         **flatten({"policy": policy}),
         "node.name": settings.node.name,
         "node.listen": listen,
+        "node.inspect": inspect,
         "node.advertise": job_address(site.id),
         "node.proxy": proxy,
         "node.join": OFF,
@@ -84,53 +91,96 @@ class ModelRun:
         self._board, self._job, self._checked = board, job, checked
         self._place = board.site.place(job)
         # Where the process accepts other sites, while it runs.
-        self.listen = ""
+        self.listen = self._inspect = ""
 
     async def train(self) -> None:
         """Return when training has finished. The process resumes after a crash."""
         await self._prepare()
-        loop, errors, kills = asyncio.get_running_loop(), 0, 0
+        board, loop, errors, kills = self._board, asyncio.get_running_loop(), 0, 0
         while not (self._place / OUTCOME_FILE).exists():
-            if errors >= ERRORS_MAX or kills >= KILLS_MAX:
-                why = last_refusal(self._place) if errors >= ERRORS_MAX else ""
-                raise UserError(why or "its process ended repeatedly; see the node's log")
-            await asyncio.sleep(RESTART_S if errors or kills else 0)
             began = loop.time()
-            code = await self._run_process({})
+            code, why = await self._run_process(trains=True)
+            if (self._place / OUTCOME_FILE).exists():
+                return
+            if code == NO_SPACE:
+                full = f"the disk of {self._place} is full or read-only; free some space"
+                board.report(self._job, Condition.DISK, last_refusal(self._place) or full)
+                await asyncio.sleep(DISK_S)
+                continue
             if loop.time() - began > STABLE_S:
                 errors = kills = 0
             errors, kills = errors + (code > 0), kills + (code <= 0)
+            if errors >= ERRORS_MAX or kills >= KILLS_MAX:
+                raise UserError(why)
+            board.report(self._job, Condition.RESTARTING, why)
+            await asyncio.sleep(RESTART_S)
 
     async def serve(self) -> None:
         """Run the process of a finished job without training, for a site that missed the end."""
-        await self._run_process({"train.enabled": False})
+        await self._run_process(trains=False)
 
     async def _prepare(self) -> None:
         board, job, place = self._board, self._job, self._place
         genesis = await aside(partial(job_genesis, job, place), None)
-        await board.note(job, "queued", "downloading the initial weights")
+        board.report(job, Condition.DOWNLOADING)
         await fetch_weights(board, job, genesis)
         await aside(partial(write_durably, place / "genesis/genesis.json", genesis.document), None)
         with suppress(FileExistsError):
             (place / "identity.key").symlink_to("../../identity.key")
 
-    async def _run_process(self, overrides: Mapping[str, object]) -> int:
+    @asynccontextmanager
+    async def _ports(self) -> AsyncIterator[list[int]]:
+        """Yield the ports for the other sites, for the status and for the gateway."""
+        if not (chosen := self._board.site.settings.node.job_ports):
+            (port,) = free_ports(1)
+            yield [port, port + INSPECT_PORT_ABOVE, 0]
+            return
+        while True:
+            with claimed_ports(port_range(chosen), PORTS_PER_JOB) as ports:
+                if len(ports) == PORTS_PER_JOB:
+                    yield ports
+                    return
+            why = f"fewer than {PORTS_PER_JOB} ports of node.job_ports = {chosen} are free"
+            self._board.report(self._job, Condition.ERROR, why)
+            await asyncio.sleep(RESTART_S)
+
+    async def _run_process(self, *, trains: bool) -> tuple[int, str]:
+        """Return the exit code of the process, and why it has ended."""
         board, job, place, checked = self._board, self._job, self._place, self._checked
-        listen = f"127.0.0.1:{free_ports(1)[0]}"
-        async with gateway(board, job) as proxy:
-            values = job_settings(board.site, job, checked, listen, proxy) | dict(overrides)
+        async with self._ports() as ports, gateway(board, job, ports[2]) as proxy:
+            listen, self._inspect = (f"127.0.0.1:{each}" for each in ports[:2])
+            values = job_settings(board.site, job, checked, listen, self._inspect, proxy)
+            values |= {} if trains else {"train.enabled": False}
             await aside(partial(write_settings, place, values), None)
             async with running("shoal.cli.job_node", place) as process:
                 self.listen = listen
                 try:
-                    if not overrides:
-                        is_manual = job.terms.kind == "program" and not checked.dataset.command
-                        hint = f'your program trains it with shoal.join_training("{place}")'
-                        await board.note(job, "running", hint if is_manual else "")
-                    code: int = await first_of(process.wait(), self._expel_dropouts())
-                    return code
+                    observing = [self._observe()] if trains else []
+                    ended = await first_of(process.wait(), self._expel_dropouts(), *observing)
                 finally:
                     self.listen = ""
+        if isinstance(ended, str):
+            return 1, ended
+        return ended, (ended > 0 and last_refusal(place)) or f"its process {exit_text(ended)}"
+
+    async def _observe(self) -> str:
+        """Report what the process does. Returns the cause if its training fails."""
+        board, job = self._board, self._job
+        board.report(job, Condition.STARTING)
+        loop, answered_at = asyncio.get_running_loop(), math.inf
+        while True:
+            await asyncio.sleep(OBSERVE_S)
+            try:
+                status = await fetch_status(self._inspect, home=self._place)
+            except UnreachableError:
+                if loop.time() - answered_at > SILENT_S:
+                    board.report(job, Condition.UNRESPONSIVE)
+                continue
+            answered_at = loop.time()
+            if status.training.state.startswith("failed") and not status.run.done:
+                return f"training {status.training.state}"
+            doing = condition_of(status, has_command=bool(self._checked.dataset.command))
+            board.report(job, *doing, position_of(status))
 
     async def _expel_dropouts(self) -> None:
         """Vote in the job's mesh against the sites that have left the job or the mesh."""
@@ -139,7 +189,7 @@ class ModelRun:
         while True:
             job = await board.until(self._job, lambda it: it.dropouts(board.departed) - expelled)
             with suppress(UserError):
-                status = await fetch_status(port_above(self.listen, INSPECT_PORT_ABOVE))
+                status = await fetch_status(self._inspect)
                 expelled.update(each.node_id for each in status.evicted)
                 mesh, epoch = bytes.fromhex(status.mesh_id), status.consensus.epoch
                 for site in job.dropouts(board.departed) - expelled:

@@ -41,6 +41,14 @@ async def running(
                 os.killpg(process.pid, signal.SIGKILL)
 
 
+def exit_text(code: int) -> str:
+    """Say how a process has ended."""
+    if code >= 0:
+        return f"exited with code {code}"
+    why = ", perhaps because the memory ran out" * (code == -signal.SIGKILL)
+    return f"was ended by signal {-code} ({signal.strsignal(-code)}){why}"
+
+
 def when_input_closes(action: Callable[[], object]) -> None:
     """In such a process, act when the daemon closes its input or is killed."""
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple, Self
 
-from shoal.node.common.atomic_files import locked, write_durably
+from shoal.node.common.atomic_files import TEMPORARY, locked, write_durably
 from shoal.node.common.errors import PeerError, UserError
 from shoal.node.identity.identity import Identity
 from shoal.node.jobs.datasets import Dataset, read_datasets
@@ -24,6 +24,14 @@ DATA_CHECK_FILE = "site.json"
 FAILURE_FILE = "failure.txt"
 # The summary and the metrics of a finished run, which its process writes last.
 OUTCOME_FILE = "outcome.json"
+ATTENDANCE_FILE = "attendance.json"
+
+
+class Attendance(NamedTuple):
+    """The last checkpoint with an update of each site, and the sites whose updates stopped."""
+
+    last: Mapping[str, int] = {}
+    dropouts: Sequence[str] = ()
 
 
 class DataCheck(NamedTuple):
@@ -148,3 +156,18 @@ def read_outcome(place: Path) -> dict[str, Any]:
         return dict(json.loads((place / OUTCOME_FILE).read_bytes()))
     except (FileNotFoundError, ValueError):
         return {}
+
+
+def keep_attendance(place: Path, attendance: Attendance) -> None:
+    """Store who has taken part in a job's training, without waiting for the disk."""
+    temporary = place / (ATTENDANCE_FILE + TEMPORARY)
+    temporary.write_text(json.dumps(attendance._asdict(), indent=1), encoding="ascii")
+    temporary.replace(place / ATTENDANCE_FILE)
+
+
+def read_attendance(place: Path) -> Attendance:
+    """Return what `keep_attendance` has stored, if anything."""
+    try:
+        return Attendance(**json.loads((place / ATTENDANCE_FILE).read_bytes()))
+    except (FileNotFoundError, ValueError, TypeError):
+        return Attendance()

@@ -52,7 +52,7 @@ class Row(NamedTuple):
 
 
 class Progress(NamedTuple):
-    """What the daemon knows about a job beyond its records."""
+    """Why a job is still proposed, or has stopped, if only the daemon can know that."""
 
     state: str = ""
     detail: str = ""
@@ -195,9 +195,13 @@ class Store:
         return Progress(*self._database.execute(query, (job.id,)).fetchone())
 
     def note(self, job: Job, progress: Progress) -> None:
-        """Store what the daemon is doing with a job."""
+        """Store what the daemon has found."""
         query = "UPDATE jobs SET state = ?, detail = ? WHERE id = ?"
         self._database.execute(query, (*progress, job.id))
+
+    def is_closed(self, job: Job) -> bool:
+        """Whether the daemon has found that a job is over at all sites."""
+        return bool(self._number("SELECT is_closed FROM jobs WHERE id = ?", job.id))
 
     def close(self, job: Job) -> None:
         """Note that a job needs no more work, unless it has newer records than `job`."""

@@ -16,23 +16,29 @@ import structlog
 from shoal.consensus.ledger.ledger import Ledger
 from shoal.node.common.addresses import split_address
 from shoal.node.common.clock import now_ms
+from shoal.node.common.disk_fault import disk_fault
 from shoal.node.common.errors import PeerError, UserError
 from shoal.node.common.signals import Signal, Watch
 from shoal.node.common.threads import aside
 from shoal.node.jobs import analysis_run, exchange, files
+from shoal.node.jobs.activity import Condition
 from shoal.node.jobs.board import Board
 from shoal.node.jobs.consent import Unacceptable, accepts_automatically, decide, is_current, renewed
+from shoal.node.jobs.description import listing
 from shoal.node.jobs.job import NOT_ASKED, UNDECIDED, Job
 from shoal.node.jobs.model_run import ModelRun, last_checkpoint
 from shoal.node.jobs.parties import Lineage, initial_members, keep_lineage
 from shoal.node.jobs.places import claim
-from shoal.node.jobs.processes import first_of, running
+from shoal.node.jobs.processes import exit_text, first_of, running
 from shoal.node.jobs.records import REASON_MAX, End, Start, Stop
-from shoal.node.jobs.scheduling import blocker
+from shoal.node.jobs.scheduling import blockers, waits_for
 from shoal.node.jobs.site import FAILURE_FILE, DataCheck, Site
+from shoal.node.jobs.standing import Standing
 from shoal.node.jobs.store import FILE_NAME, Store
-from shoal.node.network.job_service import MemberSite, Pushed, Signed, Streams
+from shoal.node.jobs.watcher import Watcher
+from shoal.node.network.job_service import CALL_S, MemberSite, Pushed, Report, Signed, Streams
 from shoal.node.network.links import Links
+from shoal.node.network.status_service import ListJobs
 from shoal.training.process import release_memory
 
 log = structlog.get_logger()
@@ -43,15 +49,23 @@ LISTEN_WAIT_S, LISTEN_POLL_S = 4.0, 0.05
 # Sites end a job within seconds of each other. One that still calls after this has missed the end,
 # and the job's process then runs again until it has had no connection for IDLE_S.
 LATE_S, IDLE_S = 20.0, 60.0
+STRANDED = "the other sites finished without it, and have removed the job's files"
 
 
 class Supervisor:
     """The jobs of one node."""
 
     def __init__(
-        self, site: Site, links: Links, ledger: Callable[[], Ledger], ledger_changed: Signal
+        self,
+        site: Site,
+        links: Links,
+        ledger: Callable[[], Ledger],
+        ledger_changed: Signal,
+        names: dict[bytes, str],
     ) -> None:
+        """`names` has the members' names as the node has last heard them."""
         self.board = Board(site, links, ledger)
+        self._watcher, self._names = Watcher(self.board), names
         self._me, self._ledger_changed = site.id, ledger_changed
         self._runs: dict[str, ModelRun] = {}
         self._connections: Counter[str] = Counter()
@@ -71,6 +85,7 @@ class Supervisor:
         async with asyncio.TaskGroup() as group:
             group.create_task(exchange.spread(board))
             group.create_task(self._follow_mesh())
+            group.create_task(self._watcher.run())
             group.create_task(self._keep_lineage())
             group.create_task(self._serve_late_sites(group))
             while True:
@@ -103,7 +118,9 @@ class Supervisor:
 
     async def _tend(self, job: Job) -> None:
         board = self.board
-        with _logged(job):
+        if not job.start:
+            board.activities.pop(job.id, None)
+        with _logged(job, board):
             if job.decision(self._me) != NOT_ASKED:
                 await aside(partial(claim, board.site.place(job), job.id), None)
             job = await first_of(self._live(job), self._prepare(job))
@@ -161,7 +178,8 @@ class Supervisor:
             )
             process.stdin.write(settings.encode() + b"\n")
             why = (await process.stdout.read()).decode(errors="replace").strip()
-            return "the check of the data crashed; see the log" if await process.wait() else why
+            code = await process.wait()
+            return f"the check of the data {exit_text(code)}; see the node's log" if code else why
 
     async def _start(self, job: Job) -> None:
         """As the proposer, start the job when enough sites have accepted."""
@@ -185,7 +203,7 @@ class Supervisor:
         board, place = self.board, self.board.site.place(job)
         over = board.until(job, lambda it: not it.is_active_at(self._me, board.departed))
         try:
-            end: End | Job = await first_of(over, self._run_in_turn(job))
+            end: End | Job = await first_of(over, self._run_in_turn(job), self._stranded(job))
         except UserError as error:
             (place / FAILURE_FILE).write_text(f"{error}\n", encoding="utf-8")
             # Other error text may name files or records, so it stays here.
@@ -199,21 +217,28 @@ class Supervisor:
         height, root = await aside(partial(last_checkpoint, place), None)
         return End(outcome=end.outcome, reason=end.reason, height=height, root=root)
 
+    async def _stranded(self, job: Job) -> End:
+        await self._watcher.until_stranded(job)
+        return End(outcome="stopped", reason=STRANDED)
+
     async def _run_in_turn(self, job: Job) -> End:
         board = self.board
 
-        def ahead(it: Job, *, everywhere: bool) -> Job | None:
+        def ahead(it: Job, *, everywhere: bool) -> list[Job]:
             sites = board.present if everywhere else {self._me}
-            return blocker(it, board.jobs.values(), sites, board.departed)
+            return blockers(it, board.jobs.values(), sites, board.departed, board.turns)
 
-        watch = Watch(board.changed)
+        watch, paused = Watch(board.changed), self._watcher.paused_for
         # The other sites of a job that has run before will not wait for this one.
         is_new = not (board.site.place(job) / "safety.db").exists()
         while True:
             while earlier := ahead(board.jobs[job.id], everywhere=is_new):
-                await board.note(job, "queued", f"waiting for job {earlier.name}")
+                why, stall = f"waiting for job {waits_for(job, earlier).name}", paused.get(job.id)
+                why += f", for which it made way when it stalled ({stall})" * bool(stall)
+                board.report(job, Condition.QUEUED, why)
                 await watch.wait()
-            # An earlier job whose start arrives late interrupts this one.
+            paused.pop(job.id, None)
+            # An earlier job whose start arrives late interrupts this one, and so does a stall.
             overtaken = board.until(job, partial(ahead, everywhere=False))
             if isinstance(end := await first_of(self._run(job), overtaken), End):
                 return end
@@ -285,7 +310,28 @@ class Supervisor:
         answers = await asyncio.gather(*(exchange.probe(board, each, PROBE_S) for each in linked))
         known = dict(zip(linked, answers, strict=True))
         known[caller] = board.site.settings.node.name, False
-        return [MemberSite(it, *known.get(it, ("", False))) for it in board.ledger().members]
+        # A member that is busy or offline keeps the name that it last gave.
+        self._names.update((peer, name) for peer, (name, _) in known.items() if name)
+        outdated = {peer for peer, (_, is_outdated) in known.items() if is_outdated}
+        members = board.ledger().members
+        return [MemberSite(it, self._names.get(it, ""), it in outdated) for it in members]
+
+    def reports(self, caller: bytes) -> list[Report]:
+        """Return what the open jobs are doing here, and for the operator also elsewhere."""
+        if caller.hex() == self._me:
+            return self._watcher.reports()
+        return [each._replace(cause="") for each in self._watcher.own_reports()]
+
+    def listing(self, loop: asyncio.AbstractEventLoop) -> ListJobs:
+        """Return the function with which threads beside this loop list the jobs."""
+
+        async def reports() -> list[Report]:
+            return self._watcher.reports()
+
+        def ask() -> list[Report]:
+            return asyncio.run_coroutine_threadsafe(reports(), loop).result(CALL_S)
+
+        return lambda name: listing(Standing(self.board.site, ask), name)
 
     def read_file(self, caller: bytes, job: str, name: str) -> AsyncGenerator[bytes, None]:
         """Yield a job's file in pieces."""
@@ -325,10 +371,15 @@ class Supervisor:
 
 
 @contextmanager
-def _logged(job: Job | None = None) -> Iterator[None]:
+def _logged(job: Job | None = None, board: Board | None = None) -> Iterator[None]:
+    """Log an error. With `board`, it also becomes the job's state until a retry succeeds."""
     try:
         yield
-    except (UserError, OSError) as error:
-        log.error("job.error", job=job and job.name, why=str(error))
-    except Exception:
-        log.exception("job.crashed", job=job and job.name)
+    except Exception as error:
+        if isinstance(error, UserError | OSError):
+            log.error("job.error", job=job and job.name, why=str(error))
+        else:
+            log.exception("job.crashed", job=job and job.name)
+        if job and board:
+            fault = disk_fault(error)
+            board.report(job, Condition.DISK if fault else Condition.ERROR, fault or str(error))

@@ -46,18 +46,28 @@ CHANNEL_OPTIONS = (
 )
 
 
+def _pinned(
+    peer: bytes, leaf: Leaf | None, *more: tuple[str, int]
+) -> tuple[grpc.ChannelCredentials, tuple[tuple[str, int | str], ...]]:
+    credentials = grpc.ssl_channel_credentials(
+        root_certificates=trust_anchor(peer),
+        private_key=leaf.key if leaf is not None else None,
+        certificate_chain=leaf.certificate if leaf is not None else None,
+    )
+    return credentials, (
+        *CHANNEL_OPTIONS,
+        *more,
+        ("grpc.ssl_target_name_override", host_name(peer)),
+    )
+
+
 def open_channel(
     address: str, peer: bytes, leaf: Leaf | None, *more: tuple[str, int], proxy: Proxy | None = None
 ) -> grpc.aio.Channel:
     """A channel to the node `peer` at an address; `leaf` is our certificate, if any; more: further
     options of gRPC. With a proxy, TLS still runs from this node to `peer`.
     """
-    credentials = grpc.ssl_channel_credentials(
-        root_certificates=trust_anchor(peer),
-        private_key=leaf.key if leaf is not None else None,
-        certificate_chain=leaf.certificate if leaf is not None else None,
-    )
-    options = (*CHANNEL_OPTIONS, *more, ("grpc.ssl_target_name_override", host_name(peer)))
+    credentials, options = _pinned(peer, leaf, *more)
     if proxy is None:
         return grpc.aio.secure_channel(address, credentials, options=options)
     # The option grpc.http_proxy sets these two, but bypasses the proxy for hosts in $no_proxy.
@@ -72,6 +82,11 @@ def open_channel(
 def own_channel(address: str, identity: Identity, now: float) -> grpc.aio.Channel:
     """A channel to the node with this key, so that its operator can query it as a member."""
     return open_channel(address, identity.node_id, issue_leaf(identity, now))
+
+
+def own_blocking_channel(address: str, identity: Identity, now: float) -> grpc.Channel:
+    """The same for a thread beside an event loop, since gRPC serves only one loop at a time."""
+    return grpc.secure_channel(address, *_pinned(identity.node_id, issue_leaf(identity, now)))
 
 
 @dataclass(frozen=True, slots=True)

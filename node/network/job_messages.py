@@ -12,6 +12,8 @@ from shoal.proto.jobs_pb2 import (
     JobBytes,
     PushReply,
     PushRequest,
+    ReportsReply,
+    ReportsRequest,
     SitesReply,
     SitesRequest,
 )
@@ -20,13 +22,23 @@ from shoal.proto.jobs_pb2_grpc import JobsStub
 if TYPE_CHECKING:
     from shoal.proto.jobs_pb2_grpc import JobsAsyncStub
 
-__all__ = ["FileRequest", "JobBytes", "PushReply", "PushRequest", "SitesReply", "SitesRequest"]
+__all__ = [
+    "FileRequest",
+    "JobBytes",
+    "PushReply",
+    "PushRequest",
+    "ReportsReply",
+    "ReportsRequest",
+    "SitesReply",
+    "SitesRequest",
+]
 
-PUSH, SITES, FILE, CONNECT = (
-    f"/shoal.v1.Jobs/{name}" for name in ("Push", "Sites", "File", "Connect")
+PUSH, SITES, REPORTS, FILE, CONNECT = (
+    f"/shoal.v1.Jobs/{name}" for name in ("Push", "Sites", "Reports", "File", "Connect")
 )
 DATA_BYTES_MAX = 256 * 1024
 RECORDS_MAX = 64
+REPORTS_MAX = 4096
 _BYTES = Screen(JobBytes, JobBytes.FromString, bytes_max=DATA_BYTES_MAX + 128)
 REQUESTS: dict[str, Screen[Any]] = {
     PUSH: Screen(
@@ -36,6 +48,7 @@ REQUESTS: dict[str, Screen[Any]] = {
         counts={"PushRequest.records": RECORDS_MAX},
     ),
     SITES: Screen(SitesRequest, SitesRequest.FromString, bytes_max=16),
+    REPORTS: Screen(ReportsRequest, ReportsRequest.FromString, bytes_max=16),
     FILE: Screen(FileRequest, FileRequest.FromString, bytes_max=1024),
     CONNECT: _BYTES,
 }
@@ -46,6 +59,13 @@ _REPLIES: dict[str, Screen[Any]] = {
         SitesReply.FromString,
         bytes_max=1 << 20,
         counts={"SitesReply.sites": MEMBERS_MAX},
+        unknown_max=8,
+    ),
+    REPORTS: Screen(
+        ReportsReply,
+        ReportsReply.FromString,
+        bytes_max=1 << 20,
+        counts={"ReportsReply.reports": REPORTS_MAX},
         unknown_max=8,
     ),
     FILE: _BYTES,

@@ -12,10 +12,13 @@ from shoal.node.common.errors import PeerError, UnreachableError
 from shoal.node.network.authorization import Gate
 from shoal.node.network.job_messages import (
     DATA_BYTES_MAX,
+    REPORTS_MAX,
     FileRequest,
     JobBytes,
     PushReply,
     PushRequest,
+    ReportsReply,
+    ReportsRequest,
     SitesReply,
     SitesRequest,
     jobs_stub,
@@ -47,6 +50,23 @@ class MemberSite(NamedTuple):
     is_outdated: bool
 
 
+class Report(NamedTuple):
+    """The fields of JobReport."""
+
+    job: str
+    site: str
+    condition: str
+    is_overdue: bool = False
+    is_moving: bool = False
+    moved_s: int = 0
+    done: int = 0
+    total: int = 0
+    share: float = 0.0
+    turn: int = 0
+    repeat: int = 0
+    cause: str = ""
+
+
 class OutdatedError(UnreachableError):
     """The peer's version of Shoal has no jobs."""
 
@@ -59,6 +79,9 @@ class JobHost(Protocol):
 
     async def sites(self, caller: bytes) -> Sequence[MemberSite]:
         """Return the members."""
+
+    def reports(self, caller: bytes) -> Sequence[Report]:
+        """Return what the open jobs are doing."""
 
     def read_file(self, caller: bytes, job: str, name: str) -> AsyncGenerator[bytes, None]:
         """Yield a job's file in pieces."""
@@ -85,6 +108,14 @@ class JobsServicer(jobs_pb2_grpc.JobsServicer):
         reply = SitesReply()
         for each in (await self._host.sites(self._gate.caller(context).node_id))[:MEMBERS_MAX]:
             reply.sites.add(**each._asdict())
+        return reply
+
+    async def Reports(self, request: ReportsRequest, context: Any) -> ReportsReply:
+        """Report on the open jobs."""
+        sound(request)
+        reply = ReportsReply()
+        for each in self._host.reports(self._gate.caller(context).node_id)[:REPORTS_MAX]:
+            reply.reports.add(**each._asdict())
         return reply
 
     async def File(self, request: FileRequest, context: Any) -> AsyncIterator[JobBytes]:
@@ -150,6 +181,20 @@ def _as_unreachable() -> Iterator[None]:
         raise UnreachableError("the connection was closed") from None
 
 
+def _reports(reply: ReportsReply) -> list[Report]:
+    found = (Report(*(getattr(each, name) for name in Report._fields)) for each in reply.reports)
+    # The queue must be able to count on from any turn.
+    return [it for it in found if 0 <= it.share <= 1 and it.turn < 1 << 62 and it.repeat < 1 << 31]
+
+
+def own_reports(channel: grpc.Channel) -> list[Report] | None:
+    """Ask this node's own daemon for all reports, or return None if it does not answer; blocks."""
+    try:
+        return _reports(jobs_pb2_grpc.JobsStub(channel).Reports(ReportsRequest(), timeout=CALL_S))
+    except grpc.RpcError:
+        return None
+
+
 class JobClient:
     """Calls one node. Methods raise UnreachableError."""
 
@@ -170,6 +215,11 @@ class JobClient:
         with _as_unreachable():
             reply = sound(await self._stub.Sites(SitesRequest(), timeout=CALL_S))
         return [MemberSite(each.node_id, each.name, each.is_outdated) for each in reply.sites]
+
+    async def reports(self, timeout_s: float) -> list[Report]:
+        """Ask what the open jobs are doing there."""
+        with _as_unreachable():
+            return _reports(sound(await self._stub.Reports(ReportsRequest(), timeout=timeout_s)))
 
     async def file(self, job: str, name: str, take: Callable[[bytes], Awaitable[None]]) -> None:
         """Pass the pieces of a file to `take`, which may raise PeerError."""

@@ -30,7 +30,8 @@ PUBLIC = {
     "ExplainReply": "due_why proposer members",
     "Waited": "node_id liveness",
     "ListJobsReply": "jobs",
-    "Job": "id name kind dataset proposer state decision sites",
+    "Job": "id name kind dataset proposer state decision sites waiting_for",
+    "AwaitedSite": "node_id name condition",
     "JobSite": "node_id name decision outcome root",
 }
 _NOT_NUMBERS = (

@@ -234,6 +234,7 @@ JOB_DISCLOSURES = (
     "this site's decision with its reason, its policy.min_members and its limits for analyses",
     "which sites of an analysis this site counts as one",
     "the size of its dataset, if the job trains a model with no privacy mode",
+    "how far the job is here, and the kind of any stall, such as a full disk, but no error text",
     "whether the job finished here, and the hash of its result",
 )
 

@@ -43,6 +43,8 @@ from shoal.node.settings.toml_file import line_of, merge, nested, read_toml, tom
 from shoal.training.settings import TrainingOptions
 
 OFF = "off"
+# A job's process listens for the other sites and for `shoal status`, and its node is its proxy.
+PORTS_PER_JOB = 3
 CONFIG_NAME = "node.toml"
 # A backup of the settings from the last start.
 KEPT_NAME = "node.toml.last"
@@ -70,6 +72,21 @@ def _checked_peer(text: str) -> str:
 def _checked_proxy(url: str) -> str:
     Proxy.parse(url)
     return url
+
+
+def port_range(text: str) -> range:
+    """Parse node.job_ports; raises ValueError."""
+    first, _, last = text.partition("-")
+    ports = range(int(first), int(last) + 1) if first.isdecimal() and last.isdecimal() else range(0)
+    if len(ports) < PORTS_PER_JOB or ports[0] < 1 or ports[-1] >= 1 << 16:
+        raise ValueError(f'expected at least {PORTS_PER_JOB} ports, such as "7900-7919"')
+    return ports
+
+
+def _checked_ports(text: str) -> str:
+    if text:
+        port_range(text)
+    return text
 
 
 def _comma_separated(value: object) -> object:
@@ -112,6 +129,8 @@ class NodeSettings(_Section):
     """loopback host:port for `shoal status` (unencrypted), or "off"; default: listen port + 200"""
     metrics: Address | Literal["", "off"] = ""
     """host:port for Prometheus (unencrypted), or "off"; default: loopback, listen port + 300"""
+    job_ports: Annotated[str, AfterValidator(_checked_ports)] = ""
+    """loopback ports for jobs as FIRST-LAST, three per running model; default: any free ones"""
     peers: Annotated[list[PeerAddress], NoDecode, BeforeValidator(_comma_separated)] = []
     """ID@host:port of the members to connect to first"""
     contacts: Annotated[list[PeerAddress], NoDecode, BeforeValidator(_comma_separated)] = []

@@ -15,6 +15,7 @@ from shoal.node.telemetry.validation_text import describe_metrics, metric_title
 ENDED_SHOWN = 100
 # One for each colour of the page.
 CURVES_MAX = 6
+NOTE_MAX = 2000
 
 Facts = Mapping[str, Any]
 # Validation losses, each after the tokens or examples that all sites had trained on.
@@ -49,8 +50,9 @@ def _validation(job: Facts) -> Facts:
 
 
 def note_of(job: Facts) -> str:
-    """Return what a job waits for, why it has ended, or else its result."""
-    return clean(job["detail"] or describe_metrics(final_metrics(job)), TEXT_MAX)
+    """Return a job's result, and its progress, what it waits for or why it has ended."""
+    parts = describe_metrics(final_metrics(job)), job["detail"]
+    return clean("; ".join(filter(None, parts)), NOTE_MAX)
 
 
 def charted(jobs: Sequence[Facts]) -> list[Facts]:

@@ -91,11 +91,15 @@ def _as_array(path: Path, name: str, tensor: dict[str, Any]) -> NDArray[Any]:
     return values.reshape(tensor["shape"])
 
 
+def round_by_round(directory: Path, command: Sequence[str]) -> list[str]:
+    """Return the arguments of the process that runs a command once per round."""
+    return [sys.executable, "-m", "shoal.training.client.command", str(directory), *command]
+
+
 @contextmanager
 def running_command(directory: Path, command: Sequence[str]) -> Iterator["subprocess.Popen[bytes]"]:
     """Run the command alongside a node until the `with` block ends."""
-    argv = [sys.executable, "-m", "shoal.training.client.command", str(directory), *command]
-    program = subprocess.Popen(argv)
+    program = subprocess.Popen(round_by_round(directory, command))
     try:
         yield program
     finally:

@@ -4,7 +4,7 @@ import { EDGE, exact, legendEntry, range, tickMarks, ticks } from "./chart.js";
 import { byId, count, html, keyed, loss, rows, say, set, svg } from "./dom.js";
 
 const HEIGHT = 220;
-const TONES = { proposed: "unknown", queued: "unknown", running: "alive", finished: "ended", stopped: "suspect", failed: "dead" };
+const TONES = { proposed: "unknown", queued: "unknown", running: "alive", waiting: "suspect", finished: "ended", stopped: "suspect", failed: "dead" };
 let view = { jobs: [], comparisons: [] };
 
 addEventListener("resize", () => drawJobs());

@@ -98,7 +98,7 @@ function drawJobGlance(mesh) {
   const asked = countJobs((job) => job.awaits_decision);
   const jobTiles = [
     ["Awaiting your decision", asked, `of ${inState("proposed")} proposed`, asked && "warn"],
-    ["Jobs running", inState("running"), `${inState("queued")} queued`],
+    ["Jobs running", inState("running"), `${inState("waiting") ? `${inState("waiting")} waiting, ` : ""}${inState("queued")} queued`],
   ];
   drawTiles(byId("tiles"), [...(knowsJobs ? jobTiles : []), aliveTile(mesh)]);
   byId("no-jobs").hidden = !byId("jobs").hidden;

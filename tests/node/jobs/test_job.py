@@ -8,7 +8,7 @@ from shoal.node.common.errors import PeerError
 from shoal.node.jobs.analysis_run import plan_of
 from shoal.node.jobs.job import INCOMPLETE, REPEATS_MAX, Job
 from shoal.node.jobs.records import Accept, Decline, End, Start, Stop, parse_record
-from shoal.node.jobs.scheduling import blocker
+from shoal.node.jobs.scheduling import blockers, last_turn
 from tests.node.jobs import made_up
 from tests.node.jobs.made_up import IDS, accepted, after, proposal, record, started
 
@@ -117,9 +117,17 @@ def test_a_job_waits_for_earlier_ones_of_its_class_at_any_of_its_sites():
     second = started(1, 2, name="second", is_large=True, order=10)
     small = [started(1, 2, name=f"small{n}", order=20 + 10 * n) for n in range(5)]
     jobs = [*small, second, first]
-    assert [blocker(each, jobs, IDS, ()) for each in jobs] == [None] * 4 + [small[0], first, None]
-    assert blocker(second, jobs, [IDS[2]], ()) is None
-    assert blocker(second, [after(first, 1, End(outcome="finished"))], IDS, ()) is None
+    assert [blockers(it, jobs, IDS, ()) for it in jobs] == [[]] * 4 + [small[:4], [first], []]
+    assert not blockers(second, jobs, [IDS[2]], ())
+    assert not blockers(second, [after(first, 1, End(outcome="finished"))], IDS, ())
+
+
+def test_a_stalled_job_moves_behind_those_that_wait_but_not_behind_later_ones():
+    first, second, third = (started(0, 1, is_large=True, order=n) for n in (1, 10, 20))
+    turns = {first.id: last_turn([first, second], {})}
+    assert blockers(third, [first, second, third], IDS, (), turns) == [second, first]
+    turns[second.id] = last_turn([first, second], turns)
+    assert blockers(third, [first, second, third], IDS, (), turns) == [first, second]
 
 
 def test_the_sites_of_an_analysis_are_ordered_by_name_and_not_by_key(monkeypatch):

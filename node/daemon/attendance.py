@@ -1,0 +1,41 @@
+"""In the mesh of a job, keeps which sites have dropped out and when, for its result."""
+
+from contextlib import suppress
+
+from shoal.node.common.signals import Watch
+from shoal.node.daemon.status import NodeState
+from shoal.node.jobs.site import Attendance, keep_attendance, read_attendance
+
+SETTLE_S = 1.0
+
+
+def attendance(state: NodeState) -> Attendance:
+    """Return each site's last checkpoint, and the sites whose updates have stopped."""
+    genesis, kept = state.genesis, read_attendance(state.settings.node.directory)
+    members = {each.hex() for each in state.member.replica.ledger.members}
+    seen = {
+        each.node_id.hex(): state.last_updates.get(each.node_id, 0)
+        for each in genesis.initial_members
+    }
+    last = {site: max(height, kept.last.get(site, 0)) for site, height in seen.items()}
+    # Only a clear exact round has an update of every site that takes part.
+    missed = {*last} if genesis.recipe.is_exact and not genesis.is_secure else last.keys() - members
+    missed |= {*kept.dropouts, *(each.hex() for each in state.facts.skipped)}
+    return Attendance(last, [it for it in last if it in missed and last[it] < max(last.values())])
+
+
+async def record_attendance(state: NodeState) -> None:
+    """Keep the file up to date until cancelled, and update it once more then."""
+    watch = Watch(state.checkpoint_written)
+    try:
+        while True:
+            await watch.wait(settle_s=SETTLE_S)
+            _update(state)
+    finally:
+        _update(state)
+
+
+def _update(state: NodeState) -> None:
+    # A full disk stops the node elsewhere.
+    with suppress(OSError):
+        keep_attendance(state.settings.node.directory, attendance(state))

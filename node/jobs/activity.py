@@ -1,0 +1,150 @@
+"""What a job is doing at one site, and whether that is taking too long. No I/O.
+
+A site tells the others only a `Condition` and numbers. The cause, which may quote its data or its
+paths, stays with its operator.
+"""
+
+from collections import deque
+from enum import StrEnum
+from typing import NamedTuple
+
+from shoal.node.network.job_service import Report
+from shoal.node.telemetry.status_client import StatusReply
+from shoal.node.telemetry.validation_text import SCORING
+
+# Work is overdue after this long, or after SLOWER times the longest of the site's recent steps.
+PATIENCE_S, SLOWER, STEPS_KEPT = 15.0, 3, 8
+# The end of a run includes waits for the other sites' scores (daemon/until_done.py).
+ENDING_S = 90.0
+# A checkpoint or a step shows for this long that the job advances.
+MOVING_S = 10.0
+# After an error, another attempt counts as a recovery only with a step, or after this long.
+RETRY_S = 30.0
+
+
+class Condition(StrEnum):
+    """A job at one site."""
+
+    QUEUED = "queued"
+    DOWNLOADING = "downloading"
+    STARTING = "starting"
+    WORKING = "working"
+    # It has done its part, and waits for other sites.
+    IDLE = "idle"
+    SCORING = "scoring"
+    ENDING = "ending"
+    FINISHED = "finished"
+    NO_PROGRAM = "no-program"
+    WITHHELD = "withheld"
+    RESTARTING = "restarting"
+    UNRESPONSIVE = "unresponsive"
+    DISK = "disk"
+    ERROR = "error"
+    REMOVED = "removed"
+    # These two are what a node concludes about another.
+    OFFLINE = "offline"
+    DEPARTED = "departed"
+
+
+# The conditions that end by themselves.
+BUSY = frozenset(
+    {
+        Condition.DOWNLOADING,
+        Condition.STARTING,
+        Condition.WORKING,
+        Condition.SCORING,
+        Condition.ENDING,
+    }
+)
+_SETBACKS = {Condition.RESTARTING, Condition.DISK, Condition.ERROR}
+
+
+class Position(NamedTuple):
+    """How far a job is. `done` counts rounds if `total` is known, and else checkpoints or sums."""
+
+    done: int = 0
+    total: int = 0
+    # The completed share of the run, or 0 if it has no end.
+    share: float = 0.0
+    # This site's own rounds and steps.
+    own: tuple[int, int] = (0, 0)
+
+
+class Activity:
+    """One job at this site over time. Times are in seconds since 1970."""
+
+    def __init__(self, moved_s: float) -> None:
+        self.condition, self.cause = Condition.QUEUED, ""
+        self._position: Position | None = None
+        self._moved_s, self._began_s, self._failed_s = moved_s, 0.0, 0.0
+        self._steps_s = deque[float](maxlen=STEPS_KEPT)
+
+    def update(
+        self, now: float, condition: Condition, cause: str = "", position: Position | None = None
+    ) -> None:
+        """Record an observation."""
+        before = self._position or position
+        self._position = position or before
+        has_stepped = before and position and position.own != before.own
+        if self._position != before:
+            self._moved_s = now
+        if condition in _SETBACKS:
+            self._failed_s = now
+        is_retry = self.condition in _SETBACKS and now - self._failed_s < RETRY_S
+        if is_retry and condition in BUSY and not has_stepped:
+            return
+        if has_stepped and self.condition is Condition.WORKING:
+            self._steps_s.append(now - self._began_s)
+        if has_stepped or condition is not self.condition:
+            self._began_s = now
+        self.condition, self.cause = condition, cause
+
+    def report(self, now: float, job: str, site: str) -> Report:
+        """Return what this site says about the job."""
+        done, total, share, _ = self._position or Position()
+        least_s = ENDING_S if self.condition is Condition.ENDING else PATIENCE_S
+        patience_s = max(least_s, SLOWER * max(self._steps_s, default=0))
+        return Report(
+            job,
+            site,
+            self.condition,
+            is_overdue=self.condition in BUSY and now - self._began_s > patience_s,
+            is_moving=now - self._moved_s < MOVING_S,
+            moved_s=int(self._moved_s),
+            done=done,
+            total=total,
+            share=share,
+            cause=self.cause,
+        )
+
+
+def position_of(status: StatusReply) -> Position:
+    """Return how far the process of a job has come."""
+    training, run = status.training, status.run
+    own, share = (training.round, training.round_steps), run.tokens / max(1, run.length)
+    if (total := status.mesh_parameters.rounds) and training.mesh_rounds:
+        return Position(training.mesh_rounds, total, min(1.0, training.mesh_rounds / total), own)
+    return Position(max((each.height for each in status.checkpoints), default=0), 0, share, own)
+
+
+def condition_of(status: StatusReply, *, has_command: bool) -> tuple[Condition, str]:
+    """Return what the process of a job is doing, and why. `has_command`: it starts the program."""
+    training = status.training
+    if status.run.done or status.privacy.done:
+        return Condition.SCORING if status.validation.stage == SCORING else Condition.ENDING, ""
+    match training.state:
+        case "starting" | "waiting for membership":
+            return Condition.STARTING, ""
+        case "waiting for your program" if not has_command:
+            return Condition.NO_PROGRAM, ""
+        case "training" | "waiting for your program" if training.waiting_for:
+            return Condition.IDLE, f"this site is waiting for {training.waiting_for}"
+        case "waiting for your program" if training.steps:
+            return Condition.NO_PROGRAM, "the program has ended"
+        case "waiting for your program":
+            return Condition.STARTING, "the program has not called shoal.join_training yet"
+        case "training":
+            return Condition.WORKING, ""
+        case "finished" | "disabled":
+            return Condition.IDLE, ""
+    return Condition.WITHHELD, training.state
