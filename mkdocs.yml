@@ -79,6 +79,7 @@ nav:
       - Train language models: models.md
       - Train other tasks: tasks.md
       - Analyse tables: statistics.md
+      - Agree on a data dictionary: dictionary.md
       - Read and change the recipe: recipe.md
       - Choose a strategy: strategies.md
       - Deal with a harmful member: harm.md

@@ -87,6 +87,11 @@ def values_of(array: Any, dtype: Any) -> Any:
     ]
 
 
+def bytes_of(texts: Any) -> Any:
+    """Return a view of all characters in an Arrow array of strings."""
+    return np.frombuffer(texts.buffers()[2] or b"", np.uint8)
+
+
 def mask_of(array: Any) -> Mask:
     """Convert an Arrow array of booleans without nulls."""
     return np.array(values_of(array.cast(pa.uint8()), np.bool_))
@@ -94,10 +99,8 @@ def mask_of(array: Any) -> Mask:
 
 def floats_of(array: Any) -> Floats:
     """Convert an Arrow array of numbers or their texts, with NaN for null; raises ArrowInvalid."""
-    floats = np.array(values_of(array.cast(pa.float64()), np.float64))
-    if array.null_count:
-        floats[mask_of(array.is_null())] = np.nan
-    return floats
+    floats: Floats = values_of(array.cast(pa.float64()), np.float64)
+    return np.where(mask_of(array.is_null()), np.nan, floats) if array.null_count else floats
 
 
 def single_precision(numbers: Floats) -> Floats:
@@ -119,7 +122,7 @@ def joined(column: Any) -> Any:
     """Return the chunks of an Arrow column as one array."""
     if column.num_chunks == 1:
         return column.chunk(0)
-    if pa.types.is_string(column.type):
+    if pa.types.is_string(column.type) and column.nbytes >= 2**31:
         column = column.cast(pa.large_string())
     return pa.concat_arrays(column.chunks) if column.num_chunks else pa.nulls(0)
 

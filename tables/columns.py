@@ -12,9 +12,11 @@ import numpy as np
 
 from shoal.tables.cells import Cells
 from shoal.tables.dictionary import Kind
+from shoal.tables.identifiers import plain_identifiers
 from shoal.tables.quantities import split_numbers
 from shoal.tables.rule import Rule
 from shoal.tables.spelling import (
+    ABSENT,
     DASHES,
     MAYBE_MISSING,
     MISSING,
@@ -28,7 +30,6 @@ from shoal.tables.spelling import (
 )
 from shoal.tables.table import Column, Floats, Integers, Mask
 
-ABSENT = MISSING | MAYBE_MISSING
 _BOOLEANS = {"false": 0.0, "true": 1.0}
 _LIKE_DATE = re.compile(
     r"(?:\d{4}([-/.])\d\d?\1\d\d?|\d\d?([-/.])\d\d?\2\d\d(?:\d\d)?"
@@ -71,6 +72,9 @@ def read_column(parts: Sequence[Cells], rule: Rule) -> Column:
         return _undeclared(parts, rule)
     if rule.entry.kind is Kind.NUMBER:
         return _quantities(*_split(parts, rule), rule)
+    is_plain = len(parts) == 1 and not (rule.missing or rule.own.codes)
+    if rule.entry.kind is Kind.IDENTIFIER and is_plain and (found := plain_identifiers(parts[0])):
+        return found
     words = _words(parts, rule)
     if rule.entry.kind is Kind.YES_NO:
         return _yes_or_no(words)
@@ -163,6 +167,8 @@ def _word(text: str, label: str, rule: Rule) -> str:
 
 
 def _joined(parts: Sequence[tuple[list[str], Integers]], rule: Rule) -> _Words:
+    if len(parts) == 1:
+        return _Words(*parts[0], rule)
     starts = accumulate((len(texts) for texts, _ in parts), initial=0)
     places = [each + start for (_, each), start in zip(parts, starts, strict=False)]
     return _Words([*chain(*(texts for texts, _ in parts))], np.concatenate(places), rule)

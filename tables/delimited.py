@@ -38,14 +38,19 @@ from shoal.tables.spelling import is_number, read_number, shown_marks, tidy
 from shoal.tables.table import Integers, Mask
 from shoal.tables.text_encoding import HEAD_BYTES, is_text, text_of_file
 
+# Fresh memory costs more than parsing, so temporary copies are made of this much at a time.
+_BLOCK = 1 << 20
 _QUOTED = re.compile(r'"[^"]*"')
 _UNQUOTED_BY_R = re.compile(r"NA|NaN|TRUE|FALSE|-?Inf|(?<=\d)e")
 
 
 def delimited_parts(path: Path, reading: Reading) -> list[Part]:
     """Return the table in a text file; raises TableError or InputError."""
+    buffer = io.BytesIO()
     with text_of_file(path, reading.mapping.encoding or None) as text:
-        content = text.read().encode()
+        while block := text.read(_BLOCK):
+            buffer.write(block.encode())
+    content = buffer.getvalue()
     return [_Text(str(path), content, reading).part()] if content and not content.isspace() else []
 
 
@@ -151,7 +156,7 @@ class _Text:
         wanted = [names[each] for each in dict.fromkeys(places)] or names[:1]
         table = pyarrow.csv.read_csv(
             pa.BufferReader(pa.py_buffer(body)),
-            pyarrow.csv.ReadOptions(column_names=names, use_threads=False, block_size=1 << 30),
+            pyarrow.csv.ReadOptions(column_names=names, use_threads=False, block_size=_BLOCK),
             pyarrow.csv.ParseOptions(
                 delimiter=separator, newlines_in_values=True, ignore_empty_lines=False
             ),
@@ -164,22 +169,20 @@ class _Text:
                 quoted_strings_can_be_null=not self.is_from_r,
             ),
         )
-        ends = np.flatnonzero(body == ord("\n"))
-        if body[-1] != ord("\n"):
-            ends = np.append(ends, len(body))
+        ends = _line_ends(body)
         if len(ends) != table.num_rows:
             return None
-        starts = np.append(0, ends[:-1] + 1)
-        keep = _has_content(body, starts, ends, separator)
+        keep = _has_content(body, ends, separator)
         filled = np.flatnonzero(keep)
-        last = [body[starts[at] : ends[at]].tobytes().decode() for at in filled[-TAIL_ROWS:]]
+        last = [_line(body, ends, at).tobytes().decode() for at in filled[-TAIL_ROWS:]]
         tail = [[*map(tidy, row)] for row in sampled_rows(last, separator)]
         head = [*filter(any, rows[start:])]
-        keep[filled] = kept_rows(self.name, filled + above + 1, head, tail, self.reading)
-        columns = (table[names[each]] for each in places)
-        return np.flatnonzero(keep) + above + 1, [
-            Cells(joined(each), mark=self.mark).take(keep) for each in columns
-        ]
+        lines = filled + (above + 1)
+        is_data = kept_rows(self.name, lines, head, tail, self.reading)
+        if not is_data.all():
+            keep[filled], lines = is_data, lines[is_data]
+        columns = (joined(table[names[each]]) for each in places)
+        return lines, [Cells(each, mark=self.mark).take(keep) for each in columns]
 
     def read_irregular(self, places: Sequence[int]) -> tuple[Integers, list[Cells]]:
         text = self.content.decode()
@@ -199,13 +202,24 @@ class _Text:
         return grid_part(self.name, rows, lines, self.reading, self.mark).read(places)
 
 
-def _has_content(body: Any, starts: Integers, ends: Integers, separator: str) -> Mask:
+def _line_ends(body: Any) -> Integers:
+    starts = range(0, len(body), _BLOCK)
+    ends = [np.flatnonzero(body[at : at + _BLOCK] == ord("\n")) + at for at in starts]
+    return np.concatenate([*ends, np.full(int(body[-1] != ord("\n")), len(body))])
+
+
+def _line(body: Any, ends: Integers, at: int) -> Any:
+    return body[ends[at - 1] + 1 if at else 0 : ends[at]]
+
+
+def _has_content(body: Any, ends: Integers, separator: str) -> Mask:
     """Return which lines have more than separators, spaces and quotes."""
     is_content = np.ones(256, np.bool_)
     is_content[[*f'{separator}\n\t "'.encode()]] = False
-    keep: Mask = is_content[body[starts]] | is_content[body[np.maximum(ends - 1, starts)]]
+    # Most lines show it by their first character.
+    keep: Mask = is_content[np.append(body[0], body[1:][ends[:-1]])]
     if np.count_nonzero(~keep) > SAMPLE_ROWS:
-        return np.asarray(np.logical_or.reduceat(is_content[body], starts))
-    for at in np.flatnonzero(~keep):
-        keep[at] = is_content[body[starts[at] : ends[at]]].any()
+        return np.asarray(np.logical_or.reduceat(is_content[body], np.append(0, ends[:-1] + 1)))
+    for at in np.flatnonzero(~keep).tolist():
+        keep[at] = is_content[_line(body, ends, at)].any()
     return keep

@@ -17,12 +17,13 @@ import numpy as np
 
 from shoal.tables.cells import Cells
 from shoal.tables.check import LISTED_MAX, count_texts
-from shoal.tables.columns import ABSENT, is_like_date, read_column
+from shoal.tables.columns import is_like_date, read_column
 from shoal.tables.dictionary import Entry, Kind, checked_text, plain_dictionary, toml_line
 from shoal.tables.errors import InputError, TableError
 from shoal.tables.read import explained_to_others, read_cells
 from shoal.tables.rule import Rule
 from shoal.tables.spelling import (
+    ABSENT,
     MISSING,
     is_number,
     name_key,

@@ -12,7 +12,7 @@ import numpy as np
 from shoal.tables.cells import Cells, Part, cells_of_objects, text_of
 from shoal.tables.errors import TableError
 from shoal.tables.mapping import SiteMapping
-from shoal.tables.spelling import TOTALS, is_number, name_key, read_date, read_number
+from shoal.tables.spelling import ABSENT, TOTALS, is_number, name_key, read_date, read_number
 from shoal.tables.table import Integers, Mask
 
 # The header is among the first HEAD_ROWS rows. The layout is judged by the first SAMPLE_ROWS.
@@ -21,6 +21,7 @@ HEAD_ROWS, SAMPLE_ROWS = 50, 1000
 TAIL_ROWS = 20
 # Fewer numbers than this may add up to another by chance.
 _TERMS_MIN = 5
+_IF_DATA = "add `skip_last = 0` to declare that all rows are data"
 Texts = Sequence[str]
 
 
@@ -106,7 +107,7 @@ def kept_rows(
     if mapping.skip_last != 0:
         first = len(lines) - len(tail)
         sample = {**dict(enumerate(head)), **dict(enumerate(tail, first))}
-        _refuse_footer(
+        _refuse_remarks(
             name, {int(lines[at]): row for at, row in sample.items() if keep[at]}, reading
         )
     return keep
@@ -163,8 +164,8 @@ def _recurs(rows: Sequence[Texts], place: int) -> bool:
     return sum(cell == other for cell, other in pairs if cell) > 1
 
 
-def _refuse_footer(name: str, sample: dict[int, Texts], reading: Reading) -> None:
-    """Raise TableError if the last row looks like totals or a note."""
+def _refuse_remarks(name: str, sample: dict[int, Texts], reading: Reading) -> None:
+    """Raise TableError if a row looks like totals, a note or a second header."""
     if len(sample) < 2:
         return
     *others, last = sample.values()
@@ -176,6 +177,11 @@ def _refuse_footer(name: str, sample: dict[int, Texts], reading: Reading) -> Non
         )
         raise fault_in(name, "the last row looks like totals or a note", detail, advice)
     _refuse_subtotals(name, sample)
+    first, *others = sample.values()
+    if _is_second_header(first, others):
+        detail = f': "{", ".join(filter(None, first)):.80}" on line {min(sample)}'
+        advice = "list its line under `skip_lines` in the site's mapping, or " + _IF_DATA
+        raise fault_in(name, "the first row looks like units or labels", detail, advice)
 
 
 def _refuse_subtotals(name: str, sample: dict[int, Texts]) -> None:
@@ -186,10 +192,7 @@ def _refuse_subtotals(name: str, sample: dict[int, Texts]) -> None:
         if labels.isdisjoint(row):
             group.append(row)
         elif _is_sum(row, group):
-            advice = (
-                "list such lines under `skip_lines` in the site's mapping, or add "
-                "`skip_last = 0` if they are data"
-            )
+            advice = "list such lines under `skip_lines` in the site's mapping, or " + _IF_DATA
             raise fault_in(name, "a row looks like a subtotal", f": line {line}", advice)
         else:
             group = []
@@ -204,7 +207,17 @@ def _is_footer(last: Texts, others: Sequence[Texts]) -> bool:
     new = [cell for at, cell in words.items() if cell not in _column(others, at)]
     is_wide = 2 * sum(filled(row) > 1 for row in others) > len(others)
     is_note = is_wide and filled(last) == 1 and any(" " in each for each in new)
+    is_note |= is_wide and filled(last) == 1 and _is_second_header(last, others)
     return is_note or any(map(_is_label, new)) or (len(words) < 2 and _is_sum(last, others))
+
+
+def _is_second_header(row: Texts, others: Sequence[Texts]) -> bool:
+    """Whether a row has only words that no other has, and one of them stands among numbers."""
+    columns = {at: _column(others, at) for at, cell in enumerate(row) if cell not in ABSENT}
+    if any(is_number(row[at]) or row[at] in column for at, column in columns.items()):
+        return False
+    present = ({*column} - ABSENT for column in columns.values())
+    return any(len(each) >= _TERMS_MIN and all(map(is_number, each)) for each in present)
 
 
 def _is_label(cell: str) -> bool:

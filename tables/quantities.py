@@ -8,7 +8,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from shoal.tables.cells import Cells, floats_of, mask_of, text_array
+from shoal.tables.cells import Cells, bytes_of, floats_of, mask_of, text_array
 from shoal.tables.rule import Rule
 from shoal.tables.spelling import (
     MISSING,
@@ -55,7 +55,7 @@ def _plain_numbers(cells: Cells, rule: Rule) -> Floats | None:
     marks = {stated} if stated else shown_marks(styles)
     if Style.TEXT in styles or len(marks) > 1:
         return None
-    content = np.frombuffer(texts.buffers()[2] or b"", np.uint8)
+    content = bytes_of(texts)
     if marks != {"."} and (content == ord(".")).any():
         return None
     if marks == {","}:

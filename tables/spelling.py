@@ -15,12 +15,15 @@ MISSING = frozenset(
 )
 # These are missing among numbers, but may be North America, sodium, a genotype or a grade.
 MAYBE_MISSING = DASHES | {"NA", "na", "Na", "N/a", "N.A.", "NAN", "null", "Null"}
+ABSENT = MISSING | MAYBE_MISSING
 _TRUTH = {
     **dict.fromkeys(("yes", "y", "true", "t", "ja", "j", "wahr", "oui", "vrai", "sí", "si"), 1.0),
     **dict.fromkeys(("sì", "sim", "tak", "да", "是", "はい"), 1.0),
     **dict.fromkeys(("no", "n", "false", "f", "nein", "falsch", "non", "faux", "nee", "nej"), 0.0),
     **dict.fromkeys(("não", "nie", "нет", "否", "いいえ"), 0.0),
 }
+# Exports of fixed width pad with NUL, and copied text has invisible marks.
+_PADDING = " \t\n\r\v\f\0\ufeff\u200b\u200e\u200f"
 _PLAIN = re.compile(r"[-+]?(?:\d+(?:([.,])\d*)?|([.,])\d+)(?:[eE][-+]?\d+)?")
 _GROUPED = re.compile(r"[-+]?[1-9]\d{0,2}([.,' ’])\d{3}(?:\1\d{3})*(?:(?!\1)([.,])\d+)?")  # noqa: RUF001
 _WHOLE = re.compile(r"(-?(?:0|[1-9]\d*))[.,]0+")
@@ -52,8 +55,8 @@ UNSURE = {".": Style.UNSURE_POINT, ",": Style.UNSURE_COMMA}
 def tidy(text: str) -> str:
     """Return a text without surrounding spaces, with one encoding of accents and of spaces."""
     if text.isascii():
-        return text.strip()
-    text = text.replace("\N{NO-BREAK SPACE}", " ").strip().strip("\ufeff\u200b\u200e\u200f")
+        return text.strip(_PADDING)
+    text = text.replace("\N{NO-BREAK SPACE}", " ").strip().strip(_PADDING)
     return unicodedata.normalize("NFC", text)
 
 

@@ -66,6 +66,7 @@ UNTYPED = {
     "and tests/training/client/test_join_training.py have some",
     "docs/tasks.md": "needs a pretrained encoder; tests/training/tasks types these commands",
     "docs/statistics.md": "needs tables at several sites; tests/integration/test_jobs.py has some",
+    "docs/dictionary.md": "needs an export; tests/tables/test_commands.py types these commands",
     "docs/consortium.md": "has a mesh of its own; tests/docs/test_consortium.py types it",
     "docs/follow.md": "tests/integration/test_privacy.py types these commands",
 }

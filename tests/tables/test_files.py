@@ -127,6 +127,13 @@ def test_a_footer_is_neither_pooled_nor_dropped_unasked(tmp_path, last):
         assert len(table) == rows and len(table.notes) == 9 - rows
 
 
+def test_a_row_of_units_is_not_a_patient(tmp_path):
+    text = BODY.replace("\n", "\n,(years),\n", 1)
+    with pytest.raises(TableError, match="units or labels"):
+        read_table(source_of(tmp_path, text), ["died"])
+    assert len(read_table(source_of(tmp_path, text, "skip_lines = [2]"), ["age"])) == 8
+
+
 def test_subtotals_are_refused_and_the_category_total_is_data(tmp_path):
     with pytest.raises(TableError, match="skip_lines"):
         read_table(source_of(tmp_path, f"{BODY}Subtotal,348,4\nA,50,1\n"), ["died"])
@@ -283,3 +290,10 @@ def test_reading_imports_no_large_library(tmp_path):
         "assert not {'torch', 'pandas', 'scipy'} & {*sys.modules}"
     )
     subprocess.run([sys.executable, "-c", code, source, typed], check=True)
+
+
+@pytest.mark.parametrize("ids", [[7, None, 3, 7], ["7", "NA", "3", "7"], ["7", None, "3", " 7"]])
+def test_identifiers_are_numbered(tmp_path, ids):
+    parquet.write_table(pa.table({"id": ids}), tmp_path / "a.parquet")
+    column = read_table(f"{tmp_path / 'a.parquet'}?record=id", ["id"]).columns["id"]
+    assert shown(column) == ["7", None, "3", "7"] and sorted(column.categories) == ["3", "7"]
