@@ -162,7 +162,7 @@ def _described(facts: Mapping[str, Any]) -> Iterator[str]:
         yield f"{name:{width}}  {each['type']:10}  {'; '.join(parts)}"
     if facts["unused_columns"]:
         yield f"not read: {', '.join(facts['unused_columns'])}"
-    yield from facts["skipped"]
+    yield from facts["notes"]
     yield from (f"fault: {each}" for each in facts["faults"].values())
 
 

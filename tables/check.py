@@ -11,6 +11,7 @@ from shoal.tables.cells import Cells
 from shoal.tables.columns import read_column
 from shoal.tables.dictionary import Entry, Kind
 from shoal.tables.errors import TableError
+from shoal.tables.files import mapping_of
 from shoal.tables.read import explained_to_others, read_cells
 from shoal.tables.rule import Rule
 from shoal.tables.spelling import name_key
@@ -43,13 +44,16 @@ def check_table(source: str, dictionary: Mapping[str, Entry]) -> dict[str, Any]:
             **_values(column, rule),
         }
     used = {name_key(rule.own.column) for rule in stored.rules.values()}
+    read = {*map(name_key, (*stored.rules, *stored.faults))}
+    idle = [name for name in mapping_of(source).columns if name_key(name) not in read]
+    stored.notes += (f'the mapping of "{name}" is unused: no such variable' for name in idle)
     return {
         "rows": len(stored.lines),
         "complete_rows": int(is_complete.sum()),
         "variables": variables,
         "faults": faults,
         "unused_columns": [each for each in stored.header if each and name_key(each) not in used],
-        "skipped": stored.notes,
+        "notes": stored.notes,
     }
 
 

@@ -75,6 +75,10 @@ def _table(value: Any, what: str) -> Mapping[str, Any]:
 def _columns(value: Any, what: str) -> dict[str, ColumnMapping]:
     columns = {}
     for name, each in _table(value, what).items():
+        if name in {setting.name for setting in fields(SiteMapping)} and not isinstance(each, dict):
+            raise InputError(
+                f"move {name} above [columns]; for a variable, write {name} = {{ column = ... }}"
+            )
         try:
             settings = _checked({"column": each} if isinstance(each, str) else each, ColumnMapping)
         except InputError as error:

@@ -69,3 +69,5 @@ def test_a_mapping_is_drafted_onto_an_agreed_dictionary(shoal):
     )
     code, output = shoal(*CHECK)
     assert code == 0 and "f (30), m (30)" in output and 'from "died"' in output
+    Path("mapping.toml").write_text('[columns]\nsxe = "sex"')
+    assert 'the mapping of "sxe" is unused' in shoal(*CHECK)[1]

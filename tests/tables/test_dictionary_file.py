@@ -69,6 +69,7 @@ def test_an_invalid_dictionary_is_refused(plain, message):
         ('encoding = "none"', "unknown encoding"),
         ("[columns]\nage = { factor = 0 }", '"age" under .columns.: factor'),
         ("[columns]\nage = { codes = { 1.5 = 2 } }", 'the meaning of "1"'),
+        ('[columns]\ndecimal = ","', "move decimal above"),
         ("[columns", "not valid TOML"),
     ],
 )
