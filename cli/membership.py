@@ -198,8 +198,8 @@ def replace(directory: Directory, member: MemberArgument, as_json: AsJson = Fals
     """Replace a member that is permanently lost.
 
     Use this after a disk failure, for example. The command votes to expel the member and to promote
-    another one in its place. If no other member is available, it prints an invitation and waits for
-    a new node to join. A quorum of the validators must run the same command.
+    another one in its place. If no other member is available, it prints an invitation, waits for a
+    new node, and votes to admit it. A quorum of the validators must run the same command.
 
     Example: shoal replace runs/mesh/node0 7c1e
     """

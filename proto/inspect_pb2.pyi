@@ -1388,20 +1388,24 @@ class Applicant(_message.Message):
     NODE_ID_FIELD_NUMBER: _builtins.int
     ADDRESS_FIELD_NUMBER: _builtins.int
     INVITER_FIELD_NUMBER: _builtins.int
+    MAY_VOTE_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     address: _builtins.str
     inviter: _builtins.str
     """hex id"""
+    may_vote: _builtins.bool
+    """it is invited, and willing, to become a validator"""
     def __init__(
         self,
         *,
         node_id: _builtins.str = ...,
         address: _builtins.str = ...,
         inviter: _builtins.str = ...,
+        may_vote: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "inviter", b"inviter", "node_id", b"node_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "inviter", b"inviter", "may_vote", b"may_vote", "node_id", b"node_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

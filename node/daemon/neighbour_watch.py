@@ -1,4 +1,4 @@
-"""Fetches the names of neighbours, and warns if their retention settings differ from this node's.
+"""Fetches the names of neighbours, and warns of equal names and of other retention settings.
 
 Members rely on each other to store chunks of old checkpoints. With different settings, those chunks
 have fewer copies than intended.
@@ -23,7 +23,7 @@ AGAIN_S = 60.0
 
 
 async def watch_neighbours(state: NodeState) -> None:
-    """Keep a warning about the first such neighbour in the status, until cancelled."""
+    """Keep a warning about the first such neighbours in the status, until cancelled."""
     own, links = retention_of(state.settings).common, state.links
     watch = Watch(links.changed, state.ledger_changed)
     # Settings change only at a restart, so each process of a peer is asked once.
@@ -48,7 +48,15 @@ async def watch_neighbours(state: NodeState) -> None:
             # Older versions do not report their retention settings.
             if (theirs := retention.get(peer)) and theirs != own
         ]
-        if found and found[:1] != state.warnings:
+        if found and found[0] not in state.warnings:
             log.warning("retention.differs", why=found[0])
-        state.warnings = found[:1]
+        name = state.settings.node.name
+        namesakes = [
+            f'member {short(peer)} is also named "{name}"; set node.name in node.toml'
+            for peer in state.neighbours
+            if state.names.get(peer) == name and not state.genesis.job
+        ]
+        if namesakes and namesakes[0] not in state.warnings:
+            log.warning("name.taken", why=namesakes[0])
+        state.warnings = [*found[:1], *namesakes[:1]]
         await watch.wait(timeout_s, settle_s=state.scaled(SETTLE_S))

@@ -373,6 +373,7 @@ class Node:
                 trains=self._settings.train.enabled, length=self.state.run_tokens
             ),
             watch_neighbours(self.state),
+            self._submissions.share_applicants(self.links),
             log_state(self.status),
             self.jobs.run() if self.jobs else record_attendance(self.state),
         ]

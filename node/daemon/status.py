@@ -321,6 +321,7 @@ def status_reply(state: NodeState, *, brief: bool = False) -> StatusReply:
             *filter(None, ["" if member else state.facts.approval]),
             *(() if state.genesis.job else backup_warnings(settings.node.directory, state.node_id)),
             *mode_warnings(settings.node.directory),
+            *(_awaiting(each) for each in state.applicants()[:1] if validator),
             *state.warnings,
             *state.model.problems,
         ],
@@ -351,6 +352,7 @@ def status_reply(state: NodeState, *, brief: bool = False) -> StatusReply:
                 node_id=each.member.hex(),
                 address=each.address,
                 inviter=each.invitation.inviter.hex() if each.invitation else "",
+                may_vote=each.validates,
             )
             for each in state.applicants()
         ],
@@ -360,6 +362,13 @@ def status_reply(state: NodeState, *, brief: bool = False) -> StatusReply:
             inspect_pb2.Evicted(node_id=member.hex(), why=why_out(eviction))
             for member, eviction in sorted(replica.ledger.evictions().items())
         ],
+    )
+
+
+def _awaiting(join: Join) -> str:
+    return (
+        f"a new node is {AWAITING_APPROVAL}; confirm its id with its operator, then run: shoal "
+        f"admit DIR {join.member.hex()}"
     )
 
 
@@ -433,8 +442,6 @@ def _rounds_left(state: NodeState, per_round: int) -> int:
     if model.is_warming_up:
         mesh = model.mesh().worked_out(members)
         early = max(0, warmup_end(length, per_round) - model.tokens)
-    if mesh.rounds and model.terms.rounds is not None:
-        return max(0, mesh.rounds - model.terms.rounds)
     usual = members * mesh.local_steps * state.facts.full_step_tokens
     return math.ceil(early / per_round + max(0, length - model.tokens - early) / usual)
 
@@ -453,13 +460,18 @@ def _run(state: NodeState) -> inspect_pb2.Run | None:
         left = _rounds_left(state, per_round)
         # Rounds are counted by sequence number, and secure aggregation uses two per round.
         rounds += 2 * left if state.genesis.is_secure else left
+        # The length of such a run in tokens is a mere guess until its first round has closed.
+        counts_rounds = bool(mesh.rounds) and model.terms.rounds is not None
+        is_guess = counts_rounds and not model.terms.rounds
+        rounds = mesh.rounds if counts_rounds else rounds
         # Assume that the other members are as far into their rounds as this node.
         tokens += step_tokens * state.trainer.steps_done
         seconds_per_token = facts.seconds_per_token(
             now, tokens, members=members, per_round=per_round
         )
         # The first steps of a later stage share their time with the evaluation of its checkpoint.
-        if seconds_per_token and (facts.tokens_per_second or not state.run_span().start):
+        is_known = facts.tokens_per_second or not state.run_span().start
+        if seconds_per_token and is_known and not is_guess:
             # Warm-up rounds are much slower per token than the rest of the run.
             if not (model.is_warming_up or facts.was_warming_up):
                 left_s = seconds_per_token * max(0, length - tokens)
@@ -477,7 +489,10 @@ def _run(state: NodeState) -> inspect_pb2.Run | None:
             )
             if not model.tally.cuts_freely:
                 # A checkpoint follows each round.
-                soon_s = seconds_per_token * per_round
+                usual = (
+                    model.terms.tokens // model.terms.rounds if model.terms.rounds else per_round
+                )
+                soon_s = seconds_per_token * usual
     return inspect_pb2.Run(
         tokens=min(tokens, length),
         length=length,

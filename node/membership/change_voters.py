@@ -8,7 +8,7 @@ epochs.
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import TypeVar
 
@@ -18,6 +18,7 @@ from shoal.node.common.errors import UnreachableError, UserError
 from shoal.node.membership.governance import member_named, offer, own_node, refuse
 from shoal.node.membership.issue_invitation import invite_from
 from shoal.node.membership.membership import approval
+from shoal.node.storage.genesis import load_document
 from shoal.node.storage.recovery_advice import new_mesh
 from shoal.node.telemetry.status_client import StatusReply
 from shoal.node.telemetry.voters import answers, voters
@@ -73,7 +74,7 @@ def replace(
         if not votes or not voters(status).willing:
             role = InvitedRole.VALIDATOR if votes else InvitedRole.MEMBER
             invited(invite_from(directory, identity, status, role=role))
-        newcomer = await _successor(directory) if votes else ()
+        newcomer = await _successor(directory, lost, report) if votes else ()
 
         changes = [Change(ChangeKind.EXPEL, bytes.fromhex(lost)), *_promotions(newcomer)]
         await _execute(directory, changes, f"replace DIR {lost[:8]}", report)
@@ -95,12 +96,34 @@ async def _with_retries(ask: Callable[[], Awaitable[T]]) -> T:
     return await ask()
 
 
-async def _successor(directory: Path) -> tuple[str, ...]:
-    """Wait for a member that is eligible to become a validator."""
+async def _successor(directory: Path, lost: str, report: Report) -> tuple[str, ...]:
+    """Wait for a member that is eligible to become a validator, and vote to admit it if need be.
+
+    The command stands for the approval of one newcomer, which a remaining validator has invited. In
+    any other case, the operator must say which one is meant.
+    """
+    genesis, _ = load_document(directory / "genesis")
+    is_strict, chosen = bool(genesis.access and genesis.access.require_approval), ""
+    tell = cache(report)
     while True:
-        *_, status = await _with_retries(lambda: own_node(directory))
+        identity, mesh_id, address, status = await _with_retries(lambda: own_node(directory))
         if willing := voters(status).willing:
             return willing[:1]
+        tell("waiting for a new node to join")
+        inviters = {status.node_id, *(it.node_id for it in status.peers if it.validator)} - {lost}
+        waiting = [each for each in status.applicants if each.may_vote]
+        if len(waiting) == 1 and waiting[0].inviter in inviters and not is_strict:
+            chosen = chosen or waiting[0].node_id
+        for each in waiting:
+            who = f"{each.node_id}, which {each.inviter[:8]} has invited"
+            if each.node_id != chosen:
+                admit = f"shoal admit {directory} {each.node_id}"
+                tell(f"{who}, awaits approval; if it is the new node, run: {admit}")
+                continue
+            tell(f"voting to admit {who}; {status.consensus.quorum} validators must do so")
+            change = Change(ChangeKind.ADMIT, bytes.fromhex(chosen))
+            operation = approval(identity, mesh_id, status.consensus.epoch, change)
+            await _with_retries(partial(offer, address, identity, operation))
         await asyncio.sleep(LOOK_S)
 
 

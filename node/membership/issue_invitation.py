@@ -12,6 +12,7 @@ import re
 from collections.abc import Callable
 from pathlib import Path
 
+from shoal.consensus.ledger.admission import Approval, sponsored_max
 from shoal.consensus.ledger.invitations import HINT_BYTES_MAX, Invitation, InvitedRole
 from shoal.node.common.addresses import is_loopback, is_sound_address
 from shoal.node.common.atomic_files import sync
@@ -20,7 +21,9 @@ from shoal.node.common.errors import UserError
 from shoal.node.identity.identity import Identity
 from shoal.node.membership.governance import own_node
 from shoal.node.membership.invitations import as_line, expiry_text, sign_invitation
+from shoal.node.settings.access import approval_rule
 from shoal.node.settings.node_settings import load_settings
+from shoal.node.storage.genesis import load_document
 from shoal.node.telemetry.mesh_state import members_down
 from shoal.node.telemetry.status_client import StatusReply
 
@@ -143,6 +146,20 @@ def risk_of_forgetting(status: StatusReply, directory: Path) -> str:
     return f"warning: {'. '.join(risks)}" if risks else ""
 
 
+def _approval_note(status: StatusReply, directory: Path) -> str:
+    """Say so if an invitation may not be enough."""
+    genesis, _ = load_document(directory / "genesis")
+    rule = approval_rule(genesis.access, genesis.privacy, for_jobs=genesis.has_no_model)
+    consensus = status.consensus
+    if rule is Approval.NEVER or (rule is Approval.LIMITED and consensus.validators == 1):
+        return ""
+    is_sure = rule is Approval.ALWAYS or sponsored_max(consensus.members + 1) == 1
+    return (
+        f"note: the new node {'will' if is_sure else 'may have to'} wait until {consensus.quorum} "
+        f"of {consensus.validators} validators have approved it; `shoal admit {directory}` lists it"
+    )
+
+
 def invite(
     directory: Path,
     *,
@@ -158,6 +175,8 @@ def invite(
         made = invite_from(directory, identity, status, role=role, ttl_ms=ttl_ms, uses=uses)
         if role is not InvitedRole.FOLLOWER and (warning := risk_of_forgetting(status, directory)):
             report(warning)
+        if role is not InvitedRole.FOLLOWER and (note := _approval_note(status, directory)):
+            report(note)
         return made
 
     return asyncio.run(work())

@@ -262,6 +262,9 @@ def _write_directory(
     settings, summary = training_settings(
         fetched.genesis, chosen, directory, suggest, with_data=True
     )
+    # Many sites call their directory "node", and commands such as `--sites` need distinct names.
+    if values["node.name"] in ("", "node") and "node.name" not in chosen:
+        values = {**values, "node.name": f"node-{short(identity.node_id)[:4]}"}
     write_settings(directory, {**values, **settings})
     log.info(
         "mesh.fetched",

@@ -1,6 +1,8 @@
 """`shoal restore` and `shoal expel --restore`: a validator's vote to return to a checkpoint."""
 
 import asyncio
+from collections.abc import Iterable
+from itertools import groupby
 from pathlib import Path
 
 from shoal.consensus.ledger.changes import NOBODY, Change, ChangeKind
@@ -75,12 +77,20 @@ async def _vote(directory: Path, status: StatusReply, height: int, expelled: byt
     return f"{text}, and trains again from there"
 
 
+def _ranges(numbers: Iterable[int]) -> str:
+    """Return text such as "0, 10, 12 to 43"."""
+    groups = groupby(enumerate(sorted(numbers)), lambda each: each[1] - each[0])
+    runs = ([number for _, number in group] for _, group in groups)
+    return ", ".join(f"{run[0]} to {run[-1]}" if len(run) > 1 else str(run[0]) for run in runs)
+
+
 def _require_stored(directory: Path, height: int) -> None:
     stored = checkpoint_directories(directory)
     if not height or height in stored:
         return
     if not (directory / "archive" / str(height)).is_dir():
-        heights = ", ".join(map(str, [0, *stored][-16:]))
+        archived = (it.name for it in (directory / "archive").glob("*") if it.name.isdecimal())
+        heights = _ranges({0, *stored, *map(int, archived)})
         raise UserError(
             f"this node no longer has checkpoint {height}; it has {heights}, and 0 is the initial "
             "model"

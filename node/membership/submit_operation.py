@@ -5,6 +5,7 @@ ledger cannot make, as it has no clock and only the newest epoch: whether an inv
 and whether it names another history of the mesh (docs/adr/0016).
 """
 
+import asyncio
 from collections.abc import Callable
 
 from shoal.consensus.errors import ConsensusError
@@ -16,10 +17,13 @@ from shoal.consensus.ledger.records import Join, parse_operation
 from shoal.consensus.replica import Replica
 from shoal.node.identity.identity import verify
 from shoal.node.membership.invitations import REFUSALS, is_expired
+from shoal.node.network.links import Links
 from shoal.node.settings.parameters_in_force import ParametersInForce
+from shoal.proto.mesh_pb2 import JoinRequest
 
 # The newcomers that a node remembers as waiting for approval, and for how long after each request.
 APPLICANTS_MAX, APPLICANT_MS = 64, 300_000
+SHARE_S = 5.0
 
 
 def is_of_another_history(invitation: Invitation, chain: EpochChain) -> bool:
@@ -66,6 +70,9 @@ class Submissions:
         self._submit = submit
         # The latest request of each newcomer that needs approval, and when it arrived.
         self._applicants: dict[bytes, tuple[Join, int]] = {}
+        # The requests that other validators should see too, and when each was last passed on.
+        self._unshared = asyncio.Queue[bytes]()
+        self._shared_ms: dict[bytes, int] = {}
 
     def applicants(self, now_ms: int) -> list[Join]:
         """Return the recent requests to this node that still need the validators' approval."""
@@ -109,7 +116,21 @@ class Submissions:
         self._applicants[join.member] = join, now_ms
         if len(self._applicants) > APPLICANTS_MAX:
             del self._applicants[next(iter(self._applicants))]
+        self._shared_ms = {it: ms for it, ms in self._shared_ms.items() if it in self._applicants}
+        is_due = now_ms >= self._shared_ms.get(join.member, 0) + APPLICANT_MS // 3
+        if is_due and self._unshared.qsize() < APPLICANTS_MAX:
+            self._shared_ms[join.member] = now_ms
+            self._unshared.put_nowait(operation)
         return NEEDS_APPROVAL
+
+    async def share_applicants(self, links: Links) -> None:
+        """Pass such requests on until cancelled: a newcomer cannot reach validators behind NAT."""
+        while True:
+            request = JoinRequest(operation=await self._unshared.get())
+            for peer in [each for each in self._replica.validators.keys if each in links.connected]:
+                # As a task, because gRPC cancels the calls of a channel that is closed.
+                call = links.stub(peer).Join(request, timeout=SHARE_S)
+                await asyncio.gather(call, return_exceptions=True)
 
     def _newcomers_reason(self, operation: bytes, now_ms: int) -> str | None:
         parsed = parse_operation(operation)

@@ -10,6 +10,7 @@ from shoal.node.telemetry.validation_text import (
     metrics_of,
     worst_labels,
 )
+from shoal.recipe.recipe import DELTA_LOG
 
 # A newer checkpoint whose validation loss is this much higher than the best one's is overfitting.
 WORSE = 0.1
@@ -57,6 +58,8 @@ def learning_state(reply: StatusReply) -> str:
     if training.state != "training":
         return f"{run.tokens / run.length:.0%} of the run is complete"
     parts = [f"round {training.round + 1} of about {max(run.rounds, training.round + 1)}"]
+    if (total := reply.mesh_parameters.rounds) and training.strategy not in ("", DELTA_LOG):
+        parts = [f"round {min(training.mesh_rounds + 1, total)} of {total}"]
     if training.waiting_for:
         parts.append(f"waiting for {training.waiting_for}")
     elif run.checkpoint_seconds:

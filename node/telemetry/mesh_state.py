@@ -106,7 +106,11 @@ def _progress(reply: StatusReply, names: Mapping[str, str] | None) -> MeshState:
 def _readiness(reply: StatusReply, names: Mapping[str, str]) -> MeshState:
     """Assess a mesh without a model, which needs its quorum only to change the membership."""
     away, count = members_down(reply, names), reply.consensus.members
-    if (seen := voters(reply)).spare < 0:
+    # A node that reaches few members only suspects the others, and never declares them dead.
+    unheard = [
+        it.node_id[:8] for it in reply.peers if it.liveness == "suspect" and it.state != "connected"
+    ]
+    if (seen := voters(reply, unheard)).spare < 0:
         frozen = f"nobody can join or be expelled: {seen.sentence}"
         return MeshState(False, _joined(frozen, away), "bad")
     ready = f"ready for jobs, with {count} member{'s' * (count != 1)}"

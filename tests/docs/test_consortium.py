@@ -11,7 +11,7 @@ import pytest
 
 import shoal
 from shoal.node.common.errors import UserError
-from shoal.node.jobs import job, propose, records, scheduling, store
+from shoal.node.jobs import job, model_run, propose, records, scheduling, store
 from shoal.node.jobs.draft import TOKENIZER, read_draft
 from shoal.node.settings.node_settings import load_settings
 from testing.processes import status, wait_until
@@ -110,4 +110,6 @@ def test_the_guide_states_the_limits_of_the_code() -> None:
     ]
     assert f"{propose.WAIT_S:g} seconds after" in text
     assert f"at most {scheduling.SMALL_PARAMETERS:,} parameters" in text
+    assert f"{scheduling.FAULT_S:g} seconds for a faulty site, or {scheduling.SLOW_S:g} " in text
+    assert scheduling.UNKNOWN_S == 3600 and model_run.ERRORS_MAX == 3
     assert scheduling.SLOTS == {"large": 1, "small": 4, "analysis": 4}

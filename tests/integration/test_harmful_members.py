@@ -1,5 +1,6 @@
 """Real nodes on which a program does harm, and operators who undo it."""
 
+import re
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
 
@@ -126,7 +127,8 @@ def test_an_archived_checkpoint_is_used_like_any_other(lab, tmp_path):
     wait_until(lambda: not (node / "checkpoints/10").exists(), [lab.running[0]])
     assert shoal_command("verify", node / "archive/10").returncode == 0
     shoal.create_mesh(tmp_path / "new", node / "checkpoints/10")
-    assert "no longer has checkpoint 9" in shoal_command("restore", node, 9).stderr
+    refusal = shoal_command("restore", node, 9).stderr
+    assert re.search(r"no longer has checkpoint 9; it has 0, 10, \d+ to \d+, ", refusal)
     assert shoal_command("restore", node, 10).returncode == 0
     lab.until(lambda it: it.restore.height)
     assert load_file(lab.last_checkpoint() / "model.safetensors")["w"][0] == 10

@@ -13,6 +13,7 @@ from shoal.node.membership.issue_invitation import invite
 from shoal.node.telemetry.voters import voters
 from testing.mesh import QUICK, RunningNode, found_mesh, running, until
 from tests.node.inviting import joined
+from tests.node.test_masked_mesh import MASKED, MESH
 
 HOUR_MS = 3_600_000
 
@@ -36,9 +37,12 @@ def test_one_command_gives_a_single_voter_two_others(tmp_path: Path) -> None:
     asyncio.run(story())
 
 
-def test_a_lost_voter_is_replaced_with_one_command_on_each_side(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    "options", [{}, {"nodes": 3, "privacy": MASKED, **MESH}], ids=["open", "needs-approval"]
+)
+def test_a_lost_voter_is_replaced_with_one_command_on_each_side(tmp_path: Path, options) -> None:
     async def story() -> None:
-        async with running(found_mesh(tmp_path / "mesh"), rounds=0) as nodes:
+        async with running(found_mesh(tmp_path / "mesh", **options), rounds=0) as nodes:
             lost = nodes.pop()
             name = lost.id.hex()[:8]
 
@@ -58,7 +62,10 @@ def test_a_lost_voter_is_replaced_with_one_command_on_each_side(tmp_path: Path) 
             )
             said = [replacing(each) for each in nodes]
             await until(lambda: bool(invitations), nodes)
-            newcomer = await joined(tmp_path / "new", nodes[0], QUICK, invitations[0])
+            # It reaches only one validator, as if the others were behind NAT.
+            only = {"node.contacts": [f"{nodes[0].id.hex()}@{nodes[0].settings.node.join_listen}"]}
+            newcomer = await joined(tmp_path / "node", nodes[0], {**QUICK, **only}, invitations[0])
+            assert newcomer.settings.node.name == f"node-{newcomer.id.hex()[:4]}"
             nodes.append(newcomer)
             await until(lambda: all(each.done() for each in said), nodes)
             assert {await each for each in said} == {

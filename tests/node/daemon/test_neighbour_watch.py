@@ -1,4 +1,4 @@
-"""Members that keep different checkpoints are told so."""
+"""Members that keep different checkpoints, or share a name, are told so."""
 
 import asyncio
 
@@ -12,6 +12,7 @@ def test_a_neighbour_with_other_settings_is_named(tmp_path, monkeypatch):
     monkeypatch.setattr(neighbour_watch, "SETTLE_S", 0.2)
     homes = found_mesh(tmp_path, nodes=3)
     apply_preset(Preset(mesh={}, settings={}), homes[2], {"retention.keep_every": 7})
+    apply_preset(Preset(mesh={}, settings={}), homes[1], {"node.name": "node2"})
 
     async def story():
         async with running(homes, rounds=1) as nodes:
@@ -19,6 +20,7 @@ def test_a_neighbour_with_other_settings_is_named(tmp_path, monkeypatch):
             said = nodes[0].node.status().warnings[-1]
             assert said.startswith(f"member {nodes[2].id.hex()[:8]} has")
             assert "keep_every = 7" in said and "keep_every = 10" in said
+            await until(lambda: 'also named "node2"' in str(nodes[1].node.state.warnings), nodes)
             channel = nodes[0].node.links.channel(nodes[1].id)
             assert len((await ask_status(channel, "node1")).peers) == 2
             assert not (await ask_status(channel, "node1", brief=True)).peers

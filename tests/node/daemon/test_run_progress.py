@@ -21,7 +21,9 @@ from tests.node.test_late_members import Classifier
 from tests.training.tasks import tiny
 
 
-def run_in_first_round(waited_s=None, stage_start=0, is_secure=False, warms_up=False, **facts):
+def run_in_first_round(
+    waited_s=None, stage_start=0, is_secure=False, warms_up=False, closed=None, **facts
+):
     async def estimate():
         now, history = asyncio.get_running_loop().time(), CutHistory(dict)
         history.note_pending(now - (waited_s or 0), 0, has_pending=waited_s is not None)
@@ -36,8 +38,8 @@ def run_in_first_round(waited_s=None, stage_start=0, is_secure=False, warms_up=F
         state.model = Mock(tokens=20, has_committed=lambda _: False, run_plan=RunPlan())
         state.model.is_warming_up = warms_up
         state.model.mesh = lambda: MeshParameters(local_steps=10)
-        state.model.terms = Mock(tokens=15, members=[b"me"], rounds=None)
-        state.model.mesh_now = Mock(local_steps=5, epochs=10)
+        state.model.terms = Mock(tokens=15, members=[b"me"], rounds=closed)
+        state.model.mesh_now = Mock(local_steps=5, epochs=10, rounds=3)
         state.model.tally.cuts_freely, state.genesis.is_secure = not is_secure, is_secure
         return status._run(state)
 
@@ -52,6 +54,11 @@ def test_the_time_limit_of_a_checkpoint_counts_from_the_first_delta(waited_s, be
 
 def test_with_secure_aggregation_the_next_checkpoint_is_one_round_away():
     assert run_in_first_round(is_secure=True).checkpoint_seconds == pytest.approx(50, rel=0.05)
+
+
+def test_a_run_of_rounds_has_no_estimate_before_the_size_of_a_round_is_known():
+    first, second = (run_in_first_round(closed=each) for each in (0, 1))
+    assert first.rounds == second.rounds == 3 and first.seconds_left == 0 < second.seconds_left
 
 
 def test_a_later_stage_has_no_estimate_before_a_round_has_finished():

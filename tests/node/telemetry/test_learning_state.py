@@ -32,6 +32,13 @@ def test_it_says_how_far_it_is_and_how_long_it_still_takes() -> None:
     assert learning_state(reply) == told
     assert told in mesh_state(reply).sentence
     assert learning_state(in_a_run()) == "round 18 of about 24", "nothing is invented"
+    reply = in_a_run()
+    reply.training.strategy, reply.training.mesh_rounds, reply.mesh_parameters.rounds = (
+        "fedavg",
+        1,
+        3,
+    )
+    assert learning_state(reply) == "round 2 of 3"
 
 
 def test_the_end_is_no_fault_even_when_everybody_has_gone_home() -> None:

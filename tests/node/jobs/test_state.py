@@ -1,0 +1,115 @@
+"""The one state of a job, from made-up records and reports."""
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from shoal.node.jobs import activity, scheduling
+from shoal.node.jobs.activity import Activity, Condition, Position
+from shoal.node.jobs.records import Decline, End
+from shoal.node.jobs.state import FAULTS, final_state, live_state
+from shoal.node.jobs.store import Progress
+from shoal.node.network.job_service import Report
+from tests.node.jobs.made_up import IDS, accepted, after, started
+
+ME, WATCHER = IDS[0], IDS[3]
+JOB = started(0, 1, 2)
+
+
+def state(job, *conditions, me=ME, overdue=(), **facts):
+    reports = {
+        site: Report(job.id, site, each, index in overdue, cause=f"cause{index}", **facts)
+        for index, (site, each) in enumerate(zip(IDS, conditions, strict=False))
+    }
+    return live_state(job, me, Progress(), reports)
+
+
+@pytest.mark.parametrize(
+    ("conditions", "overdue", "expected", "named"),
+    [
+        (("working", "idle"), (), "running", []),
+        (("idle", "working"), (1,), "waiting", [1]),
+        (("idle", "idle"), (), "waiting", []),
+        (("working", "offline"), (0,), "waiting", [1]),
+        # Two of three are a quorum, so the job goes on for as long as one of them works.
+        (("working", "idle", "offline"), (), "running", [2]),
+        (("idle", "idle", "offline"), (), "waiting", [2]),
+        (("working", "disk", "offline"), (), "waiting", [1, 2]),
+        (("idle", "queued"), (), "waiting", [1]),
+    ],
+)
+@pytest.mark.parametrize("me", [ME, WATCHER])
+def test_a_job_runs_only_while_it_can_advance(conditions, overdue, expected, named, me):
+    job = started(*range(len(conditions)))
+    found = state(job, *conditions, me=me, overdue=overdue, done=2, total=6, moved_s=60)
+    assert (found.name, [*found.awaited]) == (expected, [IDS[each] for each in named])
+    assert all(f"site{each} (" in found.text for each in named) and "2 of 6 rounds" in found.text
+    assert ("no progress since 1970-01-01 00:01:00 UTC" in found.text) == (expected == "waiting")
+
+
+def test_an_analysis_needs_every_site():
+    job = started(0, 1, 2, kind="analysis", draft=None, analysis={"kind": "stats"})
+    assert state(job, "working", "working", "offline").name == "waiting"
+
+
+@settings(derandomize=True, max_examples=200, deadline=None)
+@given(st.lists(st.sampled_from(Condition), min_size=3, max_size=3), st.sampled_from(IDS[:4]))
+def test_any_reports_give_a_state_that_names_each_fault_and_shows_no_other_cause(conditions, me):
+    found = state(JOB, *conditions, me=me)
+    own = IDS.index(me)
+    assert found.cause in ("", f"cause{own}")
+    if own < 3 and conditions[own] in (Condition.OFFLINE, Condition.DOWNLOADING, Condition.QUEUED):
+        return
+    assert "cause" not in found.text
+    for index, each in enumerate(conditions):
+        assert each not in FAULTS - {Condition.QUEUED} or f"site{index} (" in found.text
+
+
+def test_without_its_daemon_a_site_says_how_to_start_it():
+    for job, name in ((JOB, "waiting"), (accepted(0), "proposed")):
+        found = live_state(job, ME, Progress(), None)
+        assert found.name == name and "shoal run" in found.advice
+
+
+def test_a_proposal_says_who_has_not_decided_and_who_is_offline():
+    found = state(accepted(0, 1), "queued", "queued", "queued", "offline")
+    assert found.awaited == {IDS[2]: "undecided", IDS[3]: "offline"}
+    assert "shoal job start" in found.advice
+
+
+def test_an_ended_job_names_its_dropouts_and_keeps_a_cause_at_its_site():
+    job = after(JOB, 2, Decline(reason="approval ended"))
+    assert final_state(job, ME, Progress()) is None
+    assert "withdrew at 1970-01-01 00:00:00 UTC (approval ended)" in state(job, "working").text
+    finished = after(job, 0, End(outcome="finished"))
+    assert final_state(finished, ME, Progress()).text.startswith("site2 (")
+    failed = after(job, 1, End(outcome="failed", reason="it failed at that site"))
+    assert final_state(failed, IDS[1], Progress(), "no such file").cause == "no such file"
+    assert final_state(failed, ME, Progress()).name == "stopped"
+
+
+def test_a_site_is_overdue_only_if_it_is_slower_than_it_has_been():
+    site = Activity(0)
+    site.update(0, Condition.WORKING, position=Position())
+    assert not site.report(activity.PATIENCE_S, "", "").is_overdue
+    assert site.report(activity.PATIENCE_S + 1, "", "").is_overdue
+    site.update(100, Condition.WORKING, position=Position(1, own=(1, 0)))
+    # The others' checkpoints do not excuse it.
+    site.update(395, Condition.WORKING, position=Position(2, own=(1, 0)))
+    assert [site.report(now, "", "").is_overdue for now in (399, 401)] == [False, True]
+
+
+def test_an_error_is_shown_until_another_attempt_has_taken_a_step():
+    site = Activity(0)
+    site.update(0, Condition.RESTARTING, "why", Position())
+    site.update(1, Condition.WORKING, position=Position())
+    assert (site.condition, site.cause) == (Condition.RESTARTING, "why")
+    site.update(2, Condition.WORKING, position=Position(own=(1, 0)))
+    assert (site.condition, site.cause) == (Condition.WORKING, "")
+
+
+def test_a_job_that_may_only_be_slow_keeps_its_place_for_longer():
+    busy, idle = (Report("", "", each) for each in (Condition.WORKING, Condition.IDLE))
+    cases = ("offline", idle, 0), ("working", idle, 0), ("working", idle, 1), ("working", busy, 0)
+    waits = [scheduling.patience_s([why], [other], pauses) for why, other, pauses in cases]
+    assert waits == sorted({*waits})
