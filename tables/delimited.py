@@ -26,6 +26,7 @@ from shoal.tables.grid import (
     grid_part,
     kept_rows,
 )
+from shoal.tables.json_values import ROW_CHARACTERS_MAX
 from shoal.tables.separated import (
     DOUBLE_COLON,
     SEPARATORS,
@@ -46,6 +47,7 @@ _UNQUOTED_BY_R = re.compile(r"NA|NaN|TRUE|FALSE|-?Inf|(?<=\d)e")
 
 def delimited_parts(path: Path, reading: Reading) -> list[Part]:
     """Return the table in a text file; raises TableError or InputError."""
+    csv.field_size_limit(ROW_CHARACTERS_MAX)
     buffer = io.BytesIO()
     with text_of_file(path, reading.mapping.encoding or None) as text:
         while block := text.read(_BLOCK):

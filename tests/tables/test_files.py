@@ -42,6 +42,11 @@ def test_the_layouts_of_csv(tmp_path, text, lines):
     assert read_table(source, ["SEX"]).lines.tolist() == lines
 
 
+def test_a_long_note_does_not_stop_the_other_columns(tmp_path):
+    source = source_of(tmp_path, f"age,note\n61,{'x' * 200_000}\n70,y\n")
+    assert shown(read_table(source, ["age"]).columns["age"]) == [61, 70]
+
+
 def test_a_single_column_may_have_decimal_commas(tmp_path):
     assert read_all(source_of(tmp_path, "dose\n1,5\n2\n0,25\n")) == {"dose": [1.5, 2, 0.25]}
 
