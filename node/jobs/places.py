@@ -11,9 +11,9 @@ from pathlib import Path
 
 from shoal.node.common.atomic_files import locked, write_durably
 from shoal.node.jobs.records import id_of
+from shoal.node.storage.enclosing_node import ID_FILE as ID_FILE
+from shoal.node.storage.enclosing_node import JOBS as JOBS
 from shoal.node.verify.agreement import CERTIFICATE
-
-JOBS, ID_FILE = "jobs", "job.id"
 
 
 def full_name(name: str, job_id: str) -> str:

@@ -3,6 +3,8 @@
 from pathlib import Path
 
 GENESIS = Path("genesis", "genesis.json")
+# A node's folder of jobs, and the file in which each has its id (jobs/places.py).
+JOBS, ID_FILE = "jobs", "job.id"
 
 
 def enclosing_node(path: Path, *folders: str) -> Path | None:

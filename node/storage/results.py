@@ -4,7 +4,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from shoal.analysis.result_file import RESULT_FILE
-from shoal.node.storage.enclosing_node import GENESIS, enclosing_node
+from shoal.node.storage.enclosing_node import GENESIS, ID_FILE, JOBS, enclosing_node
 from shoal.node.verify.agreement import CERTIFICATE, result_digest, verify_result
 from shoal.node.verify.formats import Refused
 from shoal.node.verify.verify import trusted_mesh
@@ -23,14 +23,19 @@ def require_signed(path: Path, signed: str | None = None) -> None:
         signed: The hash in this site's own record of the job, which then replaces the certificate.
     """
     file = path / RESULT_FILE if path.is_dir() else path
-    node, place = enclosing_node(file, "jobs"), file.resolve().parent
+    node, place = enclosing_node(file, JOBS), file.resolve().parent
     name = file.resolve().name
     try:
         if signed is not None:
             if result_digest(place, name) != signed:
                 raise Refused("result-signatures", "this is not the result that this site signed")
         elif node or (place / CERTIFICATE).exists():
-            verify_result(place, trusted_mesh(str(node / GENESIS)) if node else None, name)
+            mesh = trusted_mesh(str(node / GENESIS)) if node else None
+            job, mark = verify_result(place, mesh, name)[0].proposal, place / ID_FILE
+            if mark.is_file() and mark.read_bytes().strip() != job["id"].encode():
+                raise Refused(
+                    "wrong-job", f"it is the result of another job, {job['body']['name']}"
+                )
     except Refused as refusal:
         advice = f"copy {RESULT_FILE} and {CERTIFICATE} from another site of the job"
         if node and signed is None:

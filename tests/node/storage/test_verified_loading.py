@@ -129,6 +129,12 @@ def test_a_changed_result_is_refused(jobs, tmp_path, capsys, keeps_certificate):
     assert not out.exists()
 
 
+def test_a_result_in_the_directory_of_another_job_is_refused(jobs):
+    (jobs.directory("risk") / "job.id").write_text("ab" * 32)
+    with pytest.raises(shoal.UserError, match="wrong-job"):
+        shoal.load(jobs.directory("risk"))
+
+
 def test_a_copy_of_a_result_is_checked_if_it_has_its_certificate(jobs, tmp_path):
     copy = shutil.copytree(jobs.directory("risk"), tmp_path / "copy")
     shoal.load(file := (copy / "result.json").rename(copy / "risk.json"))
