@@ -154,6 +154,7 @@ class StatusReply(_message.Message):
     APPLICANTS_FIELD_NUMBER: _builtins.int
     HARMS_FIELD_NUMBER: _builtins.int
     RESTORE_FIELD_NUMBER: _builtins.int
+    BEST_VALIDATION_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     """the operator's name for it"""
     node_id: _builtins.str
@@ -260,6 +261,10 @@ class StatusReply(_message.Message):
     def restore(self) -> Global___Restore:
         """unset if the mesh's genesis is older than format 8"""
 
+    @_builtins.property
+    def best_validation(self) -> Global___Validation:
+        """At the end of a run, the metrics of the best checkpoint if that is not the last one."""
+
     def __init__(
         self,
         *,
@@ -298,10 +303,11 @@ class StatusReply(_message.Message):
         applicants: _abc.Iterable[Global___Applicant] | None = ...,
         harms: _abc.Iterable[Global___Harm] | None = ...,
         restore: Global___Restore | None = ...,
+        best_validation: Global___Validation | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["consensus", b"consensus", "decided_parameters", b"decided_parameters", "event_loop", b"event_loop", "gossip", b"gossip", "masked_score", b"masked_score", "mesh_parameters", b"mesh_parameters", "privacy", b"privacy", "restore", b"restore", "run", b"run", "training", b"training", "validation", b"validation"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["best_validation", b"best_validation", "consensus", b"consensus", "decided_parameters", b"decided_parameters", "event_loop", b"event_loop", "gossip", b"gossip", "masked_score", b"masked_score", "mesh_parameters", b"mesh_parameters", "privacy", b"privacy", "restore", b"restore", "run", b"run", "training", b"training", "validation", b"validation"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "applicants", b"applicants", "archived_heights", b"archived_heights", "best_height", b"best_height", "carried_connections", b"carried_connections", "checkpoints", b"checkpoints", "consensus", b"consensus", "decided_parameters", b"decided_parameters", "event_loop", b"event_loop", "evicted", b"evicted", "examples", b"examples", "gossip", b"gossip", "harms", b"harms", "masked_score", b"masked_score", "mesh_id", b"mesh_id", "mesh_parameters", b"mesh_parameters", "node", b"node", "node_id", b"node_id", "peers", b"peers", "privacy", b"privacy", "reached_through", b"reached_through", "received_bytes", b"received_bytes", "rejected", b"rejected", "resident_memory_bytes", b"resident_memory_bytes", "restore", b"restore", "retention", b"retention", "role", b"role", "run", b"run", "scores", b"scores", "sent_bytes", b"sent_bytes", "training", b"training", "uptime_seconds", b"uptime_seconds", "validation", b"validation", "version", b"version", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "applicants", b"applicants", "archived_heights", b"archived_heights", "best_height", b"best_height", "best_validation", b"best_validation", "carried_connections", b"carried_connections", "checkpoints", b"checkpoints", "consensus", b"consensus", "decided_parameters", b"decided_parameters", "event_loop", b"event_loop", "evicted", b"evicted", "examples", b"examples", "gossip", b"gossip", "harms", b"harms", "masked_score", b"masked_score", "mesh_id", b"mesh_id", "mesh_parameters", b"mesh_parameters", "node", b"node", "node_id", b"node_id", "peers", b"peers", "privacy", b"privacy", "reached_through", b"reached_through", "received_bytes", b"received_bytes", "rejected", b"rejected", "resident_memory_bytes", b"resident_memory_bytes", "restore", b"restore", "retention", b"retention", "role", b"role", "run", b"run", "scores", b"scores", "sent_bytes", b"sent_bytes", "training", b"training", "uptime_seconds", b"uptime_seconds", "validation", b"validation", "version", b"version", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -428,6 +434,7 @@ class Run(_message.Message):
     LOSS_BEFORE_FIELD_NUMBER: _builtins.int
     EPOCHS_FIELD_NUMBER: _builtins.int
     STAGE_START_FIELD_NUMBER: _builtins.int
+    MESH_LOSS_BEFORE_FIELD_NUMBER: _builtins.int
     tokens: _builtins.int
     """trained on so far"""
     length: _builtins.int
@@ -445,6 +452,8 @@ class Run(_message.Message):
     """the length in passes over all members' data"""
     stage_start: _builtins.int
     """the total at which the current stage began"""
+    mesh_loss_before: _builtins.float
+    """like loss_before, but as in Checkpoint.mesh_loss"""
     def __init__(
         self,
         *,
@@ -457,10 +466,11 @@ class Run(_message.Message):
         loss_before: _builtins.float = ...,
         epochs: _builtins.float = ...,
         stage_start: _builtins.int = ...,
+        mesh_loss_before: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["checkpoint_seconds", b"checkpoint_seconds", "done", b"done", "epochs", b"epochs", "length", b"length", "loss_before", b"loss_before", "rounds", b"rounds", "seconds_left", b"seconds_left", "stage_start", b"stage_start", "tokens", b"tokens"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checkpoint_seconds", b"checkpoint_seconds", "done", b"done", "epochs", b"epochs", "length", b"length", "loss_before", b"loss_before", "mesh_loss_before", b"mesh_loss_before", "rounds", b"rounds", "seconds_left", b"seconds_left", "stage_start", b"stage_start", "tokens", b"tokens"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -487,6 +497,8 @@ class Validation(_message.Message):
     STAGE_FIELD_NUMBER: _builtins.int
     ABSENT_MEMBERS_FIELD_NUMBER: _builtins.int
     SECURE_SUM_FIELD_NUMBER: _builtins.int
+    BY_DATA_SIZE_FIELD_NUMBER: _builtins.int
+    WITHOUT_FIELD_NUMBER: _builtins.int
     height: _builtins.int
     full: _builtins.bool
     """scored on all validation data, not on the small sample"""
@@ -509,6 +521,10 @@ class Validation(_message.Message):
     """Members with data that are offline at the end of the run, and did not score its last checkpoint."""
     secure_sum: _builtins.str
     """With privacy.sum_metrics: "pending", then "summed", or "overdue" once the node stops waiting."""
+    by_data_size: _builtins.bool
+    """Whether the means are weighted by the members' training data, because `count` is unknown."""
+    without: _builtins.str
+    """members that are not included; only for local callers"""
     @_builtins.property
     def metrics(self) -> _containers.RepeatedCompositeFieldContainer[Global___Metric]: ...
     @_builtins.property
@@ -531,10 +547,12 @@ class Validation(_message.Message):
         stage: _builtins.str = ...,
         absent_members: _builtins.int = ...,
         secure_sum: _builtins.str = ...,
+        by_data_size: _builtins.bool = ...,
+        without: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent_members", b"absent_members", "by_member", b"by_member", "count", b"count", "full", b"full", "generated", b"generated", "height", b"height", "is_private", b"is_private", "loss_drop", b"loss_drop", "members", b"members", "mesh_members", b"mesh_members", "metrics", b"metrics", "secure_sum", b"secure_sum", "stage", b"stage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent_members", b"absent_members", "by_data_size", b"by_data_size", "by_member", b"by_member", "count", b"count", "full", b"full", "generated", b"generated", "height", b"height", "is_private", b"is_private", "loss_drop", b"loss_drop", "members", b"members", "mesh_members", b"mesh_members", "metrics", b"metrics", "secure_sum", b"secure_sum", "stage", b"stage", "without", b"without"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -620,10 +638,16 @@ class Score(_message.Message):
     METRICS_FIELD_NUMBER: _builtins.int
     LABELS_FIELD_NUMBER: _builtins.int
     OTHER_LABELS_FIELD_NUMBER: _builtins.int
+    DATA_SIZE_FIELD_NUMBER: _builtins.int
+    BASIS_FIELD_NUMBER: _builtins.int
     height: _builtins.int
     full: _builtins.bool
     count: _builtins.int
     generated: _builtins.int
+    data_size: _builtins.int
+    """of the member's training data"""
+    basis: _builtins.int
+    """what that counts: 1 steps, 2 a round's examples, 3 the dataset"""
     @_builtins.property
     def metrics(self) -> _containers.RepeatedCompositeFieldContainer[Global___Metric]:
         """the loss and other means"""
@@ -646,10 +670,12 @@ class Score(_message.Message):
         metrics: _abc.Iterable[Global___Metric] | None = ...,
         labels: _abc.Iterable[Global___LabelCounts] | None = ...,
         other_labels: Global___LabelCounts | None = ...,
+        data_size: _builtins.int = ...,
+        basis: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["other_labels", b"other_labels"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "full", b"full", "generated", b"generated", "height", b"height", "labels", b"labels", "metrics", b"metrics", "other_labels", b"other_labels"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["basis", b"basis", "count", b"count", "data_size", b"data_size", "full", b"full", "generated", b"generated", "height", b"height", "labels", b"labels", "metrics", b"metrics", "other_labels", b"other_labels"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1233,6 +1259,7 @@ class Checkpoint(_message.Message):
     MATERIALISED_FIELD_NUMBER: _builtins.int
     SIGNERS_FIELD_NUMBER: _builtins.int
     STORED_FIELD_NUMBER: _builtins.int
+    MESH_LOSS_FIELD_NUMBER: _builtins.int
     height: _builtins.int
     round: _builtins.int
     root: _builtins.str
@@ -1249,6 +1276,8 @@ class Checkpoint(_message.Message):
     """the anchor was rebuilt here and its root is equal"""
     stored: _builtins.bool
     """it is evaluated and on this node's disk, so it may be the best"""
+    mesh_loss: _builtins.float
+    """the members' weighted mean of held_out_loss; 0 if one is unknown"""
     @_builtins.property
     def signers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """hex ids, as many as signatures"""
@@ -1268,10 +1297,11 @@ class Checkpoint(_message.Message):
         materialised: _builtins.bool = ...,
         signers: _abc.Iterable[_builtins.str] | None = ...,
         stored: _builtins.bool = ...,
+        mesh_loss: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["deltas", b"deltas", "height", b"height", "held_out_loss", b"held_out_loss", "materialised", b"materialised", "record", b"record", "root", b"root", "round", b"round", "signatures", b"signatures", "signers", b"signers", "stored", b"stored", "tokens", b"tokens", "view", b"view"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deltas", b"deltas", "height", b"height", "held_out_loss", b"held_out_loss", "materialised", b"materialised", "mesh_loss", b"mesh_loss", "record", b"record", "root", b"root", "round", b"round", "signatures", b"signatures", "signers", b"signers", "stored", b"stored", "tokens", b"tokens", "view", b"view"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -12,6 +12,7 @@ from operator import mul
 from statistics import StatisticsError, correlation, fmean
 from typing import Any, NamedTuple, TypeVar
 
+from shoal.gossip.weighting.basis import Weight, comparable
 from shoal.training.errors import TrainingError
 
 T = TypeVar("T")
@@ -61,12 +62,14 @@ class Score(Mapping[str, float]):
         labels: The counts from which the F1 scores are computed.
         generated: If text was generated for only some examples, their number. The metrics other
             than the loss then cover only those. For a language model, it is the number of answers.
+        weight: The size of the member's training data, which stands in for an unknown `count`.
     """
 
     means: Mapping[str, float] = field(default_factory=dict)
     count: int = 0
     labels: Mapping[str, LabelCounts] = field(default_factory=dict)
     generated: int = 0
+    weight: Weight = field(default=Weight(0))
 
     @cached_property
     def _metrics(self) -> dict[str, float]:
@@ -106,14 +109,15 @@ class Score(Mapping[str, float]):
 
     def to_json(self) -> dict[str, Any]:
         """Return the JSON that `from_json` reads."""
-        sizes = {"count": self.count, "generated": self.generated}
+        sizes = {"count": self.count, "generated": self.generated, "weight": self.weight}
         return {"means": dict(self.means), "labels": dict(self.labels), **sizes}
 
     @classmethod
     def from_json(cls, values: Mapping[str, Any]) -> "Score":
         """Read what `to_json` returned on this machine."""
         labels = {name: LabelCounts(*each) for name, each in values["labels"].items()}
-        return cls(values["means"], values["count"], labels, values["generated"])
+        weight = Weight(*values.get("weight", [0]))
+        return cls(values["means"], values["count"], labels, values["generated"], weight)
 
 
 def count_labels(
@@ -172,8 +176,8 @@ def regression_score(
 def combine(scores: Sequence[Score]) -> Score:
     """Return the score on the union of the data behind one or more scores.
 
-    Means are weighted by sample size, or equally if a size is unknown, and only those that all
-    scores have are kept. Losses, error rates, F1, RMSE and Pearson's correlation are exact.
+    Means are weighted by sample size, or else by comparable weights, or else equally. Only those
+    that all scores have are kept. Losses, error rates, F1, RMSE and Pearson's r are exact.
     Spearman's correlation needs the ranks in all of the data, and macro F1 the counts of rare
     labels, so their means get other names.
     """
@@ -183,7 +187,9 @@ def combine(scores: Sequence[Score]) -> Score:
             for each in scores
         ]
     is_counted = all(each.count for each in scores)
-    sizes = [each.count if is_counted else 1 for each in scores]
+    sizes = [each.count for each in scores]
+    if not is_counted:
+        sizes = comparable([each.weight for each in scores]) or [1] * len(scores)
     predictions = [each.generated or size for each, size in zip(scores, sizes, strict=True)]
     means = {
         name: _mean(name, scores, sizes if name.removeprefix(SIZE) == "loss" else predictions)
@@ -198,7 +204,7 @@ def combine(scores: Sequence[Score]) -> Score:
         name: _summed([each.labels[name] for each in scores if name in each.labels])
         for name in sorted({name for each in scores for name in each.labels})
     }
-    generated = sum(predictions) if any(each.generated for each in scores) else 0
+    generated = sum(predictions) if is_counted and any(it.generated for it in scores) else 0
     return Score(means, sum(sizes) if is_counted else 0, labels, generated)
 
 

@@ -1,6 +1,6 @@
 """What a member's weight counts in an exact round. Only weights of one basis can be compared."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from enum import IntEnum
 from typing import NamedTuple
 
@@ -28,6 +28,12 @@ MIXED: Mapping[int, str] = {
     Basis.DATASET: "updates were refused, because only some members state the size of their data; "
     "pass `dataset_size` to `join_training` at every member",
 }
+
+
+def comparable(weights: Sequence[Weight]) -> list[int]:
+    """Return the sizes if they all count the same thing and are not all 0, or else []."""
+    bases = {each.basis for each in weights if each.size or not each.basis}
+    return [each.size for each in weights] if len(bases) == 1 and all(bases) else []
 
 
 def outranked(bases: Mapping[bytes, int]) -> frozenset[bytes]:

@@ -11,9 +11,13 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from math import inf, sqrt
 from pathlib import Path
 from statistics import fmean
+from typing import NamedTuple
 
 import structlog
 
+from shoal.gossip.weighting.basis import Weight, comparable
+from shoal.gossip.weighting.weights import MemberShare, objective_weights
+from shoal.node.daemon.member_scores import VALUE_MAX
 from shoal.node.storage.checkpoint_dirs import best_height, checkpoint_directories, name_best
 from shoal.node.storage.database import Database
 from shoal.node.telemetry.status_client import StatusReply
@@ -26,28 +30,45 @@ NEAR = 0.01
 # of one token or example differs between two checkpoints with this standard deviation.
 STANDARD_ERRORS, DEVIATION = 2, 1.0
 # The difference between two losses of one member is clipped to this, to limit its influence.
+# That needs a known scale, which the loss of a user program lacks.
 DIFFERENCE_MAX = 1.0
 # With fewer validation tokens or examples, the newest checkpoint is used. Such a sample may be just
 # two conversations, whose loss says little about the others.
 SAMPLE_MIN = 100
 HEIGHTS_MAX = 64
-# The database keys of the losses, and of the sizes of the members' samples.
-FOUND, SIZES = "held-out losses", "held-out sizes"
+# The database keys of the losses, of the sizes of the members' samples, and of their weights.
+FOUND, SIZES, WEIGHTS = "held-out losses", "held-out sizes", "held-out weights"
 
 # Losses by height, and then by member.
 Losses = dict[int, dict[str, float]]
 
 
-def difference(one: Mapping[str, float], other: Mapping[str, float]) -> float:
-    """Return how much worse `one` is than `other`, averaged over the members in both."""
-    each = (one[member] - other[member] for member in one.keys() & other.keys())
-    return fmean([max(-DIFFERENCE_MAX, min(value, DIFFERENCE_MAX)) for value in each] or [0.0])
+class Pooling(NamedTuple):
+    """How the members' losses are combined. `limit` is DIFFERENCE_MAX, or infinite."""
+
+    weights: Mapping[str, Weight] = {}
+    limit: float = DIFFERENCE_MAX
+
+    def mean(self, values: Mapping[str, float]) -> float:
+        """Return the mean over members, weighted by the sizes of their data if those are known."""
+        members = sorted(values)
+        sizes: list[float] = [*comparable([self.weights.get(it, Weight(0)) for it in members])]
+        if sizes and self.limit < inf:
+            # A claim of much data must not undo the limit.
+            shares = (MemberShare(it.encode(), self.weights[it].size, 1000) for it in members)
+            sizes = [weight for _, weight in objective_weights([*shares], {})]
+        return fmean([values[each] for each in members] or [0.0], sizes or None)
+
+    def difference(self, one: Mapping[str, float], other: Mapping[str, float]) -> float:
+        """Return how much worse `one` is than `other`, averaged over the members in both."""
+        each = {member: one[member] - other[member] for member in one.keys() & other.keys()}
+        return self.mean({who: max(-self.limit, min(it, self.limit)) for who, it in each.items()})
 
 
 def tolerance(sizes: Collection[int]) -> float:
     """Return the largest `difference` that may be chance, given each member's sample size."""
     if 0 < sum(sizes) < SAMPLE_MIN:
-        return DIFFERENCE_MAX
+        return inf
     # Weighted by size, so that one member with a tiny sample cannot switch the selection off.
     return max(NEAR, STANDARD_ERRORS * DEVIATION / sqrt(sum(sizes) or inf))
 
@@ -63,13 +84,15 @@ def _completed(losses: Losses) -> Losses:
     return {height: (known := known | losses[height]) for height in sorted(losses)}
 
 
-def best_of(losses: Losses, candidates: Collection[int], near: float = NEAR) -> int | None:
+def best_of(
+    losses: Losses, candidates: Collection[int], near: float = NEAR, pooling: Pooling | None = None
+) -> int | None:
     """Return the newest candidate within `near` of the lowest loss, or else the nearest one.
 
     The order of two candidates does not depend on the others, so members that have different
     checkpoints on disk still agree.
     """
-    losses = _completed(losses)
+    losses, difference = _completed(losses), (pooling or Pooling()).difference
     lowest = min(losses, default=0)
     for height, each in losses.items():
         if difference(each, losses[lowest]) <= 0:
@@ -97,6 +120,7 @@ class BestCheckpoint:
         restored_at: Callable[[], int] = int,
         ignored: Callable[[], Collection[bytes]] = tuple,
         collapsed: Callable[[], Collection[int]] = tuple,
+        by_programs: bool = False,
     ) -> None:
         """Create it.
 
@@ -108,6 +132,7 @@ class BestCheckpoint:
             restored_at: Returns the height of the newest restore, which ends all earlier ones.
             ignored: Returns the members whose losses do not count.
             collapsed: Returns the checkpoints that are much worse than an earlier one.
+            by_programs: Whether the losses are those of user programs.
         """
         self._me = me.hex()
         self._directory = directory
@@ -118,6 +143,7 @@ class BestCheckpoint:
         self._lock = asyncio.Lock()
         self.losses: Losses = {}
         self._sizes: dict[str, int] = {}
+        self._pooling = Pooling({}, inf if by_programs else DIFFERENCE_MAX)
         self.height = best_height(directory)
         self._before_shrinking = self.height
         # The evaluated checkpoints on this node's disk, and on those of its peers.
@@ -128,12 +154,28 @@ class BestCheckpoint:
         """Load what was stored before this start."""
         self.losses = _parsed(await database.get_meta(FOUND))
         self._sizes = json.loads(await database.get_meta(SIZES) or b"{}")
+        weights = json.loads(await database.get_meta(WEIGHTS) or b"{}").items()
+        self._pooling = self._pooling._replace(weights={who: Weight(*it) for who, it in weights})
         self.stored = await asyncio.to_thread(self._on_disk)
 
     @property
     def own(self) -> dict[int, float]:
         """This node's own losses by height."""
         return {height: s[self._me] for height, s in self.losses.items() if self._me in s}
+
+    @property
+    def own_weight(self) -> Weight:
+        """The last weight of this node that had any data."""
+        return self._pooling.weights.get(self._me, Weight(0))
+
+    def pooled(self, members: Collection[bytes]) -> dict[int, float]:
+        """Return the mean loss at each height that all of `members` who evaluate have scored."""
+        scoring = {each.hex() for each in members} & set[str]().union(*self.losses.values())
+        return {
+            height: self._pooling.mean({member: each[member] for member in scoring})
+            for height, each in self.losses.items()
+            if len(scoring) > 1 and scoring <= each.keys()
+        }
 
     def better_elsewhere(self, peers: Iterable[bytes]) -> tuple[int, list[bytes]] | None:
         """Return the best checkpoint and the `peers` that have it, if this node does not.
@@ -146,36 +188,45 @@ class BestCheckpoint:
             return None
         return best, [peer for peer, heights in held.items() if best in heights]
 
-    async def found(self, height: int, loss: float, size: int = 0) -> None:
+    async def found(
+        self, height: int, loss: float, size: int = 0, weight: Weight | None = None
+    ) -> None:
         """Record this node's loss for a checkpoint, on `size` tokens or examples if known."""
-        await self._note({height: {self._me: loss}}, {self._me: size})
+        await self._note(
+            {height: {self._me: loss}}, {self._me: size}, {self._me: weight} if weight else {}
+        )
 
     async def add_reported(self, replies: Mapping[bytes, StatusReply], newest: int) -> None:
         """Record the scores in the status of peers, up to this node's newest checkpoint."""
         news = _merged(
-            {each.height: {peer.hex(): each.held_out_loss}}
+            {height: {peer.hex(): loss}}
             for peer, reply in replies.items()
-            for each in reply.checkpoints
-            if 0 < each.held_out_loss < inf and 0 < each.height <= newest
+            for height, loss in _reported(reply).items()
+            if 0 < abs(loss) <= VALUE_MAX and height <= newest
         )
         sizes: dict[str, int] = {}
+        weights: dict[str, Weight] = {}
         for peer, reply in replies.items():
             self._elsewhere[peer] = {each.height for each in reply.checkpoints if each.stored}
             sizes |= {peer.hex(): each.count for each in reply.scores if not each.full}
-        await self._note(news, sizes)
+            weights |= {peer.hex(): Weight(each.data_size, each.basis) for each in reply.scores}
+        await self._note(news, sizes, weights)
 
     async def choose(self) -> None:
         """Point the link at the best checkpoint on disk."""
         async with self._lock:
             await asyncio.to_thread(self._choose)
 
-    async def _note(self, news: Losses, sizes: dict[str, int]) -> None:
+    async def _note(self, news: Losses, sizes: dict[str, int], weights: dict[str, Weight]) -> None:
         async with self._lock:
+            if (weights := {**self._pooling.weights, **weights}) != self._pooling.weights:
+                self._pooling = self._pooling._replace(weights=weights)
+                await self._remember(WEIGHTS, json.dumps(weights).encode())
             if (sizes := self._sizes | sizes) != self._sizes:
                 self._sizes = sizes
                 await self._remember(SIZES, json.dumps(sizes).encode())
             losses = _merged((self.losses, news))
-            kept = {*sorted(losses)[-HEIGHTS_MAX:], self.height}
+            kept = {*sorted(losses)[-HEIGHTS_MAX:], self.height, 0}
             losses = {height: each for height, each in losses.items() if height in kept}
             if losses != self.losses:
                 self.losses = losses
@@ -199,15 +250,11 @@ class BestCheckpoint:
         # Earlier losses were measured on other validation data.
         recent = {height: each for height, each in losses.items() if height > self._changed_after()}
         losses = recent if recent.keys() & candidates else losses
-        near = DIFFERENCE_MAX if self._takes_newest() else tolerance(self._sizes.values())
+        near = inf if self._takes_newest() else tolerance(self._sizes.values())
         # If the losses cannot decide, the newest checkpoint is used, unless it has just shrunk.
-        if (
-            near >= DIFFERENCE_MAX
-            and self._before_shrinking in candidates
-            and self._is_relearning()
-        ):
+        if near == inf and self._before_shrinking in candidates and self._is_relearning():
             return self._before_shrinking
-        return best_of(losses, candidates, near)
+        return best_of(losses, candidates, near, self._pooling)
 
     def _choose(self) -> None:
         self.stored = self._on_disk()
@@ -223,6 +270,12 @@ class BestCheckpoint:
         self.height = best
         if best is not None:
             log.info("checkpoint.best", height=best, held_out_loss=self.own.get(best))
+
+
+def _reported(reply: StatusReply) -> dict[int, float]:
+    return {each.height: each.held_out_loss for each in reply.checkpoints} | {
+        0: reply.run.loss_before
+    }
 
 
 def _parsed(stored: bytes | None) -> Losses:

@@ -454,7 +454,10 @@ async def _reach_end(
         may_hurry=lambda: is_job and program is not None and program.poll() is not None,
     )
     lines = run_end.run_summary(
-        reply, settings.node.directory, generates_text=node.state.genesis.workload.generates_text
+        reply,
+        settings.node.directory,
+        generates_text=node.state.genesis.workload.generates_text,
+        problems=node.state.facts.problems,
     )
     if is_job:
         keep_outcome(settings.node.directory, [*lines], as_plain(reply.validation))

@@ -65,7 +65,7 @@ class Evaluation:
         self._asking = asyncio.Lock()
         self._task: asyncio.Task[None] | None = None
         self._next: Callable[[], None] | None = None
-        self._rest_until = self._spent_s = self._last_s = 0.0
+        self._rest_until = self._spent_s = self.last_s = 0.0
         self._last_height = self._due_height = self._last_part = 0
 
     @property
@@ -92,7 +92,7 @@ class Evaluation:
         if (progress := self._progress()) is not None:
             part, self._last_part = self._last_part, int(RUN_PARTS * progress)
             budget_s = ALLOWANCE_S + self._facts.computing_seconds / EVALUATION_REST
-            return part != self._last_part or self._spent_s + self._last_s <= budget_s
+            return part != self._last_part or self._spent_s + self.last_s <= budget_s
         if asyncio.get_running_loop().time() < self._rest_until:
             return False
         if self._due_height <= self._last_height:
@@ -106,11 +106,13 @@ class Evaluation:
         self._task.add_done_callback(self._start_next)
         return self._task
 
-    async def before(self, trainer: TrainerProcess) -> None:
-        """Evaluate the model before training starts. New checkpoints wait until then."""
+    async def now(self, trainer: TrainerProcess, height: int, directory: Path | None) -> None:
+        """Evaluate a checkpoint, or the trainer's weights. New checkpoints wait until then."""
         while self._task is not None and not self._task.done():
             await asyncio.wait({self._task})
-        await self._begin(self._work(trainer, (0, None), None))
+        if not height or height not in self._facts.evaluations:
+            # A caller that stops waiting must not leave the trainer with an unread answer.
+            await asyncio.shield(self._begin(self._work(trainer, (height, directory), None)))
 
     def _start_next(self, done: asyncio.Task[None]) -> None:
         following, self._next = self._next, None
@@ -137,7 +139,7 @@ class Evaluation:
         now = asyncio.get_running_loop().time()
         self._rest_until, self._last_height = now + EVALUATION_REST * found.seconds, height
         # An estimate of the next evaluation. It is too high if this one filled the cache.
-        self._last_s = found.seconds
+        self.last_s = found.seconds
         # The evaluation before training is outside the budget.
         self._spent_s += found.seconds if height else 0.0
         # In a status, 0 means "not evaluated", but an easy task can reach a loss of 0.

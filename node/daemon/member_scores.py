@@ -9,6 +9,7 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
 from typing import NamedTuple
 
+from shoal.gossip.weighting.basis import Weight
 from shoal.node.common.errors import PeerError
 from shoal.node.storage.genesis import Genesis
 from shoal.node.telemetry.run_events import other_metrics
@@ -20,7 +21,8 @@ SAMPLED_KEPT, FULL_KEPT = 4, 2
 # Far above what a full evaluation covers, because `train.eval_batches` can ask for more.
 EXAMPLES_MAX, TOKENS_MAX = 1 << 17, 1 << 22
 ENTITIES_PER_EXAMPLE_MAX = 512
-VALUE_MAX = 1e12
+# Above any squared error of float32 values.
+VALUE_MAX = 1e100
 
 
 class ScoreKey(NamedTuple):
@@ -76,6 +78,8 @@ class MemberScores:
                 count=score.count,
                 generated=score.generated,
                 metrics=metric_messages(score.means),
+                data_size=score.weight.size,
+                basis=score.weight.basis,
             )
             for name, counts in score.labels.items():
                 if name == OTHER_LABELS:
@@ -129,7 +133,8 @@ class MemberScores:
                 )
             counts = LabelCounts(each.correct, each.predicted, each.references)
             labels[OTHER_LABELS if number < len(others) else self._labels[each.label]] = counts
-        return Score(means, message.count, labels, message.generated)
+        weight = Weight(message.data_size, message.basis)
+        return Score(means, message.count, labels, message.generated, weight)
 
 
 def metric_messages(metrics: Mapping[str, float]) -> list[inspect_pb2.Metric]:

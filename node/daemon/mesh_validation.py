@@ -9,8 +9,9 @@ end their secure sum (score_sum.py).
 
 import asyncio
 from collections import Counter
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from statistics import fmean
 from typing import NamedTuple
@@ -19,15 +20,16 @@ import structlog
 
 from shoal.gossip.masking.groups import MEMBERS_MIN
 from shoal.gossip.masking.messages import GROUP_MAX
+from shoal.gossip.weighting.basis import comparable
 from shoal.node.common.errors import PeerError, UnreachableError
 from shoal.node.common.signals import Signal, Watch
 from shoal.node.daemon.best_checkpoint import NEAR, Losses
 from shoal.node.daemon.evaluation import Evaluation
 from shoal.node.daemon.member_scores import MemberScores, ScoreKey, metric_messages
 from shoal.node.daemon.score_sum import ScoreSum
-from shoal.node.daemon.slow_members import has_stopped, is_done
+from shoal.node.daemon.slow_members import has_stopped, is_done, named
 from shoal.node.daemon.status import NodeState
-from shoal.node.daemon.trainer import TrainingFailed
+from shoal.node.daemon.trainer import TrainerProcess, TrainingFailed
 from shoal.node.identity.identity import Identity
 from shoal.node.network.transfers import FetchFailed
 from shoal.node.storage.checkpoints import model_file
@@ -59,6 +61,9 @@ ASK_MAX_S = 900.0
 IDLE_S = 10.0
 # A peer that still trains may cause another checkpoint, so the full evaluation waits this long.
 STRAGGLER_S = 15.0
+# A user program gets these seconds to score the last checkpoint, plus this many times as long as
+# its last evaluation took.
+PROGRAM_WAIT_S, PROGRAM_SLOWER = 30.0, 4
 # A secure sum is overdue this long after the node's own score. A running node keeps trying.
 SUM_FOR_S = 55.0
 # The loss is falling fast if it dropped by this share during about the last quarter of the run.
@@ -76,7 +81,7 @@ class PeerProgress(NamedTuple):
     height: int = 0
     stage: str = ""
     is_training: bool = False
-    # Older versions, user programs and members without training report no full scores.
+    # Members without training report no full scores. A user program does so before it finishes.
     will_score: bool = True
     has_scores: bool = False
 
@@ -84,13 +89,16 @@ class PeerProgress(NamedTuple):
     def of(cls, reply: StatusReply) -> "PeerProgress":
         """Read it from a status."""
         training = reply.training
-        can_score = bool(training.unit and training.shard_tokens) and not training.by_program
+        has_scores = any(each.held_out_loss for each in reply.checkpoints)
+        can_score = bool(training.unit and training.shard_tokens)
+        if training.by_program:
+            can_score = training.state == "training" and (has_scores or bool(reply.run.loss_before))
         return cls(
             height=max((each.height for each in reply.checkpoints), default=0),
             stage=reply.validation.stage,
             is_training=training.state == "training",
             will_score=can_score and not training.state.startswith("failed"),
-            has_scores=any(each.held_out_loss for each in reply.checkpoints),
+            has_scores=has_scores,
         )
 
     def has_collected(self, height: int) -> bool:
@@ -99,14 +107,14 @@ class PeerProgress(NamedTuple):
 
 
 def shown_checkpoint(
-    groups: Mapping[ScoreKey, Mapping[bytes, Score]], *, newest: int, best: int, has_ended: bool
+    groups: Mapping[ScoreKey, Mapping[bytes, Score]], *, newest: int, final: Collection[int] = ()
 ) -> ScoreKey | None:
-    """Choose the scores to show: full ones at the end, then those that cover the most members."""
-    full = [each for each in groups if each.full and each.height in (best, newest) and has_ended]
+    """Choose the scores to show: those of the most members, among the `final` heights if any."""
+    of_final = [each for each in groups if each.height in final]
     sampled = [each for each in groups if not each.full and each.height <= newest]
     return max(
-        full or sampled,
-        key=lambda each: (len(groups[each]), each.full and each.height == best, each.height),
+        [each for each in of_final if each.full] or of_final or sampled,
+        key=lambda each: (len(groups[each]), each.height),
         default=None,
     )
 
@@ -183,10 +191,38 @@ class MeshValidation:
         return (tokens - span.start) / max(1, span.length) if span.end else None
 
     async def _sampled(self, height: int, score: Score) -> None:
+        state, known = self._state, self._state.best.own_weight
+        # A program has no weight until its first round after a restart, nor in an idle round.
+        weight = state.weight if state.weight.size or not known.basis else known
         if height:
-            self.scores.add_own(ScoreKey(height, False), score)
-        await self._state.best.found(height, score["loss"], score.count)
+            self.scores.add_own(ScoreKey(height, False), replace(score, weight=weight))
+        await state.best.found(height, score["loss"], score.count, weight)
         self.news()
+
+    async def score_program(self, trainer: TrainerProcess) -> None:
+        """Have a user program score the run's last checkpoint, before it exits."""
+        state, model = self._state, self._state.model
+        # With delta-log, the checkpoint may take a while, which only a program that scores needs.
+        if not (state.settings.train.program and (model.rule.is_exact or state.facts.evaluations)):
+            return
+        written = Watch(state.checkpoint_written)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(PROGRAM_WAIT_S + PROGRAM_SLOWER * self.evaluation.last_s):
+                while not self._has_last():
+                    await written.wait(TICK_S)
+                height = model.height
+                await self.evaluation.now(trainer, height, self._directory(height))
+                if own := self.scores.own(ScoreKey(height, False)):
+                    await self._keep_full(height, own)
+
+    def _has_last(self) -> bool:
+        model = self._state.model
+        return self._is_over() and not model.has_updates and self._directory(model.height).is_dir()
+
+    async def _keep_full(self, height: int, score: Score) -> None:
+        self.scores.add_own(ScoreKey(height, True), score)
+        self.news()
+        await self._remember(STORED, self.scores.to_bytes())
 
     async def run(self) -> None:
         """Work until cancelled."""
@@ -302,14 +338,12 @@ class MeshValidation:
 
     def _last_height(self) -> int:
         """Return the height of the run's last checkpoint, or 0 while training goes on."""
-        state, model = self._state, self._state.model
+        state = self._state
         # A user program may leave in the middle of a round.
         is_training = state.facts.state == "training" and not state.awaits_program
         # A node that is still reading its data may find more of it, which resumes the run.
         may_resume = state.facts.state == "starting" and state.announces_size
-        if not self._is_over() or is_training or may_resume or model.has_updates:
-            return 0
-        return model.height if self._directory(model.height).is_dir() else 0
+        return state.model.height if not (is_training or may_resume) and self._has_last() else 0
 
     def _directory(self, height: int) -> Path:
         return self._state.settings.node.directory / "checkpoints" / str(height)
@@ -377,9 +411,7 @@ class MeshValidation:
             await self.evaluation.ask(state.trainer, height, weights)
         found = await state.trainer.evaluate(f"{height} in full", weights, full=True)
         if found.measured:
-            self.scores.add_own(ScoreKey(height, True), found.measured)
-            self.news()
-            await self._remember(STORED, self.scores.to_bytes())
+            await self._keep_full(height, replace(found.measured, weight=state.weight))
 
     async def _ask_peers(self, peers: list[bytes]) -> None:
         state, version = self._state, self.scores.version
@@ -450,27 +482,42 @@ class MeshValidation:
         if self._sums:
             is_over = stage in (COLLECTED, EXCHANGED)
             summary.secure_sum = SUMMED if summed else OVERDUE if is_over else PENDING
+        # A later checkpoint may only have changed the members.
+        final = [h for h in state.checkpoints if last and self._root(h) == self._root(last)]
+        of_best = inspect_pb2.Validation()
         if summed:
             _describe(summary, ScoreKey(last, True), *summed)
-        elif shown := shown_checkpoint(groups, newest=newest, best=best, has_ended=bool(last)):
-            _describe(summary, shown, combine([*groups[shown].values()]), len(groups[shown]))
-            self._add_members(summary, groups[shown])
+        elif shown := shown_checkpoint(groups, newest=newest, final=final):
+            key = shown_checkpoint(groups, newest=0, final=[best])
+            if last and key and best not in (*final, shown.height):
+                of_best.CopyFrom(summary)
+                self._add_scores(of_best, key, groups[key])
+            self._add_scores(summary, shown, groups[shown])
         if last and best in (0, last):
             start = state.run_span().start
             known = [it for it in state.checkpoints.items() if it[0] >= first]
             tokens = {height: each.tokens - start for height, each in known if each.tokens >= start}
             summary.loss_drop = recent_drop(state.best.losses, tokens, last)
         was_collected = state.validation.stage in (COLLECTED, EXCHANGED)
-        state.validation = summary
+        state.validation, state.best_validation = summary, of_best if of_best.members else None
         state.validation_changed.notify()
         if stage in (COLLECTED, EXCHANGED) and not was_collected and summary.members:
             metrics = {f"validation_{each.name}": round(each.value, 4) for each in summary.metrics}
             sizes = {"count": summary.count, "members": summary.members}
             log.info("mesh.evaluated", height=summary.height, **sizes, **metrics)
 
-    def _add_members(self, summary: inspect_pb2.Validation, scores: Mapping[bytes, Score]) -> None:
+    def _add_scores(
+        self, summary: inspect_pb2.Validation, key: ScoreKey, scores: Mapping[bytes, Score]
+    ) -> None:
         state = self._state
         names = {**state.names, state.node_id: state.settings.node.name}
+        _describe(summary, key, combine([*scores.values()]), len(scores))
+        weights = [each.weight for each in scores.values()]
+        summary.by_data_size = not summary.count and bool(comparable(weights))
+        if self._shares:
+            summary.without = named(
+                state.member.replica.ledger.members.keys() - scores.keys(), names
+            )
         for member, score in [*scores.items()][: MEMBERS_SHOWN if self._shares else 0]:
             summary.by_member.add(
                 node_id=member.hex(),

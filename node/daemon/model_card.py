@@ -8,7 +8,6 @@ mesh has not certified. Cards get published, so a card is built from the declare
 import json
 import re
 from collections.abc import Iterator, Sequence
-from copy import copy
 from pathlib import Path
 from typing import Any
 
@@ -28,6 +27,7 @@ from shoal.node.telemetry.validation_text import (
     SUMMED,
     metric_title,
     metrics_of,
+    of_best,
     unit_of,
     validation_scope,
 )
@@ -87,7 +87,7 @@ def model_card(
         sites: Who has taken part, in the mesh of a job.
     """
     disclosed = disclosed or Disclosed(genesis.privacy)
-    reply = disclosed_status(copy(status), disclosed, ("status", "card"))
+    reply = disclosed_status(of_best(status), disclosed, ("status", "card"))
     trained = {each.height: each for each in reply.checkpoints if each.tokens and each.materialised}
     trained = {height: each for height, each in trained.items() if height >= reply.restore.height}
     checkpoint = trained.get(reply.best_height or max(trained, default=0))

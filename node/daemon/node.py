@@ -179,7 +179,8 @@ class Node:
 
     def _collapsed(self) -> dict[int, int]:
         """Return the checkpoints that secure aggregation may have hidden a harmful update in."""
-        if not self._genesis.is_secure or self._genesis.budget:
+        # A program's own loss may rise by any factor while that of all members falls.
+        if not self._genesis.is_secure or self._genesis.budget or self._settings.train.program:
             return {}
         start, first = self.state.run_span().start, self._model.terms.restored.height
         # A copy, since another thread calls this.
@@ -243,7 +244,8 @@ class Node:
     def _make_state(self, stored: Stored) -> NodeState:
         settings, me = self._settings, self._identity.node_id
         is_private = stored.genesis.privacy is not None
-        has_labels, has_budget = bool(stored.genesis.workload.labels), bool(stored.genesis.budget)
+        workload, has_budget = stored.genesis.workload, bool(stored.genesis.budget)
+        may_differ = bool(workload.labels) or settings.train.program
 
         def stage() -> Stage:
             return self._model.terms.stage or Stage()
@@ -254,13 +256,14 @@ class Node:
             remember=self._database.put_meta,
             measures_all=lambda: self.state.run_tokens() > 0 and not settings.train.program,
             changed_after=lambda: stage().changed_after,
-            # A node's own losses favour a model that leans toward its labels, or that predates
+            # A node's own losses favour a model that leans toward its own data, or that predates
             # other members' data. Epsilon does not cover a choice that depends on them.
-            takes_newest=lambda: has_budget or (is_private and (has_labels or stage().start > 0)),
+            takes_newest=lambda: has_budget or (is_private and (may_differ or stage().start > 0)),
             is_relearning=lambda: is_relearning(self._model.terms, self.state.run_tokens()),
             restored_at=lambda: self._model.terms.restored.height,
             ignored=self._excluded,
             collapsed=self._collapsed,
+            by_programs=workload.needs_program,
         )
         return NodeState(
             settings=settings,
@@ -454,6 +457,7 @@ class Node:
             remember=self._database.put_meta,
             span=self.state.run_span,
             begun=partial(self._evaluate_initial_model, trainer),
+            ending=partial(self._validation.score_program, trainer),
             shards=self.state.shards,
             dominant_labels=self.state.labels_of_members,
             presence=self.state.presence,
@@ -472,7 +476,7 @@ class Node:
     async def _evaluate_initial_model(self, trainer: TrainerProcess) -> None:
         # Warm-up rounds give an early first checkpoint, which an evaluation would delay.
         if self.state.run_tokens() and not (self._model.tokens or self._model.is_warming_up):
-            await self._evaluation.before(trainer)
+            await self._evaluation.now(trainer, 0, None)
 
     def _on_written(self, found: CertifiedCheckpoint, directory: Path) -> None:
         self.state.checkpoint_written.notify()

@@ -88,6 +88,7 @@ class RoundLoop:
         remember: Callable[[str, bytes], Awaitable[None]],
         span: Callable[[], Span],
         begun: Callable[[], Awaitable[None]],
+        ending: Callable[[], Awaitable[None]] = lambda: asyncio.sleep(0),
         recipe: Recipe = Recipe(),  # noqa: B008 - it is immutable
         is_secure: bool = False,
         labels: int = 0,
@@ -101,6 +102,7 @@ class RoundLoop:
 
         `remember` writes a named value durably. `span` returns the current stage of the run.
         `begun` is called before the first round, once the training process has the mesh's weights.
+        `ending` is called after the run's last round, before a user program learns of the end.
         `shards` returns the size of each member's data. For the labels, see MeshView.
         `why_withheld` returns why this node may send no update at the moment, or "".
         """
@@ -122,7 +124,7 @@ class RoundLoop:
         self._recipe, self._labels = recipe, labels
         self._spent = PrivacySpent(publisher, remember)
         self._span = span
-        self._begun, self._why_withheld = begun, why_withheld
+        self._begun, self._ending, self._why_withheld = begun, ending, why_withheld
         self._awaits_restore = awaits_restore
         # The newest restore that the live anchor includes, and that the trainer's weights do.
         self._restored = self._trains_from = model.terms.restored
@@ -341,6 +343,7 @@ class RoundLoop:
         """Idle until the run is extended, then resume from the mesh's current weights."""
         if self._exact:
             await self._start_from_anchor()
+        await self._ending()
         await self._finish()
         while self._run_is_complete:
             await self._publisher.wait_for_change()

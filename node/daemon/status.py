@@ -122,6 +122,7 @@ class NodeState:
     strikes: Strikes = field(default_factory=Strikes)
     # Kept up to date by mesh_validation.py.
     validation: inspect_pb2.Validation = field(default_factory=inspect_pb2.Validation)
+    best_validation: inspect_pb2.Validation | None = None
     device: str = ""
     trainer: TrainerProcess | None = None
     shard_tokens: int = 0
@@ -307,6 +308,7 @@ def status_reply(state: NodeState, *, brief: bool = False) -> StatusReply:
     p50, p99, worst = state.lag.quantiles_ms()
     validator = state.node_id in replica.validators.keys
     member = state.node_id in replica.ledger.members
+    pooled = state.best.pooled(replica.ledger.contributors)
     rejected = state.meters.rejected + state.member.refused()
     for reason in ORDINARY:
         del rejected[reason]
@@ -328,13 +330,17 @@ def status_reply(state: NodeState, *, brief: bool = False) -> StatusReply:
         retention=retention_of(settings).common,
         role="validator" if validator else "member" if member else "joining",
         training=_training(state),
-        run=_run(state),
+        run=_run(state, pooled.get(0, 0.0)),
         privacy=_privacy(state),
         gossip=_gossip(state),
         consensus=_consensus(state),
-        checkpoints=[_checkpoint(state, height, brief) for height in sorted(state.checkpoints)],
+        checkpoints=[
+            _checkpoint(state, height, pooled.get(height, 0.0), brief)
+            for height in sorted(state.checkpoints)
+        ],
         best_height=state.best.height or 0,
         validation=state.validation,
+        best_validation=state.best_validation,
         examples=[inspect_pb2.Example(**asdict(each)) for each in state.questions.examples],
         peers=() if brief else _peers(state),
         event_loop=inspect_pb2.Loop(lag_p50_ms=p50, lag_p99_ms=p99, lag_max_ms=worst),
@@ -446,7 +452,7 @@ def _rounds_left(state: NodeState, per_round: int) -> int:
     return math.ceil(early / per_round + max(0, length - model.tokens - early) / usual)
 
 
-def _run(state: NodeState) -> inspect_pb2.Run | None:
+def _run(state: NodeState, mesh_loss_before: float) -> inspect_pb2.Run | None:
     length, model, facts = state.run_tokens(), state.model, state.facts
     if not length:
         return None
@@ -501,6 +507,7 @@ def _run(state: NodeState) -> inspect_pb2.Run | None:
         seconds_left=left_s,
         checkpoint_seconds=soon_s,
         loss_before=facts.evaluations.get(0, 0.0),
+        mesh_loss_before=mesh_loss_before,
         epochs=model.run_plan.epochs(mesh, sum(state.shards().values())) if mesh.ends else 0.0,
         stage_start=state.run_span().start,
     )
@@ -573,7 +580,9 @@ def _seconds_since(then: float) -> float:
     return asyncio.get_running_loop().time() - then if then else -1.0
 
 
-def _checkpoint(state: NodeState, height: int, brief: bool) -> inspect_pb2.Checkpoint:
+def _checkpoint(
+    state: NodeState, height: int, mesh_loss: float, brief: bool
+) -> inspect_pb2.Checkpoint:
     facts = state.checkpoints[height]
     return inspect_pb2.Checkpoint(
         height=facts.height,
@@ -584,6 +593,7 @@ def _checkpoint(state: NodeState, height: int, brief: bool) -> inspect_pb2.Check
         view=facts.view,
         deltas=facts.deltas,
         held_out_loss=state.facts.evaluations.get(height, 0.0),
+        mesh_loss=mesh_loss,
         tokens=facts.tokens,
         record=facts.record.hex(),
         materialised=facts.materialised,

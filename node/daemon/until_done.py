@@ -1,7 +1,7 @@
 """`--until-done`: when a node may stop at the end of a run, and the summary that it prints."""
 
 import asyncio
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
 from shoal.node.common.errors import UserError
@@ -18,6 +18,7 @@ from shoal.node.telemetry.validation_text import (
     SCORING,
     advice_to_continue,
     member_rows,
+    of_best,
     validation_state,
 )
 
@@ -110,7 +111,11 @@ def wait_s(reply: StatusReply, *, may_hurry: bool = False) -> float:
     """Return how long a settled node keeps running."""
     if reply.validation.stage == COLLECTING:
         return COLLECT_S
-    if may_hurry:
+    # Other members may still have to fetch this node's scores.
+    validation = reply.validation
+    if may_hurry and (
+        validation.stage == EXCHANGED or validation.is_private or not validation.members
+    ):
         return LINGER_S
     # A user program needs time to fetch the final weights. A node that was restarted after the end
     # needs time to find out whether the mesh has continued without it.
@@ -119,7 +124,11 @@ def wait_s(reply: StatusReply, *, may_hurry: bool = False) -> float:
 
 
 def run_summary(
-    reply: StatusReply, directory: Path, *, generates_text: bool = True
+    reply: StatusReply,
+    directory: Path,
+    *,
+    generates_text: bool = True,
+    problems: Iterable[str] = (),
 ) -> Iterator[str]:
     """Yield the lines to print at the end. `generates_text` is as in workloads.py."""
     best = f" The best checkpoint is {reply.best_height}." if reply.best_height else ""
@@ -128,6 +137,7 @@ def run_summary(
     yield from map(printable, harm_lines(reply, directory))
     if _has_failed(reply):
         yield printable(f"Note: training on this node {reply.training.state}.")
+    yield from (printable(f"Note: {each}.") for each in problems)
     if warning := loss_warning(reply):
         yield f"Note: {warning}."
     if names := reply.training.continued_without:
@@ -141,6 +151,12 @@ def run_summary(
     for name, *values in rows:
         cells = [name.ljust(widths[0]), *map(str.rjust, values, widths[1:])]
         yield printable(f"  {'  '.join(cells)}")
+    last = max(reply.checkpoints, key=lambda each: each.height, default=None)
+    scored = [each.root for each in reply.checkpoints if each.height == reply.validation.height]
+    if validation and last and last.root not in scored:
+        yield f"Note: no member has reported scores for the last checkpoint, {last.height}."
+    if reply.HasField("best_validation"):
+        yield printable(f"Best checkpoint: {validation_state(of_best(reply))}.")
     for each in reply.examples:
         yield printable(f"  {each.question}")
         # A member that joined late has not seen the initial model.

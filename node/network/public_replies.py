@@ -17,10 +17,11 @@ M = TypeVar("M", bound=Message)
 PUBLIC = {
     "StatusReply": "node node_id mesh_id version address role training gossip consensus "
     "checkpoints peers event_loop rejected sent_bytes received_bytes mesh_parameters "
-    "decided_parameters evicted reached_through privacy run retention validation harms restore",
+    "decided_parameters evicted reached_through privacy run retention validation harms restore "
+    "best_validation",
     "Training": "state device metrics trend unit waiting_for continued_without strategy",
     "Metric": "name",
-    "Validation": "metrics by_member stage secure_sum",
+    "Validation": "metrics by_member stage secure_sum without",
     "MemberMetrics": "node_id name metrics",
     "Consensus": "epoch_digest",
     "Checkpoint": "root record signers",

@@ -69,7 +69,7 @@ class Disclosure(NamedTuple):
 
 
 _METRIC = "name value"
-_VALIDATION = "height full count generated members is_private secure_sum"
+_VALIDATION = "height full count generated members is_private secure_sum by_data_size"
 
 DISCLOSURES = (
     Disclosure(
@@ -196,7 +196,7 @@ DISCLOSURES = (
             "status.peers": "strikes",
             "status.validation": f"{_VALIDATION} loss_drop",
             "status.validation.metrics": _METRIC,
-            "status.scores": "height full count generated",
+            "status.scores": "height full count generated data_size basis",
             "status.scores.metrics": _METRIC,
             "status.scores.other_labels": "correct predicted references",
         },

@@ -51,8 +51,16 @@ def _validation(job: Facts) -> Facts:
 
 def note_of(job: Facts) -> str:
     """Return a job's result, and its progress, what it waits for or why it has ended."""
-    parts = describe_metrics(final_metrics(job)), job["detail"]
+    parts = _result(job), job["detail"]
     return clean("; ".join(filter(None, parts)), NOTE_MAX)
+
+
+def _result(job: Facts) -> str:
+    validation, text = _validation(job), describe_metrics(final_metrics(job))
+    if text and validation.get("is_private"):
+        return f"{text} (this site only)"
+    members, everyone = validation.get("members", 0), validation.get("mesh_members", 0)
+    return f"{text} ({members} of {everyone} sites)" if text and members < everyone else text
 
 
 def charted(jobs: Sequence[Facts]) -> list[Facts]:

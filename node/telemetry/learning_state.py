@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Mapping
+from typing import NamedTuple
 
 from shoal.node.telemetry.status_client import CheckpointReply, StatusReply
 from shoal.node.telemetry.validation_text import (
@@ -16,6 +17,7 @@ from shoal.recipe.recipe import DELTA_LOG
 WORSE = 0.1
 # A checkpoint has collapsed if its loss is this many times an earlier one's, and higher by this.
 COLLAPSE_FACTOR, COLLAPSE_RISE = 2.0, 0.5
+DIVERGING = "training is diverging, from a harmful member or too high a learning rate"
 # A training loss that changes by less than this share counts as steady.
 STEADY = 0.01
 # The prefix of validation metrics in a status.
@@ -88,49 +90,72 @@ def collapsed(losses: Mapping[int, float]) -> dict[int, int]:
     for height, loss in sorted(losses.items()):
         if lowest is None or loss < losses[lowest]:
             lowest = height
-        elif loss > max(COLLAPSE_FACTOR * losses[lowest], losses[lowest] + COLLAPSE_RISE):
+        elif loss - losses[lowest] > max(
+            (COLLAPSE_FACTOR - 1) * abs(losses[lowest]), COLLAPSE_RISE
+        ):
             found[height] = lowest
     return found
 
 
-def _own_losses(reply: StatusReply) -> dict[int, float]:
-    """This node's validation losses since the newest restore."""
-    current = (each for each in reply.checkpoints if each.height >= reply.restore.height)
-    return {each.height: each.held_out_loss for each in current if each.held_out_loss}
+class _Losses(NamedTuple):
+    """Validation losses since the newest restore and before training, and whose they are."""
+
+    by_height: dict[int, float]
+    before: float
+    whose: str
+    # One program's loss may rise while the model improves, if the other members' data differs.
+    is_partial: bool = False
+
+
+def _losses(reply: StatusReply) -> _Losses:
+    """Return the losses of all members together, or this node's if those are incomplete."""
+    current = [each for each in reply.checkpoints if each.height >= reply.restore.height]
+    own = {each.height: each.held_out_loss for each in current if each.held_out_loss}
+    pooled = {each.height: each.mesh_loss for each in current if each.mesh_loss}
+    needed = {reply.best_height, max(own, default=0) if reply.run.done else 0} - {0}
+    if pooled and needed <= pooled.keys():
+        return _Losses(pooled, reply.run.mesh_loss_before, "the members'")
+    is_partial = reply.training.by_program and reply.consensus.members > 1
+    return _Losses(own, reply.run.loss_before, "this node's", is_partial)
 
 
 def no_gain(reply: StatusReply) -> str:
     """Return a warning if the checkpoint in use is no better than the initial model, or ""."""
-    losses, before = _own_losses(reply), reply.run.loss_before
+    losses, before, whose, is_partial = _losses(reply)
     loss = losses.get(reply.best_height or max(losses, default=0), 0.0)
-    if not (before and loss >= before):
+    if is_partial or not (before and loss and loss >= before):
         return ""
     return (
-        f"the model is no better than the initial one: this node's validation loss was "
+        f"the model is no better than the initial one: {whose} validation loss was "
         f"{before:.3f} before training, and is {loss:.3f} now"
     )
 
 
 def loss_warning(reply: StatusReply) -> str:
     """Return a warning if the model has become worse, or ""."""
-    losses, tokens = _own_losses(reply), {each.height: each.tokens for each in reply.checkpoints}
+    found, tokens = _losses(reply), {each.height: each.tokens for each in reply.checkpoints}
+    losses = found.by_height
     stage = {height: it for height, it in losses.items() if tokens[height] > reply.run.stage_start}
     newest, warning = max(stage, default=0), overfitting(reply)
     if warning or (earlier := collapsed(stage).get(newest)) is None:
         return warning
-    return _diverging(losses[earlier], losses[newest], newest)
+    return _rise(DIVERGING, found, earlier, newest)
 
 
-def _diverging(before: float, now: float, height: int) -> str:
-    return (
-        "training is diverging, from a harmful member or too high a learning rate: this node's "
-        f"validation loss rose from {before:.3f} to {now:.3f} at checkpoint {height}"
+def _rise(cause: str, losses: _Losses, earlier: int, height: int) -> str:
+    before, now = losses.by_height[earlier], losses.by_height[height]
+    rise = (
+        f"{losses.whose} validation loss rose from {before:.3f} to {now:.3f} at checkpoint {height}"
     )
+    if losses.is_partial:
+        return f"{rise}; the other members' losses are unknown, and may have fallen"
+    return f"{cause}: {rise}"
 
 
 def overfitting(reply: StatusReply) -> str:
     """Return a warning if the newest checkpoint is clearly worse than the best one, or ""."""
-    losses = _own_losses(reply)
+    found = _losses(reply)
+    losses = found.by_height
     best, newest = reply.best_height, max(losses, default=0)
     # A smaller difference may be chance, or be outweighed by the other members' data.
     if best not in losses or losses[newest] < losses[best] + WORSE:
@@ -143,11 +168,8 @@ def overfitting(reply: StatusReply) -> str:
         return ""
     # A model that overfits is still good on its training data.
     if reply.training.loss > losses[best] or any(not each.is_undone for each in reply.harms):
-        return _diverging(losses[best], losses[newest], newest)
-    return (
-        f"the model is overfitting: this node's validation loss rose from {losses[best]:.3f} to "
-        f"{losses[newest]:.3f} at checkpoint {newest}"
-    )
+        return _rise(DIVERGING, found, best, newest)
+    return _rise("the model is overfitting", found, best, newest)
 
 
 def metrics_state(reply: StatusReply) -> str:

@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Iterable, Mapping
+from copy import copy
 
 from shoal.node.common.addresses import is_job_address
 from shoal.node.telemetry.status_client import MetricReply, StatusReply
@@ -70,6 +71,12 @@ def validation_scope(reply: StatusReply) -> str:
     elif not validation.full:
         data = f"a sample of {data}"
     owners = f"{validation.members} of {validation.mesh_members} members"
+    if validation.without:
+        owners += f" (without {validation.without})"
+    if validation.members > 1 and not validation.count:
+        owners += (
+            ", weighted by their training data" if validation.by_data_size else ", weighted equally"
+        )
     if validation.is_private:
         why = WHY_PRIVATE.get(validation.secure_sum, "a mesh with privacy does not share metrics")
         owners = f"this node only ({why})"
@@ -80,6 +87,14 @@ def validation_scope(reply: StatusReply) -> str:
     elif validation.generated:
         owners += f", with text generated for {validation.generated:,}"
     return f"checkpoint {validation.height} on {data} from {owners}"
+
+
+def of_best(reply: StatusReply) -> StatusReply:
+    """Return a copy of a status with the metrics of the best checkpoint, if it has its own."""
+    reply = copy(reply)
+    if reply.HasField("best_validation"):
+        reply.validation.CopyFrom(reply.best_validation)
+    return reply
 
 
 def validation_state(reply: StatusReply) -> str:

@@ -1,10 +1,13 @@
 """Which checkpoint the members find best."""
 
 import asyncio
+from math import inf
 
+import numpy as np
 import pytest
 
-from shoal.node.daemon.best_checkpoint import NEAR, BestCheckpoint, best_of, tolerance
+from shoal.gossip.weighting.basis import Basis, Weight
+from shoal.node.daemon.best_checkpoint import NEAR, BestCheckpoint, Pooling, best_of, tolerance
 from shoal.node.storage.checkpoint_dirs import best_height
 
 A, B, C = "a", "b", "c"
@@ -51,6 +54,24 @@ def test_a_small_sample_must_show_a_large_difference(sizes, best) -> None:
 def test_a_few_validation_conversations_do_not_select_an_early_checkpoint(sizes, best) -> None:
     losses = {height: {"a": loss} for height, loss in {1: 1.45, 2: 1.49, 3: 1.93, 7: 9.0}.items()}
     assert best_of(losses, losses, tolerance(sizes)) == best
+
+
+def test_programs_choose_the_lowest_loss_on_all_data_at_any_scale():
+    for seed in range(50):
+        random = np.random.default_rng(seed)
+        sizes = np.int64(10 ** random.uniform(0, 9, 3))
+        table = random.normal(size=(6, 3)) * 10 ** random.uniform(-9, 30)
+        losses = {height: dict(zip("abc", row, strict=True)) for height, row in enumerate(table)}
+        weights = {
+            who: Weight(int(it), Basis.DATASET) for who, it in zip("abc", sizes, strict=True)
+        }
+        assert best_of(losses, losses, 0, Pooling(weights, inf)) == np.argmin(table @ sizes)
+
+
+def test_a_claim_of_much_data_does_not_decide_alone():
+    weights = {who: Weight(10**15 if who == A else 10, Basis.DATASET) for who in "abcdefg"}
+    losses = {1: dict.fromkeys(weights, 2.0), 2: dict.fromkeys(weights, 1.1) | {A: 1e9}}
+    assert best_of(losses, losses, NEAR, Pooling(weights)) == 2
 
 
 def test_deleting_a_checkpoint_does_not_change_the_order_of_the_others() -> None:

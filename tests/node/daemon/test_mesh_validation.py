@@ -9,6 +9,7 @@ from unittest.mock import MagicMock
 import pytest
 
 from shoal.cli.main import main
+from shoal.gossip.weighting.basis import Weight
 from shoal.node.common.errors import PeerError
 from shoal.node.daemon import mesh_validation
 from shoal.node.daemon.member_scores import MemberScores, ScoreKey
@@ -17,7 +18,7 @@ from shoal.node.daemon.model_card import CARD
 from shoal.node.jobs.draft import job_address
 from shoal.node.storage.checkpoint_dirs import best_height
 from shoal.node.telemetry.status_client import STATUSES, StatusReply
-from shoal.node.telemetry.validation_text import advice_to_continue, validation_scope
+from shoal.node.telemetry.validation_text import advice_to_continue, of_best, validation_scope
 from shoal.training.models.config import BUILTIN_TASK
 from shoal.training.privacy.settings import Privacy
 from shoal.training.scores import LabelCounts, Score
@@ -30,7 +31,9 @@ CONFIG = {
     "id2label": {"0": "O", "1": "B-DRUG", "2": "I-DRUG"},
 }
 GENESIS = SimpleNamespace(workload=describe(CONFIG))
-SCORE = Score({"loss": 0.5, "accuracy": 0.75}, 40, {"DRUG": LabelCounts(9, 12, 15)})
+SCORE = Score(
+    {"loss": 0.5, "accuracy": 0.75}, 40, {"DRUG": LabelCounts(9, 12, 15)}, weight=Weight(900, 3)
+)
 
 
 def reported():
@@ -79,11 +82,12 @@ def test_the_checkpoint_that_most_members_scored_is_shown():
     one, both = {A: SCORE}, {A: SCORE, B: SCORE}
     groups = {ScoreKey(6, False): both, ScoreKey(7, False): both, ScoreKey(8, False): one}
     groups |= {ScoreKey(99, False): both, ScoreKey(8, True): both, ScoreKey(6, True): one}
-    assert shown_checkpoint(groups, newest=8, best=6, has_ended=False) == (7, False)
-    assert shown_checkpoint(groups, newest=8, best=6, has_ended=True) == (8, True)
+    assert shown_checkpoint(groups, newest=8) == (7, False)
     groups[ScoreKey(6, True)] = both
-    assert shown_checkpoint(groups, newest=8, best=6, has_ended=True) == (6, True)
-    assert shown_checkpoint({}, newest=8, best=0, has_ended=True) is None
+    assert shown_checkpoint(groups, newest=8, final=[8]) == (8, True)
+    del groups[ScoreKey(8, True)]
+    assert shown_checkpoint(groups, newest=8, final=[8]) == (8, False), "a result is the last one's"
+    assert shown_checkpoint({}, newest=8, final=[8]) is None
 
 
 @pytest.mark.parametrize(
@@ -114,7 +118,8 @@ def test_members_exchange_full_scores_and_can_extend_the_run(tmp_path):
             for reply in (each.node.status() for each in nodes):
                 shown = reply.validation
                 assert (shown.full, shown.count, shown.members) == (True, 3000, 3)
-                assert shown.height == reply.best_height == first.best_height
+                assert shown.height == reply.checkpoints[-1].height
+                assert of_best(reply).validation.height == reply.best_height == first.best_height
                 assert [each.name for each in shown.by_member].count("node1") == 1
             await asyncio.gather(*(each.node.set_epochs(0.02) for each in nodes))
             await until(is_exchanged, nodes)
@@ -138,9 +143,14 @@ def test_a_member_that_has_deleted_the_best_checkpoint_downloads_it(tmp_path):
                     await state.best.found(height, loss)
 
             def is_shown(validation):
-                return (validation.height, validation.members, validation.full) == (best, 2, True)
+                return validation and (validation.height, validation.members, validation.full) == (
+                    best,
+                    2,
+                    True,
+                )
 
-            await until(lambda: all(is_shown(each.validation) for each in states), nodes)
+            await until(lambda: all(is_shown(each.best_validation) for each in states), nodes)
+            assert all(each.validation.height == best + 1 for each in states)
             return best
 
     best = asyncio.run(story())
