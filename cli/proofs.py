@@ -71,6 +71,7 @@ def verify(
         with _refusal_as_json(as_json):
             answer(*verified_result(place, mesh_id), as_json=as_json)
         return
+    _refuse_export(directory)
     _refuse_mesh_directory(directory := complete_checkpoint(directory))
     is_of_node = (directory / "checkpoints").is_dir() or directory.match(BEST)
     with (
@@ -106,11 +107,20 @@ def _verify_file(
     with progress_bar("repeating the export"):
         from shoal.export.gguf_file import matches
         from shoal.node.storage.base_model import own_base
+        from shoal.node.storage.checkpoint_dirs import chosen_checkpoint
 
         found = matches(file, checkpoint, base=own_base(checkpoint, base), trust=trust)
     facts = found.as_plain()
     line = f"proved: {file} is checkpoint {facts['height']} of mesh {facts['mesh_id']}"
-    answer({"proved": True, **facts}, [line], as_json=as_json)
+    lines = [line, *_origin_lines(chosen_checkpoint(checkpoint), skip=1)]
+    answer({"proved": True, **facts}, lines, as_json=as_json)
+
+
+def _origin_lines(model: Path, skip: int = 0) -> list[str]:
+    from shoal.node.storage.history import history_of
+    from shoal.node.verify.origin import origin_lines
+
+    return [f"origin     {each}" for each in origin_lines(history_of(model)[skip:])]
 
 
 def _verify_compressed(
@@ -130,11 +140,26 @@ def _verify_compressed(
             mesh=proof.mesh_id, height=proof.record.height, root=proof.record.anchor_root
         )
     proved = checkpoint is not None
-    answer(found.to_json(parent_proved=proved), found.lines(parent_proved=proved), as_json=as_json)
+    answer(
+        found.to_json(parent_proved=proved),
+        [*found.lines(parent_proved=proved), *_origin_lines(directory, skip=1)],
+        as_json=as_json,
+    )
     if not proved:
         raise UserError(
             f"{directory} cannot be verified on its own; pass the checkpoint that it was made from "
             "with --checkpoint DIR"
+        )
+
+
+def _refuse_export(directory: Path) -> None:
+    from shoal.node.verify.origin import HISTORY_FILE
+
+    if (directory / HISTORY_FILE).is_file() and not (directory / "genesis.json").exists():
+        claims = "; ".join(each.split(maxsplit=1)[1] for each in _origin_lines(directory))
+        raise UserError(
+            f"{directory} is an export, which has no certificate. It says that it {claims}. Verify "
+            "that checkpoint instead"
         )
 
 

@@ -22,10 +22,10 @@ from shoal.node.common.progress import ProgressCallback
 from shoal.node.storage.checkpoint_dirs import current_checkpoints
 from shoal.node.storage.checkpoints import ADAPTER_CONFIG
 from shoal.node.storage.genesis import Genesis, parse_document
+from shoal.node.storage.history import AVERAGE_FILE as AVERAGE
 from shoal.node.storage.proofs import prove
 from shoal.node.verify.verify import Proof
 
-AVERAGE = "average.json"
 # Names that configurations use for the type of the weights.
 DTYPES = ("dtype", "torch_dtype")
 

@@ -25,6 +25,7 @@ from shoal.node.common.terminal import duration
 from shoal.node.settings.data_sources import token_cache
 from shoal.node.settings.hub import local_data
 from shoal.node.settings.node_settings import CONFIG_NAME, TrainSettings, load_settings
+from shoal.node.storage.history import as_compressed, write_history
 from shoal.node.verify.compressed import FACTS
 from shoal.serving.model_files import by_usual_names
 from shoal.serving.open_model import open_model
@@ -176,6 +177,7 @@ def compress(
             "held_out_loss": {name: round(each, 4) for name, each in losses.items()},
             "sha256": {file.name: digest},
         }
+        write_history(made, as_compressed(parent.history))
         (made / FACTS).write_text(json.dumps(facts, indent=2) + "\n", encoding="utf-8")
     return Compressed(target, target / file.name, facts)
 

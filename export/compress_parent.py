@@ -11,7 +11,9 @@ from shoal.node.common.errors import UserError
 from shoal.node.common.progress import report_progress
 from shoal.node.storage.base_model import own_base
 from shoal.node.storage.checkpoint_dirs import is_certified, reading
+from shoal.node.storage.history import history_of
 from shoal.node.storage.proofs import prove
+from shoal.node.verify.origin import Origin
 from shoal.node.verify.verify import Proof
 from shoal.serving.model_files import read_configuration
 from shoal.serving.open_model import open_model
@@ -45,6 +47,7 @@ class Parent:
     files: Mapping[str, bytes]
     bytes: int
     proof: Proof | None
+    history: Origin
 
 
 def open_parent(
@@ -71,7 +74,15 @@ def open_parent(
             model = copy_of(config, dict(merged_parameters(model.module)))
         model = LanguageModel(model.module, device)
         tokenizer = load_tokenizer(checkpoint, config)
-        return Parent(model, config, tokenizer, model_files(checkpoint), 4 * model.size, proof)
+        return Parent(
+            model,
+            config,
+            tokenizer,
+            model_files(checkpoint),
+            4 * model.size,
+            proof,
+            history_of(checkpoint),
+        )
 
 
 def copy_of(
@@ -97,4 +108,4 @@ def _plain(directory: Path, device: torch.device) -> Parent:
         config[DOCUMENT_TOKENS] = around.to_json()
     model = LanguageModel(load_model(config, directory), device)
     size = sum(path.stat().st_size for path in directory.glob("*.safetensors"))
-    return Parent(model, config, tokenizer, files, size, None)
+    return Parent(model, config, tokenizer, files, size, None, history_of(directory))

@@ -11,6 +11,7 @@ from safetensors.torch import save_file
 from shoal.node.common.errors import UserError
 from shoal.node.common.progress import report_progress
 from shoal.node.storage.checkpoints import MODEL_WEIGHTS
+from shoal.node.storage.history import history_of, write_history
 from shoal.node.storage.proofs import prove
 from shoal.node.verify.verify import Proof
 from shoal.serving.open_model import open_checkpoint
@@ -40,5 +41,6 @@ def write_whole(
         for name in ("config.json", *files):
             (made / name).parent.mkdir(exist_ok=True)
             shutil.copyfile(checkpoint / name, made / name)
+        write_history(made, history_of(checkpoint))
         made.rename(directory)
     return proof

@@ -77,8 +77,9 @@ def create_mesh(
 
     - `directory`: where to create the nodes, as `node0`, `node1` and so on.
     - `model`: a PyTorch module, a dictionary of arrays, a .safetensors file, a `save_pretrained`
-      directory, or `hub:NAME`. For a PEFT model only the adapters and new or resized layers are
-      shared, and each member needs its own copy of the base model.
+      directory, a checkpoint, the directory of a node or a job, or `hub:NAME`. For a PEFT model
+      only the adapters and new or resized layers are shared, and each member needs its own copy of
+      the base model.
     - `processor`: the model's tokenizer or processor. It is saved with every checkpoint, so that
       `pipeline` can load the checkpoint.
     - `nodes`, `host`, `port`: as in `shoal init`.
@@ -151,6 +152,7 @@ def _measure(
         train=Defaults({"program": True, **({"base": str(weights.base)} if weights.base else {})}),
         own_address=own_address(),
         own_keys=own_keys(weights.config, {}),
+        origin=weights.origin,
     )
     return measured, anchor
 

@@ -102,6 +102,7 @@ def write_mesh(plan: MeshPlan, anchor: Anchor) -> Genesis:
         builtin_text=is_builtin if measured.sources else None,
         access=plan.access,
         recipe=plan.recipe,
+        origin=measured.origin,
     )
     content = json.loads(document)
     plan.disclosed.require("genesis", content)

@@ -18,7 +18,7 @@ def preview(
     flags = {"train.sequence": sequence}
     request = MeshRequest(Path(), data=source, model=model, task=task, flags=flags)
     try:
-        workload, chosen = for_new_mesh(model_request(request))
+        workload, chosen = for_new_mesh(model_request(request)[0])
         lines, facts, report, segments = workload.preview(chosen, examples)
     except TrainingError as error:
         raise UserError(str(error)) from None

@@ -40,7 +40,8 @@ WARM_STEPS, TIMED_STEPS, TIMED_RECORDS = 2, 5, 4
 def measure(request: MeshRequest) -> tuple[Measurements, Anchor]:
     """Return the measurements and the initial weights; raises UserError or TrainingError."""
     report_progress("reading the model and the data")
-    workload_class, chosen = for_new_mesh(model_request(request))
+    asked, origin = model_request(request)
+    workload_class, chosen = for_new_mesh(asked)
     workload, files, mesh, size, layers = workload_class.plan(chosen)
     config, is_pretrained = workload.settings.model, chosen.base is not None
     choices = Choices(workload.settings.recipe, mesh)
@@ -86,6 +87,7 @@ def measure(request: MeshRequest) -> tuple[Measurements, Anchor]:
         layers=layers,
         own_address=own_address(),
         own_keys=own_keys(config, chosen.config or {}),
+        origin=origin,
     )
     if request.dp is not None:
         measured = _with_records(measured, workload, model, data)

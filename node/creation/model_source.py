@@ -11,8 +11,9 @@ from shoal.node.settings.data_sources import absolute_source, token_cache
 from shoal.node.settings.hub import local_data, local_model, model_name
 from shoal.node.settings.presets import check_names
 from shoal.node.storage.base_model import adapters_of, own_base
-from shoal.node.storage.checkpoint_dirs import complete_checkpoint
+from shoal.node.storage.history import history_of, starting_model
 from shoal.node.storage.proofs import require_intact
+from shoal.node.verify.origin import Origin
 from shoal.training.lm.tokenizer_files import has_tokenizer
 from shoal.training.lora import require_base
 from shoal.training.models.config import ADAPTER_WEIGHTS
@@ -31,23 +32,26 @@ def node_sources(data: str, nodes: int) -> list[str]:
     return [pattern.replace("{index}", str(index)) for index in range(nodes)]
 
 
-def model_request(request: MeshRequest) -> ModelRequest:
-    """Download the model if necessary, and read its configuration."""
+def model_request(request: MeshRequest) -> tuple[ModelRequest, Origin]:
+    """Download the model if necessary, and read its configuration and its history."""
     check_names(f"{request.origin}: [lora] ", request.preset.lora, _LORA_KEYS)
     lora = request.preset.lora if request.lora or request.preset.lora else None
     config = request.model if isinstance(request.model, Mapping) else None
     path = local_model(request.model) if isinstance(request.model, Path) else None
-    path = path and complete_checkpoint(path)
+    path = path and starting_model(path)
     if path is not None:
         require_intact(path)
     require_compatible(request.task, has_model=lora is not None or bool(path and path.is_dir()))
     adapters = base = tokenizer = None
+    named = path
     if path is not None and (path / ADAPTER_WEIGHTS).is_file():
         adapters, (lora, path) = path / ADAPTER_WEIGHTS, _continued(path)
     if path is not None:
         config, base, tokenizer = _model_parts(path.resolve())
     cache = token_cache(request.train, request.directory)
-    return ModelRequest(
+    # A configuration alone gives new weights.
+    origin = history_of(named) if named and base else ()
+    chosen = ModelRequest(
         config=config,
         base=base,
         base_name=model_name(base) if base else "",
@@ -67,6 +71,7 @@ def model_request(request: MeshRequest) -> ModelRequest:
         recipe=request.recipe,
         options=request.train.model_copy(update={"token_cache": str(cache)}),
     )
+    return chosen, origin
 
 
 def _model_parts(path: Path) -> tuple[dict[str, Any], Path | None, Path | None]:

@@ -15,6 +15,7 @@ from shoal.node.settings.access import Access
 from shoal.node.settings.disclosures import Disclosed
 from shoal.node.settings.policy import require_policy
 from shoal.node.settings.presets import check_names, with_preset
+from shoal.node.verify.origin import Origin
 from shoal.recipe.choose import BY_USER, Choices, with_screening, with_settings
 from shoal.recipe.recipe import Recipe, RecipeError
 from shoal.recipe.strategy import require_effect, with_strategy
@@ -61,6 +62,8 @@ class Measurements:
     own_keys: Sequence[str] = ()
     # For DP-SGD: what recognises each member's data; None if it is public.
     fingerprints: Sequence[Fingerprint | None] = ()
+    # The earlier runs that have trained the initial weights.
+    origin: Origin = ()
 
 
 class NodePlan(NamedTuple):

@@ -15,6 +15,8 @@ from shoal.node.creation.plan import MeshPlan
 from shoal.node.settings.node_settings import TrainSettings
 from shoal.node.settings.policy import access_text
 from shoal.node.settings.toml_file import toml_value
+from shoal.node.storage.genesis import privacy_text
+from shoal.node.verify.origin import origin_lines
 from shoal.recipe.run_plan import run_plan
 from shoal.recipe.table import Row, rows_of, table_lines
 from shoal.training.workloads import describe as describe_workload
@@ -46,7 +48,8 @@ def summary_facts(created: CreatedMesh) -> dict[str, Any]:
         "memory_bytes": needed_bytes(measured.schema.weights.layout.total)
         + measured.train.step_bytes,
         "threads": plan.nodes[0].settings.get("train.threads", 1),
-        "privacy": privacy.guarantee if privacy else "",
+        "privacy": privacy_text(privacy, measured.origin) if privacy else "",
+        "origin": origin_lines(measured.origin),
         "access": access_text(plan.access, privacy),
         "discloses": [each.name for each in plan.disclosed.entries],
         "end": _end(plan),
@@ -68,6 +71,7 @@ def summary_lines(created: CreatedMesh) -> list[str]:
     memory = f"a node needs about {gib(facts['memory_bytes'])}"
     labelled = [
         ("where", where),
+        *(("origin", line) for line in facts["origin"]),
         *((name, facts[name]) for name in ("budget", "privacy")),
         *zip(("plan", "gain", "spent"), plan.spending, strict=False),
         ("access", facts["access"]),

@@ -8,6 +8,7 @@ import numpy as np
 import torch
 
 from shoal.node.common.errors import UserError
+from shoal.node.verify.origin import Origin
 from shoal.training.client.local import is_local
 from shoal.training.lora import Lora
 from shoal.training.models.config import BUILTIN_TASK, BY_PROGRAMS, LOCAL
@@ -29,6 +30,7 @@ class UserWeights(NamedTuple):
     files: Mapping[str, bytes]
     lora: Lora | None = None
     base: Path | None = None
+    origin: Origin = ()
 
 
 def without_local(weights: UserWeights, patterns: list[str]) -> UserWeights:

@@ -18,9 +18,9 @@ from shoal.node.creation.user_tensors import UserWeights as UserWeights
 from shoal.node.creation.user_tensors import of_arrays, of_tensors, without_local
 from shoal.node.settings.hub import local_model
 from shoal.node.storage.base_model import no_checkpoint, own_base
-from shoal.node.storage.checkpoint_dirs import complete_checkpoint
 from shoal.node.storage.checkpoints import ADAPTER_CONFIG, ADAPTER_WEIGHTS
 from shoal.node.storage.genesis import Genesis, parse_document
+from shoal.node.storage.history import history_of, starting_model
 from shoal.node.storage.proofs import require_intact
 from shoal.training.client.compatibility import describe
 from shoal.training.client.local import Local, patterns_of, require_matches
@@ -50,10 +50,16 @@ def user_weights(model: Model, processor: Saves | None, local: Local | None = ()
     """Read a model, without the tensors that match `local`; raises UserError or TrainingError."""
     if isinstance(model, torch.nn.Module):
         weights = _of_module(unwrapped(model))
+        # A Transformers model knows the directory that it was loaded from.
+        if source := getattr(unwrapped(model), "name_or_path", ""):
+            weights = weights._replace(origin=history_of(Path(source)))
     elif isinstance(model, Mapping):
         weights = of_arrays(model)
     else:
-        weights = _of_path(complete_checkpoint(local_model(Path(model)) or Path(model)))
+        path = starting_model(local_model(Path(model)) or Path(model))
+        weights = _of_path(path)
+        origin = history_of(path) or (history_of(weights.base) if weights.base else ())
+        weights = weights._replace(origin=origin)
     try:
         patterns = patterns_of(local)
         require_matches(patterns, weights.tensors | weights.constants)

@@ -31,6 +31,7 @@ from shoal.node.telemetry.validation_text import (
     unit_of,
     validation_scope,
 )
+from shoal.node.verify.origin import origin_lines
 
 log = structlog.get_logger()
 
@@ -141,6 +142,7 @@ def _overview(genesis: Genesis, reply: StatusReply, checkpoint: CheckpointReply)
         facts.append(f"Architecture: {_code(architectures[0])}")
     if genesis.lora:
         facts.append(f"LoRA adapters of rank {genesis.lora.rank} for {_code(genesis.lora.base)}")
+    facts += [f"Origin: {_code(each, 3 * TEXT_MAX)}" for each in origin_lines(genesis.origin)]
     facts += [
         f"Parameters in the checkpoint: {reply.training.parameters:,}",
         f"Mesh id: `{reply.mesh_id}`",
@@ -217,17 +219,26 @@ def _evaluation(genesis: Genesis, reply: StatusReply) -> Iterator[str]:
 
 def _privacy(genesis: Genesis) -> Iterator[str]:
     yield "## Privacy"
-    if (budget := genesis.budget) is None:
+    if genesis.budget is None:
         yield (
             "Training did not use differential privacy. The members never exchanged their data, "
             "but the model may have memorised parts of it."
         )
+    elif (guarantee := genesis.guarantee) is None:
+        parent = next(each for each in genesis.origin if not each.epsilon)
+        yield (
+            "The model has no privacy guarantee. Each member trained with DP-SGD in this run, but "
+            f"that does not cover the initial weights, which include "
+            f"{_code(parent, 2 * TEXT_MAX)}. The model may have memorised parts of that run's data."
+        )
     else:
         yield (
-            f"Each member trained with DP-SGD. The model is ({budget.epsilon:g}, {budget.delta:g})-"
+            f"Each member trained with DP-SGD. The model is ({guarantee[0]:g}, {guarantee[1]:g})-"
             "differentially private with respect to adding or removing any one record of a member. "
             "A record is a row or a file, unless the member grouped them, for example by patient."
         )
+        if genesis.origin:
+            yield "These figures are the sums over this run and the runs that it started from."
     if genesis.privacy is not None and genesis.privacy.masked_sums:
         yield "With secure aggregation, members saw only sums of each other's updates."
 
@@ -241,7 +252,7 @@ def _table(rows: Sequence[Sequence[str]]) -> str:
     return "\n".join([header, "|---" * len(rows[0]) + "|", *body])
 
 
-def _code(value: object) -> str:
+def _code(value: object, limit: int = TEXT_MAX) -> str:
     """Return a user's text as a code span, in which Markdown and HTML have no effect."""
-    text = printable(" ".join(str(value).split())[:TEXT_MAX]).replace("`", "'")
+    text = printable(" ".join(str(value).split())[:limit]).replace("`", "'")
     return f"`{text or ' '}`"

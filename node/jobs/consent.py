@@ -84,6 +84,16 @@ def require_budget(store: Store, site: Site, terms: Propose, job_id: str = "") -
         )
 
 
+def _require_covered(dataset: str, budget: float, genesis: Genesis) -> None:
+    """Refuse a model whose earlier training may have used the dataset beyond its budget."""
+    if genesis.guarantee is None or genesis.guarantee[0] > budget + 1e-9:
+        raise Unacceptable(
+            f"dataset {dataset} has a privacy budget of {budget:g}, but {genesis.history_caveat}; "
+            "start from a model that the budget covers, such as the original base model",
+            AGAINST_POLICY,
+        )
+
+
 def request_of(job: Job) -> Request:
     """Return the request of an analysis."""
     try:
@@ -104,6 +114,8 @@ def require_permitted(site: Site, terms: Propose, genesis: Genesis | None) -> Da
             "privacy",
             AGAINST_POLICY,
         )
+    if dataset.epsilon and genesis and genesis.origin:
+        _require_covered(terms.dataset, dataset.epsilon, genesis)
     try:
         require_policy(
             site.settings.policy, genesis.privacy if genesis else _protection(terms), of="job"

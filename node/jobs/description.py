@@ -21,7 +21,8 @@ from shoal.node.jobs.state import time_text
 from shoal.node.settings.disclosures import JOB_DISCLOSURES, Disclosed
 from shoal.node.settings.policy import limits_of
 from shoal.node.settings.toml_file import toml_value
-from shoal.node.storage.genesis import Genesis
+from shoal.node.storage.genesis import Genesis, privacy_text
+from shoal.node.verify.origin import origin_lines
 from shoal.training.task_name import CONFIG_KEY
 
 LISTED_MAX, LABELS_SHOWN = 1000, 12
@@ -131,6 +132,7 @@ def _model(site: Site, job: Job, genesis: Genesis) -> Iterator[Line]:
         yield "model", f"its labels are {', '.join(labels[:LABELS_SHOWN])}{more}"
     if workload.runs_user_code:
         yield "model", f"the task's configuration is {json.dumps(config[CONFIG_KEY]):.1000}"
+    yield from (("origin", each) for each in origin_lines(genesis.origin))
     end = "until it is stopped"
     if genesis.budget:
         end = "until its privacy budget is spent"
@@ -143,7 +145,10 @@ def _model(site: Site, job: Job, genesis: Genesis) -> Iterator[Line]:
     rate = f"learning rate {mesh.learning_rate:g}"
     yield "training", f"strategy {genesis.recipe.strategy}, {rate}, {end}{settings}"
     unprotected = "none: the other sites of the job see this site's updates"
-    yield "privacy", genesis.privacy.guarantee if genesis.privacy else unprotected
+    yield (
+        "privacy",
+        privacy_text(genesis.privacy, genesis.origin) if genesis.privacy else unprotected,
+    )
     disclosed = Disclosed(genesis.privacy, share_metrics=site.settings.policy.share_metrics)
     yield from ((TO_SITES, f"{it.name}: {it.details.replace('`', '')}") for it in disclosed.entries)
     yield from (("all members see", each) for each in JOB_DISCLOSURES)

@@ -31,7 +31,8 @@ from shoal.node.settings.presets import (
     with_preset,
 )
 from shoal.node.settings.toml_file import read_toml
-from shoal.node.storage.genesis import Genesis, load_genesis
+from shoal.node.storage.genesis import Genesis, load_genesis, privacy_text
+from shoal.node.verify.origin import origin_lines
 from shoal.training.workloads import suggest
 
 NO_MODEL_STATEMENT = (
@@ -80,7 +81,10 @@ def join_and_configure(
                     "then register the data with `shoal dataset add`"
                 )
             return
-        report([*statement(policy, genesis.privacy, genesis.access), *_unused(chosen)])
+        protection = privacy_text(genesis.privacy, genesis.origin) if genesis.privacy else ""
+        origin = [f"origin: {each}" for each in origin_lines(genesis.origin)]
+        lines = statement(policy, genesis.privacy, genesis.access, protection)
+        report([*origin, *lines, *_unused(chosen)])
         require_policy(policy, genesis.privacy, genesis.access)
         require_same_plan(table, genesis.privacy)
 

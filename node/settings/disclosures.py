@@ -116,11 +116,12 @@ DISCLOSURES = (
     ),
     Disclosure(
         "the model",
-        "task, tokenizer, recipe and checkpoints",
+        "task, tokenizer, recipe, origin and checkpoints",
         ALWAYS,
         {
             "genesis": "format name schema model parameters founders anchor_root tokenizer lora "
-            "privacy access recipe builtin_text frozen_tensors constant_tensors state_tensors",
+            "privacy access recipe builtin_text frozen_tensors constant_tensors state_tensors "
+            "origin",
             # Unless another entry says otherwise, this is a constant.
             "genesis.founders": "shard_tokens",
             "config": "shoal_kind shoal_task shoal_by_programs shoal_submodels "

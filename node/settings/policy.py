@@ -125,13 +125,15 @@ def access_text(access: Access | None, privacy: Privacy | None) -> str:
     return f"{readers}; {_ADMISSION[approval_rule(access, privacy)]}"
 
 
-def statement(policy: PolicySettings, privacy: Privacy | None, access: Access | None) -> list[str]:
+def statement(
+    policy: PolicySettings, privacy: Privacy | None, access: Access | None, protection: str
+) -> list[str]:
     """Return the lines that tell an operator what a mesh protects and what a node will send."""
     disclosed = Disclosed(privacy, share_metrics=policy.share_metrics)
     changed = policy.model_dump(exclude_defaults=True, exclude={"budget_directory"})
     rules = ", ".join(f"{name} = {toml_value(each)}" for name, each in changed.items())
     return [
-        f"privacy: {privacy.guarantee if privacy else NO_PROTECTION}",
+        f"privacy: {protection or NO_PROTECTION}",
         f"access: {access_text(access, privacy)}",
         f"policy: {rules or 'none; see [policy] in node.toml'}",
         "this node will disclose:",

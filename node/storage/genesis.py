@@ -42,6 +42,7 @@ from shoal.node.settings.access import Access
 from shoal.node.settings.strategies import NEEDS_UPDATES, STATES_MAX, NotAllowed, installed_strategy
 from shoal.node.storage.checkpoints import OWN_NAMES
 from shoal.node.storage.recovery_advice import new_mesh
+from shoal.node.verify.origin import Guarantee, Origin, guarantee_of, history_caveat, parse_origin
 from shoal.recipe import older_formats
 from shoal.recipe.recipe import DELTA_LOG, Recipe
 from shoal.recipe.run_plan import RunPlan, run_plan
@@ -115,6 +116,8 @@ class Genesis:
     access: Access | None = None
     # In the mesh of a job, the signed records by which its members agreed to it (node/jobs/).
     job: tuple[Mapping[str, str], ...] = ()
+    # The earlier runs that have trained the initial weights.
+    origin: Origin = ()
 
     @property
     def has_no_model(self) -> bool:
@@ -135,6 +138,16 @@ class Genesis:
     def budget(self) -> Privacy | None:
         """Each member's differential privacy budget."""
         return self.privacy if self.privacy is not None and self.privacy.has_budget else None
+
+    @property
+    def guarantee(self) -> Guarantee | None:
+        """The differential privacy of the model, with its origin; None if it has none."""
+        return guarantee_of(_own_guarantee(self.privacy), self.origin)
+
+    @property
+    def history_caveat(self) -> str:
+        """What the origin changes about the budget's guarantee, or ""."""
+        return history_caveat(_own_guarantee(self.privacy), self.origin)
 
     @property
     def is_secure(self) -> bool:
@@ -277,6 +290,16 @@ class Genesis:
             )
 
 
+def _own_guarantee(privacy: Privacy | None) -> Guarantee | None:
+    return (privacy.epsilon, privacy.delta) if privacy and privacy.has_budget else None
+
+
+def privacy_text(privacy: Privacy, origin: Origin) -> str:
+    """Return what a mesh with this origin protects, as a sentence."""
+    caveat = history_caveat(_own_guarantee(privacy), origin)
+    return f"{caveat}. In this run alone, {privacy.guarantee}" if caveat else privacy.guarantee
+
+
 def anchor_from_bytes(schema: ModelSchema, data: bytes | bytearray | memoryview) -> Anchor:
     """Return the anchor whose int32 little-endian values are `data`; raises PeerError on size.
 
@@ -307,6 +330,7 @@ def make_document(
     builtin_text: bool | None = None,
     access: Access = Access(),  # noqa: B008 - it is immutable
     recipe: Recipe = Recipe(),  # noqa: B008 - it is immutable
+    origin: Origin = (),
 ) -> bytes:
     """Return the bytes of `genesis.json`."""
     if not parameters.ends:
@@ -315,6 +339,7 @@ def make_document(
         **({} if lora is None else {"lora": lora.to_json()}),
         **({} if privacy is None else {"privacy": privacy.to_json()}),
         **({} if builtin_text is None else {"builtin_text": builtin_text}),
+        **({"origin": [*map(asdict, origin)]} if origin else {}),
         "format": FORMAT_RECIPE,
         "access": access.to_json(),
         "recipe": recipe.to_json(),
@@ -400,6 +425,7 @@ def parse_document(document: bytes) -> Genesis:
             builtin_text=content.get("builtin_text"),
             access=Access.from_json(content["access"]) if is_current else None,
             job=tuple(content.get("job", ())),
+            origin=parse_origin(content.get("origin", ())),
         )
     except PeerError:
         raise

@@ -20,6 +20,7 @@ from typing import Any, BinaryIO
 
 from shoal.node.common.errors import DamagedError
 from shoal.node.verify.adapters import Adapters, parse_adapters
+from shoal.node.verify.origin import Origin, parse_origin
 from shoal.node.verify.parameters import Parameters, first_parameters
 
 COMMIT, STABLE, ATTEST = 3, 4, 5
@@ -345,6 +346,7 @@ class Genesis:
     # The last tensors are a strategy's state, and those before them are constants.
     constants: int = 0
     state: int = 0
+    origin: Origin = ()
 
     @property
     def saved(self) -> tuple[Tensor, ...]:
@@ -404,6 +406,7 @@ def parse_genesis(document: bytes) -> Genesis:
             privacy=_parse_privacy(content),
             constants=content.get("constant_tensors", 0),
             state=content.get("state_tensors", 0),
+            origin=parse_origin(content.get("origin", ())),
         )
         counts = (genesis.constants, genesis.state)
         sound = (

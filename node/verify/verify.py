@@ -13,7 +13,7 @@ docs/verify.md lists them.
 
 import os
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from pathlib import Path
 from statistics import median_low
 from struct import Struct
@@ -56,6 +56,7 @@ from shoal.node.verify.formats import (
     parse_operation,
     read_file,
 )
+from shoal.node.verify.origin import Origin, guarantee_of, history_caveat, origin_lines
 from shoal.node.verify.parameters import Parameters, density, parameters_after
 
 _VOTE = Struct(">10sB32sQQQ32s")
@@ -84,11 +85,12 @@ class Proof:
     deltas_here: bool
     weights_name: str
     adapters: Adapters | None
-    # The mesh's (epsilon, delta) guarantee, and the epsilon that the cut's members had spent.
+    # The (epsilon, delta) of this run alone, and the epsilon that the cut's members had spent.
     privacy: tuple[float, float] | None
     spent: Mapping[bytes, float]
     # Who agreed to the job that produced the checkpoint; None for a mesh's own model.
     job: Agreement | None = None
+    origin: Origin = ()
 
     @property
     def tolerated(self) -> int:
@@ -121,6 +123,7 @@ class Proof:
             "base": self._base(),
             "privacy": self._privacy(),
             "job": self.job and self.job.to_json(),
+            "origin": [*map(asdict, self.origin)],
             "not_trusted": [UNTRUSTED],
             "not_proved": list(NOT_PROVED),
         }
@@ -143,6 +146,7 @@ class Proof:
             f"proved     {self.directory} is a certified checkpoint",
             f"mesh       {self.mesh_id.hex()} ({trust})",
             *(self.job.lines() if self.job else ()),
+            *(f"origin     {line}" for line in origin_lines(self.origin)),
             f"height     {self.record.height}, round {self.record.round}",
             f"epoch      {self.epoch.number}: {n} validators, {since}",
             f"in force   {self._parameters()}",
@@ -179,15 +183,21 @@ class Proof:
         if self.privacy is None:
             return None
         spent = {member.hex(): epsilon for member, epsilon in self.spent.items()}
-        return {"epsilon": self.privacy[0], "delta": self.privacy[1], "spent": spent}
+        epsilon, delta = guarantee_of(self.privacy, self.origin) or (None, None)
+        return {"epsilon": epsilon, "delta": delta, "spent": spent}
 
     def _privacy_lines(self) -> list[str]:
         if self.privacy is None:
             return []
         epsilon, delta = self.privacy
+        claim = (
+            f"each member guarantees epsilon {epsilon:g} at delta {delta:g} for each of its "
+            "records, and reports this epsilon as spent:"
+        )
+        if caveat := history_caveat(self.privacy, self.origin):
+            claim = f"{caveat}; the members report this epsilon as spent in this run:"
         return [
-            f"privacy    each member guarantees epsilon {epsilon:g} at delta {delta:g} for each "
-            "of its records, and reports this epsilon as spent:",
+            f"privacy    {claim}",
             *(f"             {member.hex()} {spent:.3f}" for member, spent in self.spent.items()),
         ]
 
@@ -285,6 +295,7 @@ def verify_checkpoint(
         privacy=genesis.privacy,
         spent={each.member: each.spent / 1000 for each in delta_facts or () if genesis.privacy},
         job=job,
+        origin=genesis.origin,
     )
 
 

@@ -248,7 +248,7 @@ def test_a_wrong_mesh_table_is_one_line(mesh: dict[str, object], expected: str) 
 
 
 def test_a_models_configuration_is_a_json_object(tmp_path: Path) -> None:
-    assert model_request(MeshRequest(tmp_path)).config is None
+    assert model_request(MeshRequest(tmp_path))[0].config is None
     path = tmp_path / "config.json"
     path.write_text(json.dumps({"model_type": "llama"}))
     assert read_model_config(path) == {"model_type": "llama"}
