@@ -9,6 +9,7 @@ from rich.text import Text
 
 from shoal.node.common.terminal import duration, new_table, printable, size
 from shoal.node.settings.node_settings import SECTIONS
+from shoal.node.telemetry.run_context import context_of
 from shoal.node.telemetry.run_store import Run
 from shoal.node.telemetry.run_summary import (
     chart,
@@ -33,8 +34,10 @@ ROWS = (
     ("tokens", "{unit}"),
     ("loss", "loss (last 5 rounds)"),
     ("loss_at_common_tokens", "loss after {common_tokens:,} {unit}"),
-    ("held_out_loss", "validation loss"),
-    ("held_out_at_common_height", "validation loss at height {common_height}"),
+    ("result", "result of the job"),
+    ("held_out_loss", "own validation loss"),
+    ("held_out_metrics", "own validation metrics"),
+    ("held_out_at_common_height", "own validation loss at height {common_height}"),
     ("step_seconds", "seconds per step (median)"),
     ("sent_bytes", "sent"),
     ("sent_bytes_per_token", "bytes sent / {unit}"),
@@ -48,7 +51,7 @@ def runs_table(runs: Sequence[Run]) -> RenderableType:
     grid.add_column("run", overflow="fold", min_width=12)
     grid.add_column("began", no_wrap=True)
     grid.add_column("duration", justify="right", no_wrap=True)
-    grid.add_column("ended", overflow="fold", min_width=len("stopped"))
+    grid.add_column("ended", overflow="fold", min_width=len("finished"))
     for name in ("round", _unit(runs), "loss", "val. loss", "height"):
         grid.add_column(name, justify="right", no_wrap=True)
     grid.add_column("loss over time", overflow="crop")
@@ -143,7 +146,7 @@ def _facts(run: Run, facts: dict[str, Any]) -> RenderableType:
         "round time": _stages(run) or "no round has finished",
         "sent": sent or "nothing",
         "settings": _changed(began.settings) or "all defaults",
-        "mesh": ", ".join(f"{name} {value:g}" for name, value in began.mesh.items()),
+        "mesh": ", ".join(f"{name} {value:g}" for name, value in context_of(run).mesh.items()),
         "environment": f"{began.parameters:,} parameters, " + ", ".join(joined),
     }
     for name, text in rows.items():
@@ -217,12 +220,14 @@ def _unit(runs: Sequence[Run]) -> str:
 def _ended(run: Run) -> Text:
     if run.running:
         return Text("running", style="green")
-    return Text(printable(run.how), style="" if run.how == "stopped" else "yellow")
+    return Text(printable(summary(run)["ended"]), style="" if run.how == "stopped" else "yellow")
 
 
 def _value(key: str, value: Any) -> str:
     if value is None or value == "":
         return "-"
+    if isinstance(value, str):
+        return printable(value)
     if key == "seconds":
         return duration(value)
     if key == "sent_bytes":

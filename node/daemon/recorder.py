@@ -171,7 +171,7 @@ def _remote(state: NodeState) -> set[str]:
 def run_began(state: NodeState, run: str) -> RunBegan:
     """The first row of a run: settings, versions and environment."""
     settings, mesh = state.settings, asdict(state.mesh.now())
-    if (privacy := state.genesis.privacy) is not None:
+    if (privacy := state.genesis.budget) is not None:
         mesh |= {f"privacy.{name}": getattr(privacy, name) for name in RANGES}
     before = [path.stem for path in runs_of(settings.node.directory) if path.stem < run]
     return RunBegan(

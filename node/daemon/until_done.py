@@ -12,6 +12,7 @@ from shoal.node.daemon.status import NodeState, StatusReply
 from shoal.node.storage.checkpoint_dirs import BEST
 from shoal.node.telemetry.harm_text import harm_lines
 from shoal.node.telemetry.learning_state import loss_warning, no_gain, skipped_text
+from shoal.node.telemetry.run_context import VALIDATION
 from shoal.node.telemetry.validation_text import (
     COLLECTING,
     EXCHANGED,
@@ -145,7 +146,7 @@ def run_summary(
     if reply.HasField("privacy"):
         yield _privacy_text(reply, directory)
     if validation := validation_state(reply):
-        yield printable(f"Validation: {validation}.")
+        yield printable(f"{VALIDATION}{validation}.")
     rows = member_rows(reply)
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     for name, *values in rows:

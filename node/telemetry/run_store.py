@@ -165,6 +165,8 @@ class Run:
     rounds: list[RoundDone] = field(default_factory=list)
     checkpoints: list[CheckpointDone] = field(default_factory=list)
     held_out: dict[int, float | None] = field(default_factory=dict)
+    # The other metrics of its newest evaluation.
+    metrics: dict[str, float] = field(default_factory=dict)
     how: str = ""
     last_s: float = 0.0
 
@@ -205,7 +207,7 @@ def read_run(path: Path) -> Run:
             case CheckpointDone():
                 run.checkpoints.append(row)
             case Evaluated():
-                run.held_out[row.height] = row.held_out_loss
+                run.held_out[row.height], run.metrics = row.held_out_loss, row.metrics
             case RunEnded():
                 run.how = row.how
     if not run.how and not locked:

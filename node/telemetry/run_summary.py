@@ -9,7 +9,9 @@ from statistics import fmean, median
 from typing import Any
 
 from shoal.node.common.errors import UserError
+from shoal.node.telemetry.run_context import context_of
 from shoal.node.telemetry.run_store import FOLDER, Run, read_run, runs_of
+from shoal.node.telemetry.validation_text import describe_metrics
 
 BLOCKS = " ▁▂▃▄▅▆▇█"
 # A single round's loss is noisy, so the current loss is the mean of the last few.
@@ -86,6 +88,7 @@ def summary(run: Run) -> dict[str, Any]:
     sent = sum(last.sent_bytes.values()) if last else 0
     tokens = last.tokens_total if last else 0
     held_out = {height: loss for height, loss in run.held_out.items() if loss is not None}
+    context = context_of(run)
     end_s = time.time() if run.running else run.last_s
     return {
         "run": reference_of(run),
@@ -93,7 +96,9 @@ def summary(run: Run) -> dict[str, Any]:
         "previous": began.previous,
         "began": time.strftime("%Y-%m-%dT%H:%M:%S%z", time.localtime(began.time_s)),
         "seconds": round(max(0.0, end_s - began.time_s), 1),
-        "ended": run.how or "running",
+        "ended": "finished"
+        if context.is_finished and run.how == "stopped"
+        else run.how or "running",
         "shoal": began.versions.get("shoal", ""),
         "device": last.device if last else "",
         "parameters": began.parameters,
@@ -105,6 +110,10 @@ def summary(run: Run) -> dict[str, Any]:
         "loss": loss_at(run, tokens),
         "height": run.checkpoints[-1].height if run.checkpoints else began.height,
         "held_out_loss": held_out[max(held_out)] if held_out else None,
+        "held_out_metrics": describe_metrics(
+            {n: it for n, it in run.metrics.items() if "/" not in n}
+        ),
+        "result": context.result,
         "step_seconds": round(median(r.seconds / max(1, r.steps) for r in run.rounds), 4)
         if run.rounds
         else None,
@@ -115,10 +124,11 @@ def summary(run: Run) -> dict[str, Any]:
 
 def configuration(run: Run) -> dict[str, Any]:
     """All settings and versions of a run, by dotted name."""
-    began = run.began
+    began, context = run.began, context_of(run)
     return {
         **began.settings,
-        **{f"mesh.{name}": value for name, value in began.mesh.items()},
+        **context.settings,
+        **{f"mesh.{name}": value for name, value in context.mesh.items()},
         **{f"versions.{name}": value for name, value in began.versions.items()},
         **{f"machine.{name}": value for name, value in began.machine.items()},
     }

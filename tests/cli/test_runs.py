@@ -10,6 +10,7 @@ import pytest
 from shoal.cli.main import main
 from shoal.node.common.errors import BAD_INPUT
 from shoal.node.telemetry.run_summary import chart
+from shoal.node.verify.formats import mesh_id_of
 from tests.node.example_runs import began, keep, round_done, whole_run
 
 
@@ -79,6 +80,32 @@ def test_compare_meets_where_both_have_been_and_says_what_was_different(
     assert "train.batch" in table
     (one, other) = csv.DictReader(io.StringIO(printed(capsys, "compare", *two, "--csv")))
     assert (one["round"], other["round"]) == ("8", "12")
+
+
+def test_jobs_are_compared_by_their_results_and_their_models(tmp_path, capsys):
+    secure = {"privacy": {"mode": "none", "aggregation": "masked"}, "founders": [1, 2, 3]}
+    results = {"plain": "loss 15 from 3 of 3 members", "secure": "loss 6 from this node only"}
+    for name, more, labels in (("plain", {}, "ab"), ("secure", secure, "abc")):
+        model = {"id2label": dict(enumerate(labels))}
+        document = json.dumps({"model": model, "founders": [1], **more}).encode()
+        # Earlier releases recorded the default budget of a mesh that had none.
+        mesh = {"privacy.epsilon": 8.0} if more else {}
+        keep(tmp_path / name, whole_run("000001", mesh_id=mesh_id_of(document).hex(), mesh=mesh))
+        (tmp_path / name / "genesis").mkdir()
+        (tmp_path / name / "genesis/genesis.json").write_bytes(document)
+        outcome = {"summary": [f"Validation: {results[name]}."]}
+        (tmp_path / name / "outcome.json").write_text(json.dumps(outcome))
+    both = tmp_path / "plain", tmp_path / "secure"
+    found = json.loads(printed(capsys, "compare", *both, "--json"))
+    assert [(each["ended"], each["result"]) for each in found["runs"]] == [
+        ("finished", each) for each in results.values()
+    ]
+    assert found["differences"] == {
+        "initial_members": [1, 3],
+        "model.labels": ["2: a, b", "3: a, b, c"],
+        "privacy.secure_aggregation": [False, True],
+    }
+    assert "epsilon" not in printed(capsys, "compare", *both) + printed(capsys, "show", both[1])
 
 
 @pytest.mark.parametrize(

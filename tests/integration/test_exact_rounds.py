@@ -11,6 +11,7 @@ from safetensors.numpy import load_file
 
 import shoal
 from shoal.node.common.free_ports import free_ports
+from shoal.node.daemon.until_done import run_summary
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.audit import audit_all
 from shoal.node.storage.checkpoint_dirs import newest_checkpoint
@@ -170,3 +171,38 @@ def test_with_delta_log_a_program_learns_that_its_updates_are_lost(lab, caplog):
     assert "mostly clipped" in caplog.text
     shown = " ".join(lab.status().training.fallbacks)
     assert "mostly clipped" in shown and "refused" in shown
+
+
+@pytest.mark.parametrize("secure", [False, True], ids=["plain", "secure"])
+def test_mixed_weights_are_refused_and_the_last_scores_are_weighted(lab, secure):
+    lab.create(3, {"w": np.zeros(1)}, strategy="fedavg", rounds=2, secure_aggregation=secure)
+    lab.start()
+    sizes, means = np.array([100, 100, 10**9]), np.array([0, 2e8, 1e7])
+
+    def fit(site, size):
+        def measure(weights):
+            return (float(weights["w"][0]) - means[site]) ** 2
+
+        with shoal.join_training(lab.nodes[site], measure=measure, dataset_size=size) as mesh:
+            while not mesh.done:
+                w = mesh.receive()["w"]
+                mesh.send({"w": w + 0.5 * (means[site] - w)}, examples=40)
+        return float(w[0])
+
+    def program(site):
+        if site == 0:
+            with pytest.raises(ValueError, match="pass `dataset_size`"):
+                fit(site, None)
+        return fit(site, sizes[site])
+
+    with ThreadPoolExecutor(3) as pool:
+        results = [*pool.map(program, range(3))]
+    assert results == [pytest.approx(0.75 * np.average(means, weights=sizes))] * 3
+    lab.until(lambda it: it.validation.stage in ("collected", "exchanged"))
+    reply, losses = lab.status(), (results[0] - means) ** 2
+    assert reply.validation.height == reply.checkpoints[-1].height and not reply.best_height
+    expected = losses[0] if secure else np.average(losses, weights=sizes)
+    assert reply.validation.metrics[0].value == pytest.approx(expected)
+    text = " ".join(run_summary(reply, lab.nodes[0]))
+    assert ("this node only" if secure else "3 of 3 members, weighted by") in text
+    assert "diverging" not in text and "no better" not in text

@@ -142,3 +142,10 @@ def test_init_prints_the_strategy_and_its_options(tmp_path, capsys):
     assert (rows["recipe.strategy"], rows["mesh.rounds"]) == ("fedadam", 7)
     assert (rows["strategy.eta"], rows["strategy.tau"]) == (0.01, 0.001)
     assert "7 rounds" in facts["end"] and "mesh.budget" not in rows
+
+
+def test_a_trimmed_mean_is_refused_for_two_members_unless_more_will_join(tmp_path):
+    options = {"model": {"w": np.zeros(1)}, "nodes": 2, "strategy": "trimmed-mean"}
+    with pytest.raises(ValueError, match="needs at least 3 members"):
+        shoal.create_mesh(tmp_path / "two", **options)
+    shoal.create_mesh(tmp_path / "more", **options, min_members=3)

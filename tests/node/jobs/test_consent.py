@@ -15,7 +15,7 @@ from shoal.node.jobs.records import Stop
 from shoal.node.jobs.site import DataCheck
 from shoal.node.storage.genesis import document_bytes, load_document
 from testing.consortium import write_table
-from tests.node.jobs.made_up import IDS, lone_site, proposal, record
+from tests.node.jobs.made_up import IDS, WEIGHTS, lone_site, proposal, record
 
 
 @pytest.fixture
@@ -177,3 +177,18 @@ def test_a_proposal_waits_for_a_node_that_is_starting_but_not_for_ever(jobs, mon
     monkeypatch.setattr(propose, "STARTUP_S", 0.1)
     with pytest.raises(UnreachableError, match="start it with `shoal run"):
         jobs.stats(dataset="table")
+
+
+@pytest.mark.parametrize("setting", [{"strategy": "trimmed-mean"}, {"min_updates": 3}])
+def test_a_job_needs_the_sites_that_its_settings_do(jobs, monkeypatch, setting):
+    def proposed(name, others, minimum=None):
+        sites = dict.fromkeys([jobs.site.id, *IDS[:others]], "")
+        ask = propose.Asking(name, "table", sites, minimum, None, ())
+        monkeypatch.setattr(jobs, "asking", lambda *_: ask)
+        return jobs.propose_program(name, WEIGHTS, dataset="table", **setting)
+
+    for arguments in ((1,), (3, 2)):
+        with pytest.raises(shoal.UserError, match="needs at least 3 sites for its strategy"):
+            proposed("few", *arguments)
+    proposed("enough", 3)
+    assert jobs.show("enough")["minimum"] == 3
