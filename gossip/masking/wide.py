@@ -69,7 +69,9 @@ def _scales(model: Anchor) -> NDArray[np.float64]:
 
 
 def _units(scales: NDArray[np.float64]) -> NDArray[np.float64]:
-    return np.ldexp(1.0, np.frexp(np.where(scales, scales, ZERO_SCALE))[1] - PRECISION_BITS)
+    exponents = np.frexp(np.where(scales, scales, ZERO_SCALE))[1]
+    units: NDArray[np.float64] = np.ldexp(1.0, exponents - PRECISION_BITS)
+    return units
 
 
 def _within(full: Positions, place: slice) -> slice:

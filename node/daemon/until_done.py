@@ -152,10 +152,10 @@ def run_summary(
     for name, *values in rows:
         cells = [name.ljust(widths[0]), *map(str.rjust, values, widths[1:])]
         yield printable(f"  {'  '.join(cells)}")
-    last = max(reply.checkpoints, key=lambda each: each.height, default=None)
-    scored = [each.root for each in reply.checkpoints if each.height == reply.validation.height]
-    if validation and last and last.root not in scored:
-        yield f"Note: no member has reported scores for the last checkpoint, {last.height}."
+    roots = {each.height: each.root for each in reply.checkpoints}
+    last = max(roots, default=0)
+    if validation and roots.get(last) != roots.get(reply.validation.height):
+        yield f"Note: no member has reported scores for the last checkpoint, {last}."
     if reply.HasField("best_validation"):
         yield printable(f"Best checkpoint: {validation_state(of_best(reply))}.")
     for each in reply.examples:
@@ -167,7 +167,6 @@ def run_summary(
         yield printable(f"    reference: {each.wanted}")
     if advice := advice_to_continue(reply, directory):
         yield advice
-    last = max((each.height for each in reply.checkpoints), default=0)
     model = directory / (BEST if reply.best_height else f"checkpoints/{last}")
     yield f"The model is in {model}, and its model card in {directory / CARD}."
     if reply.training.by_program:
