@@ -11,6 +11,7 @@ from typing import NamedTuple
 from shoal.node.network.job_service import Report
 from shoal.node.telemetry.status_client import StatusReply
 from shoal.node.telemetry.validation_text import SCORING
+from shoal.recipe.recipe import DELTA_LOG
 
 # Work is overdue after this long, or after SLOWER times the longest of the site's recent steps.
 PATIENCE_S, SLOWER, STEPS_KEPT = 15.0, 3, 8
@@ -122,7 +123,7 @@ def position_of(status: StatusReply) -> Position:
     """Return how far the process of a job has come."""
     training, run = status.training, status.run
     own, share = (training.round, training.round_steps), run.tokens / max(1, run.length)
-    if (total := status.mesh_parameters.rounds) and training.mesh_rounds:
+    if (total := status.mesh_parameters.rounds) and training.strategy != DELTA_LOG:
         return Position(training.mesh_rounds, total, min(1.0, training.mesh_rounds / total), own)
     return Position(max((each.height for each in status.checkpoints), default=0), 0, share, own)
 

@@ -194,7 +194,9 @@ def _started(job: Job, me: str, sites: Reports, start_s: int) -> State:
     """`sites` has a report of each site that is still in the job."""
     own, reports = sites.get(me), sites.values()
     since_s = max([start_s, *(each.moved_s for each in reports)])
-    furthest = max(reports, key=lambda each: each.done, default=Report(job.id, me, ""))
+    furthest = max(
+        reports, key=lambda it: (it.done, it.total, it.share), default=Report(job.id, me, "")
+    )
     progress, share = _progress(job, furthest), furthest.share
     faults = {site: each.condition for site, each in sites.items() if each.condition in FAULTS}
     overdue = {site: each.condition for site, each in sites.items() if each.is_overdue}

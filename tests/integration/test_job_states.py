@@ -77,7 +77,7 @@ class Fault:
         return next((it for it in self.sites.jobs[index].list() if it["name"] == self.name), {})
 
     def has_trained(self):
-        return "rounds done" in self.seen(self.at).get("detail", "")
+        return self.seen(self.at).get("progress", 0) > 0
 
     def process(self):
         children = self.sites.running[self.at].children()
