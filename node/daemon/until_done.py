@@ -34,8 +34,8 @@ STALLED_S = 60.0
 COLLECT_S = 60.0
 # Once every member has every score, only `shoal status --watch` and dashboards need to catch up.
 LINGER_S = 1.5
-# A round that is still owed after this many checks will not be closed without this node at once.
-OWED_CHECKS = 8
+# A program may exit a moment before the node learns that the run is complete.
+OWED_CHECKS = 4
 
 
 async def until_done(

@@ -24,7 +24,7 @@ from shoal.node.jobs.files import fetch_weights
 from shoal.node.jobs.gateway import gateway
 from shoal.node.jobs.job import Job
 from shoal.node.jobs.processes import exit_text, first_of, running
-from shoal.node.jobs.site import OUTCOME_FILE, DataCheck, Site
+from shoal.node.jobs.site import FAILURE_FILE, OUTCOME_FILE, DataCheck, Site, read_attendance
 from shoal.node.membership.governance import offer
 from shoal.node.membership.membership import approval
 from shoal.node.settings.node_settings import OFF, PORTS_PER_JOB, port_range, write_settings
@@ -97,11 +97,12 @@ class ModelRun:
         """Return when training has finished. The process resumes after a crash."""
         await self._prepare()
         board, loop, errors, kills = self._board, asyncio.get_running_loop(), 0, 0
+        why = ""
         while not (self._place / OUTCOME_FILE).exists():
-            began = loop.time()
+            began, earlier = loop.time(), why
             code, why = await self._run_process(trains=True)
             if (self._place / OUTCOME_FILE).exists():
-                return
+                return self._explain_dropout(earlier)
             if code == NO_SPACE:
                 full = f"the disk of {self._place} is full or read-only; free some space"
                 board.report(self._job, Condition.DISK, last_refusal(self._place) or full)
@@ -114,6 +115,14 @@ class ModelRun:
                 raise UserError(why)
             board.report(self._job, Condition.RESTARTING, why)
             await asyncio.sleep(RESTART_S)
+
+    def _explain_dropout(self, why: str) -> None:
+        """Keep the error over which this site missed the last rounds. With no update, it failed."""
+        me, attendance = self._board.site.id, read_attendance(self._place)
+        if why and me in attendance.dropouts:
+            if not attendance.last[me]:
+                raise UserError(why)
+            (self._place / FAILURE_FILE).write_text(f"{why}\n", encoding="utf-8")
 
     async def serve(self) -> None:
         """Run the process of a finished job without training, for a site that missed the end."""

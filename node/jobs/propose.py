@@ -185,6 +185,12 @@ def propose_model(
     genesis, tokenizer = load_document(node / "genesis")
     if sum(map(len, tokenizer.values())) > TOKENIZER_BYTES_MAX:
         raise UserError(f"a job's tokenizer may have at most {TOKENIZER_BYTES_MAX >> 20} MiB")
+    mesh = genesis.parameters
+    if mesh.rounds and not (genesis.recipe.is_exact or mesh.ends or genesis.budget):
+        raise UserError(
+            f"with the strategy {genesis.recipe.strategy}, rounds cannot end a job; give its "
+            "length in epochs or examples, or choose a strategy with exact rounds, such as fedavg"
+        )
     if genesis.access != Access():
         raise UserError("[access] does not apply to a job, whose model only its sites receive")
     draft, size = draft_of(genesis, ask.name), genesis.initial_members[0].shard_tokens

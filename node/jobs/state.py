@@ -131,7 +131,9 @@ def final_state(
         return State("failed", since_s, "" if failure else job.reason(me), cause=failure)
     if job.has_finished(me):
         names = job.site_names({*job.dropouts(()), *absent})
-        return State("finished", since_s, names and f"{names} dropped out", share=1.0)
+        return State(
+            "finished", since_s, names and f"{names} dropped out", cause=failure, share=1.0
+        )
     if me not in job.participants and any(map(job.has_finished, job.ends)):
         text = joined("this site took no part", *_dropouts(job))
         return State("finished", since_s, text, share=1.0)
@@ -173,7 +175,11 @@ def _proposed(job: Job, me: str, noted: Progress, reports: Reports) -> State:
         for site, each in reports.items()
         if site in (*undecided, proposer, me) and each.condition in FAULTS - {Condition.QUEUED}
     }
-    whom = f"{job.site_names(undecided)} to decide" if undecided else job.site_name(proposer)
+    whom = (
+        f"{job.site_names(undecided)} to decide"
+        if undecided
+        else f"{job.site_name(proposer)} to start it"
+    )
     advice = _TEXTS[Condition(faults[me])].advice if me in faults else ""
     if me in undecided:
         advice = advice or "see `shoal job show {node} {job}`"
