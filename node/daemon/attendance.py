@@ -12,15 +12,19 @@ SETTLE_S = 1.0
 def attendance(state: NodeState) -> Attendance:
     """Return each site's last checkpoint, and the sites whose updates have stopped."""
     genesis, kept = state.genesis, read_attendance(state.settings.node.directory)
-    members = {each.hex() for each in state.member.replica.ledger.members}
+    ledger = state.member.replica.ledger
+    members = {each.hex() for each in ledger.members}
     seen = {
         each.node_id.hex(): state.last_updates.get(each.node_id, 0)
         for each in genesis.initial_members
     }
     last = {site: max(height, kept.last.get(site, 0)) for site, height in seen.items()}
-    # Only a clear exact round has an update of every site that takes part.
-    missed = {*last} if genesis.recipe.is_exact and not genesis.is_secure else last.keys() - members
+    # Only then does each checkpoint have an update of every site that takes part.
+    expects_all = genesis.recipe.is_exact and not (genesis.is_secure or genesis.budget)
+    missed = {*last} if expects_all else last.keys() - members
     missed |= {*kept.dropouts, *(each.hex() for each in state.facts.skipped)}
+    # The result reports a suspension as such.
+    missed -= members - {each.hex() for each in ledger.contributors}
     return Attendance(last, [it for it in last if it in missed and last[it] < max(last.values())])
 
 
