@@ -1,98 +1,102 @@
-"""Interpret the text of one cell: a missing value, a number, yes or no, or a category."""
+"""Divide rows into cells, by categories or by intervals, and count them."""
 
-import hashlib
 import math
-import re
-import unicodedata
-from enum import IntEnum
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Self
 
-from shoal.training.data.column_names import plain
+import numpy as np
 
-# A longer text is never the name of a category.
-CATEGORY_CHARACTERS_MAX = 255
-_MISSING = re.compile(r"|[?.]|#?n/?a|n\.a\.|<na>|nan|nat|null|#null!|\\n")
-# A dash marks a missing value, unless its column also has grades such as "+" and "++".
-DASHES = ("-", "\N{EN DASH}", "\N{EM DASH}", "\N{MINUS SIGN}")
-_TRUTH = {
-    **dict.fromkeys(("yes", "y", "true", "t", "ja", "j", "wahr", "oui", "vrai", "sí", "si"), 1.0),
-    **dict.fromkeys(("sì", "sim", "tak", "да", "是", "はい"), 1.0),
-    **dict.fromkeys(("no", "n", "false", "f", "nein", "falsch", "non", "faux", "nee", "nej"), 0.0),
-    **dict.fromkeys(("não", "nie", "нет", "否", "いいえ"), 0.0),
-}
-_WITH_POINT = re.compile(r"[-+]?(?:\d+(?:\.\d*)?|\.\d+)(?:[eE][-+]?\d+)?")
-_UNSURE = re.compile(r"[-+]?[1-9]\d{0,2}\.\d{3}")
-_GROUPED = re.compile(r"[-+]?[1-9]\d{0,2}([.,' ’])\d{3}(?:\1\d{3})*(?:(?!\1)([.,])\d+)?")  # noqa: RUF001
+from shoal.analysis.expression import Expression
+from shoal.analysis.json_form import JsonForm
+from shoal.analysis.query import integers
+from shoal.analysis.site_data import USED, Rows, SiteData
+from shoal.analysis.variables import codes_of
+from shoal.tables.table import Column, Integers
+
+OTHER, MISSING = "(other)", "(missing)"
 
 
-class Style(IntEnum):
-    """What a cell holds, and for a number, what it shows about the decimal mark."""
+@dataclass(frozen=True)
+class Axis(JsonForm):
+    """The cell of each value: by category, between cuts, or else one cell for any value."""
 
-    MISSING = 0
-    TEXT = 1
-    WHOLE = 2
-    POINT = 3
-    COMMA = 4
-    # In "1.234" and "1,234" the mark may also separate thousands.
-    UNSURE_POINT = 5
-    UNSURE_COMMA = 6
+    value: Expression
+    names: tuple[str, ...] = ()
+    # The cell of each name, of all other categories, and of a missing value. -1 is no cell.
+    places: tuple[int, ...] = ()
+    rest: int = -1
+    missing: int = -1
+    cuts: tuple[float, ...] = ()
 
+    @classmethod
+    def of(cls, value: Expression, names: Sequence[str], *, has_rest: bool = False) -> Self:
+        """Return an axis with a cell for each name."""
+        return cls(value, tuple(names), tuple(range(len(names))), len(names) if has_rest else -1)
 
-def read_cell(text: str) -> tuple[float, Style]:
-    """Return a cell's number, or NaN, and its style. An unsure mark is read as a decimal mark."""
-    if _WITH_POINT.fullmatch(text):
-        if "." not in text:
-            return float(text), Style.WHOLE
-        return float(text), Style.UNSURE_POINT if _UNSURE.fullmatch(text) else Style.POINT
-    if (clean := spelling(text).replace("\N{MINUS SIGN}", "-")) != text:
-        text = clean
-        if _WITH_POINT.fullmatch(text):
-            return read_cell(text)
-    if _MISSING.fullmatch(text.lower()):
-        return math.nan, Style.MISSING
-    if _WITH_POINT.fullmatch(pointed := text.replace(",", ".")):
-        return float(pointed), Style.UNSURE_COMMA if _UNSURE.fullmatch(pointed) else Style.COMMA
-    if grouped := _GROUPED.fullmatch(text):
-        mark = grouped[2] or {".": ",", ",": "."}.get(grouped[1])
-        style = {".": Style.POINT, ",": Style.COMMA, None: Style.WHOLE}[mark]
-        return float(text.replace(grouped[1], "").replace(",", ".")), style
-    return math.nan, Style.TEXT
+    @property
+    def is_categorical(self) -> bool:
+        """Whether it divides by category."""
+        return bool(self.names) or self.rest >= 0
 
+    @property
+    def size(self) -> int:
+        """The number of cells."""
+        own = () if self.is_categorical else (len(self.cuts),)
+        return max(*self.places, *own, self.rest, self.missing) + 1
 
-def spelling(text: str) -> str:
-    """Return a text with normal characters and single spaces."""
-    text = " ".join(unicodedata.normalize("NFKC", text).split())
-    return text if text.isprintable() else "".join(filter(str.isprintable, text))
+    @property
+    def labels(self) -> list[str]:
+        """The name of each cell of categories."""
+        pairs = [*zip(self.names, self.places, strict=True), (OTHER, self.rest)]
+        pairs.append((MISSING, self.missing))
+        return [" or ".join(name for name, at in pairs if at == it) for it in range(self.size)]
 
+    def moved(self, cells: Sequence[int]) -> Self:
+        """Give each cell of categories a new number, to merge, reorder or drop it."""
+        new = [*map(int, cells), -1]
+        places = tuple(new[each] for each in self.places)
+        return replace(self, places=places, rest=new[self.rest], missing=new[self.missing])
 
-def number_spelling(number: float) -> str:
-    """Return the name of a number that is used as a category."""
-    return repr(number + 0.0).removesuffix(".0")
+    def cells(self, rows: Rows) -> Integers:
+        """Return each row's cell, or -1."""
+        if self.is_categorical:
+            return self.cells_of(rows.categories(self.value))
+        values = rows.numbers(self.value) if self.cuts else rows.column(self.value).values
+        cells = np.searchsorted(self.cuts, values, "right") if self.cuts else 0
+        return np.where(np.isnan(values), self.missing, cells)
 
-
-def truth(text: str) -> float:
-    """Return 1 for a word that means yes, 0 for one that means no, and otherwise NaN."""
-    return _TRUTH.get(text.lower(), math.nan)
-
-
-def literal_value(text: str) -> float:
-    """Return the number that a text stands for, with 1 for yes and 0 for no, or else NaN."""
-    number = read_cell(text)[0]
-    return truth(text) if math.isnan(number) else number
-
-
-def category_key(name: str) -> int:
-    """Return a hash below 2**52 that ignores case. Its last byte is the name's length, or 0."""
-    lower = name.lower()
-    length = len(lower) if len(lower) <= CATEGORY_CHARACTERS_MAX else 0
-    return int.from_bytes(hashlib.sha256(lower.encode()).digest()[:6]) >> 4 << 8 | length
+    def cells_of(self, column: Column) -> Integers:
+        """Return the cell of each row of a column of categories."""
+        place = dict(zip(self.names, self.places, strict=True))
+        cells = [*(place.get(each, self.rest) for each in column.categories), self.missing]
+        return integers(cells)[codes_of(column)]
 
 
-def literal_key(text: str) -> int:
-    """Return the key of the category that a literal of a formula names."""
-    number, _ = read_cell(text)
-    return category_key(spelling(text) if math.isnan(number) else number_spelling(number))
+Axes = tuple[Axis, ...]
 
 
-def column_key(name: str) -> str:
-    """Return what identifies a column, whatever its case, accents and punctuation."""
-    return plain(name).replace(" ", "") or name.strip()
+def size_of(axes: Axes) -> int:
+    """Return the number of cells of a cross table."""
+    return math.prod(each.size for each in axes)
+
+
+def cells_in(rows: Rows, axes: Axes) -> Integers:
+    """Return each row's cell in a cross table whose last axis varies fastest, or -1."""
+    if not axes:
+        return np.zeros(len(rows), np.int64)
+    cells = axes[0].cells(rows)
+    for axis in axes[1:]:
+        own = axis.cells(rows)
+        cells = np.where((cells | own) < 0, -1, cells * axis.size + own)
+    return cells
+
+
+def people_in(data: SiteData, axes: Axes, rows: str = USED) -> Integers:
+    """Count the people in each cell, for a threshold test."""
+    return data.rows[rows].count_people(cells_in(data.rows[rows], axes), size_of(axes))
+
+
+def rows_in(data: SiteData, axes: Axes, rows: str = USED) -> Integers:
+    """Answer with the number of rows in each cell."""
+    return np.bincount(cells_in(data.rows[rows], axes) + 1, minlength=size_of(axes) + 1)[1:]

@@ -2,8 +2,7 @@
 
 import numpy as np
 
-from shoal.analysis.column import Mask
-from shoal.analysis.query import Floats
+from shoal.tables.table import Floats, Mask
 
 
 def concordant_pairs(times: Floats, is_event: Mask, risks: Floats) -> tuple[float, int]:

@@ -5,16 +5,20 @@ that is stratified by site, the totals are the site's own sums, which never leav
 baseline hazard, each iteration first adds them over all sites.
 """
 
-from typing import Any
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
 
 import numpy as np
 
+from shoal.analysis.cells import Axes, cells_in, size_of
 from shoal.analysis.event_times import EventTimes, follow_up, own_event_times
 from shoal.analysis.fixed_point import decode_reals, encode_reals
-from shoal.analysis.newton import Derivatives
-from shoal.analysis.query import Floats, Integers, Steps, ask, integers
-from shoal.analysis.scaling import Scaled
-from shoal.analysis.site_data import SiteData
+from shoal.analysis.glm import score_products
+from shoal.analysis.query import Steps, ask
+from shoal.analysis.scaling import Scaled, weights_of
+from shoal.analysis.site_data import Rows, SiteData
+from shoal.analysis.system import Derivatives
+from shoal.tables.table import Floats, Integers
 
 # The largest magnitude of the logarithm of a sum of hazards, in floating point and in fixed point.
 _LOCAL_RANGE, _COMMON_RANGE = 300, 70
@@ -22,119 +26,205 @@ _LOCAL_RANGE, _COMMON_RANGE = 300, 70
 _HAZARD_LIMBS = 6
 
 
-def stratified_derivatives(scaled: Scaled, point: Floats) -> Steps[Derivatives]:
-    """Return the derivatives of the model in which each site has its own baseline hazard."""
-    length = Derivatives.length(len(point))
-    sums = yield from ask(stratum_sums, length, scaled=scaled.to_json(), point=point.tolist())
-    return Derivatives.decode(sums, len(point))
+@dataclass(frozen=True)
+class Hazards:
+    """A Cox model at one point of the search. For a common baseline, also its times and totals."""
+
+    scaled: Scaled
+    point: Floats
+    common: EventTimes | None = None
+    totals: Floats | None = None
+
+    def strata(self, data: SiteData) -> Iterator[tuple[int, "RiskSets"]]:
+        """Yield each stratum that has rows at this site."""
+        for cell, rows in split_rows(data.used, self.scaled.design.strata_axes).items():
+            yield cell, RiskSets(rows, data.place, self)
 
 
-def stratum_sums(data: SiteData, scaled: object, point: list[float]) -> Integers:
-    """Answer `stratified_derivatives`."""
-    rows = _RiskSets(data, Scaled.from_json(scaled), point, None)
-    own = rows.sums()
-    return rows.derivatives(own, own).encode()
+def split_rows(rows: Rows, axes: Axes) -> dict[int, Rows]:
+    """Return the rows of each cell that has any."""
+
+    def split() -> dict[int, Rows]:
+        cells = cells_in(rows, axes)
+        return {each: rows.take(cells == each) for each in np.unique(cells).tolist()}
+
+    return rows.cached((axes, "split"), split) if axes else {0: rows}
 
 
-def common_derivatives(scaled: Scaled, common: EventTimes, point: Floats) -> Steps[Derivatives]:
-    """Return the derivatives of the model with one baseline hazard, in two sums."""
-    model = {
-        "scaled": scaled.to_json(),
-        "point": point.tolist(),
-        "times": common.times.tolist(),
-        "events": common.events.tolist(),
-    }
+def hazards_at(scaled: Scaled, common: EventTimes | None, point: Floats) -> Steps[Hazards]:
+    """Return the model at a point, which takes a sum if it has a common baseline."""
+    model = Hazards(scaled, point, common)
+    if common is None:
+        return model
     sets = len(common.times) + int((common.events > 1).sum())
-    sums = yield from ask(risk_set_sums, _HAZARD_LIMBS * sets * (1 + len(point)), **model)
-    totals = decode_reals(sums, _HAZARD_LIMBS).tolist()
-    sums = yield from ask(share_sums, Derivatives.length(len(point)), totals=totals, **model)
-    return Derivatives.decode(sums, len(point))
+    length = sets * (1 + len(point)) + len(common.times)
+    sums = yield from ask(risk_set_sums, _HAZARD_LIMBS * length, model=model)
+    return replace(model, totals=decode_reals(sums, _HAZARD_LIMBS))
 
 
-def risk_set_sums(data: SiteData, **model: Any) -> Integers:
-    """Answer with the sums over each risk set, and over the events at each tied time."""
-    return encode_reals(_common(data, **model).sums(), limbs=_HAZARD_LIMBS)
+def risk_set_sums(data: SiteData, model: Hazards) -> Integers:
+    """Answer with the sums over each risk set, and over the events at each time."""
+    own = RiskSets(data.used, data.place, model)
+    return encode_reals(own.event_weights, own.sums, limbs=_HAZARD_LIMBS)
 
 
-def share_sums(data: SiteData, totals: list[float], **model: Any) -> Integers:
-    """Answer with this site's share of the derivatives."""
-    rows = _common(data, **model)
-    own = rows.sums()
-    return rows.derivatives(own, np.reshape(totals, own.shape)).encode()
+def cox_share(data: SiteData, model: Hazards) -> Derivatives:
+    """Return this site's share of the derivatives."""
+    return _summed([each.derivatives() for _, each in model.strata(data)])
 
 
-def _common(
-    data: SiteData, scaled: object, point: list[float], times: list[float], events: list[int]
-) -> "_RiskSets":
-    common = EventTimes(np.array(times), integers(events))
-    return _RiskSets(data, Scaled.from_json(scaled), point, common)
+def trend_share(data: SiteData, model: Hazards, centre: float, unit: float) -> Derivatives:
+    """Return the derivatives with a second parameter for each column's product with time."""
+    parts = []
+    for _, each in model.strata(data):
+        plain, linear, square = (
+            each.derivatives(((each.times - centre) / unit) ** n) for n in range(3)
+        )
+        rows = [[plain.information, linear.information], [linear.information, square.information]]
+        parts.append(Derivatives(0.0, np.append(plain.gradient, linear.gradient), np.block(rows)))
+    return _summed(parts)
 
 
-class _RiskSets:
-    """A site's rows at one point of the search."""
+def cox_scores(data: SiteData, model: Hazards) -> Derivatives:
+    """Return the cross-products of the people's scores."""
+    scores = (block for _, each in model.strata(data) for block in each.scores())
+    return score_products(data, scores, len(model.point))
 
-    def __init__(
-        self, data: SiteData, model: Scaled, point: list[float], common: EventTimes | None
-    ) -> None:
-        self._data, self._model = data, model
-        table = data.rows(model.selection)
-        times, self._is_event = follow_up(table, data.request, model.design.outcome)
-        axis = common or own_event_times(times, self._is_event)
-        self._events, self._is_tied = axis.events, axis.events > 1
+
+def baseline_sums(data: SiteData, model: Hazards, horizons: tuple[float, ...]) -> Integers:
+    """Answer for each stratum and horizon with the cumulative hazard times the rows, and those."""
+    sums = np.zeros((2, size_of(model.scaled.design.strata_axes), len(horizons)))
+    for cell, each in model.strata(data):
+        # A site whose follow-up ends earlier says nothing about that time.
+        rows = len(each.rows) * (each.last_time >= np.array(horizons))
+        sums[:, cell] = rows * each.cumulative_hazards(horizons), rows
+    return encode_reals(sums)
+
+
+def _summed(parts: list[Derivatives]) -> Derivatives:
+    return Derivatives(
+        sum(each.value for each in parts),
+        np.sum([each.gradient for each in parts], axis=0),
+        np.sum([each.information for each in parts], axis=0),
+    )
+
+
+class RiskSets:
+    """The rows of one stratum at one site, at one point of the search."""
+
+    def __init__(self, rows: Rows, place: int, model: Hazards) -> None:
+        self.rows, self._place, self._model, common = rows, place, model, model.common
+        times, self._is_event = follow_up(rows, model.scaled.design.outcome)
+        self.last_time = times.max()
+
+        def ranked() -> tuple[EventTimes, Integers]:
+            axis = common or own_event_times(times, self._is_event)
+            return axis, np.searchsorted(axis.times, axis.moved(times, self._is_event), "right")
+
         # A row is in the first `reach` risk sets.
-        self._reach = np.searchsorted(axis.times, times, side="right")
-        self._linear = np.concatenate([block @ point for _, block in model.blocks(data)])
-        if not common:
-            self._linear -= self._linear.mean()
+        axis, self._reach = rows.cached("risk sets", ranked)
+        self.times, self._events, self._is_tied = axis.times, axis.events, axis.events > 1
+        self._linear = np.concatenate([model.point @ block for _, block in self._blocks()])
+        self._shift = 0.0 if common else self._linear.mean()
+        self._linear -= self._shift
         self._range = _COMMON_RANGE if common else _LOCAL_RANGE
+        self._weights, self._event_time = weights_of(rows), self._reach[self._is_event] - 1
         self._hazards = np.exp(np.minimum(self._linear, self._range)) * (self._reach > 0)
+        self._hazards *= self._weights
+        count = len(self.times)
+        self.event_weights = self._by(self._event_time, self._weights[self._is_event])
+        self.sums = self._sums()
+        weights, self._totals = self.event_weights, self.sums
+        if model.totals is not None:
+            weights, self._totals = (
+                model.totals[:count],
+                model.totals[count:].reshape(self.sums.shape),
+            )
+        self._tied = np.zeros((count, self.sums.shape[1]))
+        self._tied[self._is_tied] = self._totals[count:]
+        # Efron removes a growing fraction of the tied rows from the risk set of each tied event.
+        self._time = time = np.repeat(np.arange(count), self._events)
+        self._fraction = (
+            np.arange(len(time)) - (self._events.cumsum() - self._events)[time]
+        ) / self._events[time]
+        self._remaining = self._totals[time, 0] - self._fraction * self._tied[time, 0]
+        self._mean_weights = weights / self._events
 
-    def sums(self) -> Floats:
+    def _blocks(self) -> Iterator[tuple[slice, Floats]]:
+        return (
+            (own, block[1:]) for own, block in self._model.scaled.blocks(self.rows, self._place)
+        )
+
+    def _by(self, times: Integers, values: Floats) -> Floats:
+        return np.bincount(times, values, len(self.times)).astype(np.float64)
+
+    def _efron(self, fractions: int, power: int) -> Floats:
+        """Sum fraction^fractions / remaining^power over the events of each time."""
+        return self._by(self._time, self._fraction**fractions / self._remaining**power)
+
+    def _sums(self) -> Floats:
         """Sum hazard * (1, columns) over each risk set, and then over the events of each tie."""
-        width = 1 + self._model.design.width
-        leaving, failing = np.zeros((2, width, 1 + len(self._events)))
-        for rows, block in self._model.blocks(self._data):
-            reach, is_event = self._reach[rows], self._is_event[rows]
-            weighted = np.vstack([np.ones(len(block)), block.T]) * self._hazards[rows]
-            for index, column in enumerate(weighted):
+        leaving, failing = np.zeros((2, 1 + len(self._model.point), 1 + len(self.times)))
+        for own, block in self._model.scaled.blocks(self.rows, self._place):
+            reach, is_event = self._reach[own], self._is_event[own]
+            for index, column in enumerate(block * self._hazards[own]):
                 np.add.at(leaving[index], reach, column)
                 np.add.at(failing[index], reach[is_event], column[is_event])
         at_risk = leaving.T[:0:-1].cumsum(0)[::-1]
         return np.vstack([at_risk, failing.T[1:][self._is_tied]])
 
-    def derivatives(self, own: Floats, totals: Floats) -> Derivatives:
-        """Return this site's share, given its own result of `sums` and that of the stratum."""
-        events, is_tied, count = self._events, self._is_tied, len(self._events)
-        size = self._model.design.width
-        tied_hazards = np.zeros(count)
-        tied_hazards[is_tied] = totals[count:, 0]
-        # Efron removes a growing fraction of the tied rows from the risk set of each tied event.
-        time = np.repeat(np.arange(count), events)
-        fraction = (np.arange(len(time)) - (events.cumsum() - events)[time]) / events[time]
-        remaining = totals[time, 0] - fraction * tied_hazards[time]
+    def _expected(self, weights: Floats) -> Floats:
+        expected = np.append(0, (weights * self._efron(0, 1)).cumsum())[self._reach]
+        expected[self._is_event] -= (weights * self._efron(1, 1))[self._event_time]
+        return np.asarray(expected * self._hazards)
+
+    def _partners(self, weights: Floats) -> tuple[Floats, Floats]:
+        """Return what multiplies a row's hazard at each time, and what an event takes back."""
+        plain, mixed, squared = ((weights * self._efron(n, 2))[:, None] for n in range(3))
+        at_risk, tied = self._totals[: len(self.times), 1:], self._tied[:, 1:]
+        return plain * at_risk - mixed * tied, mixed * at_risk - squared * tied
+
+    def derivatives(self, factors: Floats | float = 1.0) -> Derivatives:
+        """Return this site's share, with the terms of each time multiplied by a factor."""
+        size, count = len(self._model.point), len(self.times)
         is_high = (self._linear[self._reach > 0] > self._range).any()
-        if is_high or (remaining < np.exp(-self._range)).any():
+        if is_high or (self._remaining < np.exp(-self._range)).any():
             return Derivatives.out_of_range(size)
-
-        def by_time(values: Floats) -> Floats:
-            return np.bincount(time, values, count).astype(np.float64)
-
-        event_time = self._reach[self._is_event] - 1
-        value = self._linear[self._is_event].sum()
-        value -= (by_time(np.log(remaining)) / events)[event_time].sum()
-        expected = np.append(0, by_time(1 / remaining).cumsum())[self._reach]
-        expected[self._is_event] -= by_time(fraction / remaining)[event_time]
-        expected *= self._hazards
+        observed = (
+            np.append(0, np.broadcast_to(factors, count))[self._reach]
+            * self._is_event
+            * self._weights
+        )
+        logarithms = self._by(self._time, np.log(self._remaining)) / self._events
+        value = observed @ self._linear - logarithms @ self.event_weights
+        expected = self._expected(factors * self._mean_weights)
         gradient, information = np.zeros(size), np.zeros((size, size))
-        for rows, block in self._model.blocks(self._data):
-            gradient += (self._is_event[rows] - expected[rows]) @ block
-            information += (block.T * expected[rows]) @ block
-        plain, mixed, squared = (by_time(fraction**n / remaining**2)[:, None] for n in range(3))
-        at_risk, tied = totals[:count, 1:], totals[count:, 1:]
-        partners = np.vstack([plain * at_risk, squared[is_tied] * tied])
-        partners[:count][is_tied] -= mixed[is_tied] * tied
-        partners[count:] -= (mixed * at_risk)[is_tied]
-        return Derivatives(value, gradient, information - own[:, 1:].T @ partners)
+        for own, block in self._blocks():
+            gradient += block @ (observed[own] - expected[own])
+            information += block * expected[own] @ block.T
+        of_risk, of_ties = self._partners(factors * self._mean_weights)
+        partners = np.vstack([of_risk, -of_ties[self._is_tied]])
+        return Derivatives(value, gradient, information - self.sums[:, 1:].T @ partners)
 
+    def scores(self) -> Iterator[tuple[Integers, Floats]]:
+        """Yield the weighted score residuals of each block, with the places of its rows."""
+        of_risk, of_ties = self._partners(self._mean_weights)
+        at_risk, tied = self._totals[: len(self.times), 1:], self._tied[:, 1:]
+        means = self._efron(0, 1)[:, None] * at_risk - self._efron(1, 1)[:, None] * tied
+        passed, returned, means = (
+            np.pad(each, ((1, 0), (0, 0))).T
+            for each in (of_risk.cumsum(0), of_ties, means / self._events[:, None])
+        )
+        expected, observed = self._expected(self._mean_weights), self._is_event * self._weights
+        for own, block in self._blocks():
+            reach = self._reach[own]
+            others = passed[:, reach] - returned[:, reach] * self._is_event[own]
+            scores = observed[own] * (block - means[:, reach]) - expected[own] * block
+            yield self.rows.places[own], scores + self._hazards[own] * others
 
-QUESTIONS = (stratum_sums, risk_set_sums, share_sums)
+    def cumulative_hazards(self, horizons: tuple[float, ...]) -> Floats:
+        """Return the baseline at the centre of all columns."""
+        baseline = np.append(0, (self._mean_weights * self._efron(0, 1)).cumsum())
+        return np.asarray(
+            baseline[np.searchsorted(self.times, horizons, "right")] * np.exp(-self._shift)
+        )

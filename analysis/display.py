@@ -5,9 +5,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from shoal.analysis import tables
-from shoal.analysis.regression import INTERCEPT, Fit
+from shoal.analysis.estimates import INTERCEPT
+from shoal.analysis.numeric_summary import Statistics
+from shoal.analysis.regression import Fit
 from shoal.analysis.request import COX
-from shoal.analysis.summary import ColumnSummary, Statistics, Summary
+from shoal.analysis.summary import ColumnSummary, Summary
 from shoal.analysis.survival import Survival
 from shoal.analysis.validation import Validation
 
@@ -79,7 +81,7 @@ def summary_sections(summary: Summary, by: str, rows: int, least: int) -> list[S
 def _column_rows(column: ColumnSummary) -> list[list[str]]:
     groups = column.statistics
     rows = [[column.name, *[""] * len(groups)]]
-    if column.histogram:
+    if column.is_numeric:
         rows.append(["  mean (SD)", *(_pair(each.mean, number(each.sd)) for each in groups)])
         spans = {
             "median [quartiles]": ("median", "p25", "p75"),
@@ -129,13 +131,13 @@ def fit_sections(fit: Fit) -> list[Section]:
         estimate = map(number, (each["estimate"], each["std_error"]))
         rows.append([each["term"], *estimate, *shown, _p_value(each["p_value"])])
     notes = []
-    if (outcome := design.outcome).levels and not outcome.levels.is_binary:
-        notes.append(f"The event is {outcome.variable.name} = {outcome.names[1]}.")
+    if (outcome := design.outcome).levels and not outcome.is_binary:
+        notes.append(f"The event is {outcome.name} = {outcome.names[1]}.")
     references = {
-        f"{factor.variable.name} = {factor.names[0]}": None
+        f"{factor.name} = {factor.names[0]}": None
         for term in design.terms
         for factor in term
-        if factor.levels and not factor.levels.is_binary and not factor.is_full
+        if factor.levels and not factor.is_binary and not factor.is_full
     } | {f"site = {name}": None for name in design.sites[:1]}
     if references:
         notes.append(f"Reference categories: {', '.join(references)}.")

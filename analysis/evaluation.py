@@ -2,34 +2,39 @@
 
 from dataclasses import replace
 
+import numpy as np
+
+from shoal.analysis.chance import Key
 from shoal.analysis.concordance import concordant_pairs
-from shoal.analysis.errors import AnalysisError, SiteError
-from shoal.analysis.in_process import drive
+from shoal.analysis.errors import AnalysisError
+from shoal.analysis.memory import Memory, Release
 from shoal.analysis.model import Model
-from shoal.analysis.reading import read_table
+from shoal.analysis.query import drive
+from shoal.analysis.reading import select_rows
 from shoal.analysis.request import BINOMIAL, Limits, Request
 from shoal.analysis.site import answer_query
-from shoal.analysis.site_data import SiteData
+from shoal.analysis.site_data import HELD_OUT, USED, Rows, SiteData
 from shoal.analysis.study import Study
-from shoal.analysis.validation import Scored, Validation, validate
-from shoal.analysis.variables import complete_rows, numbers_of
+from shoal.analysis.validation import Validation, scored, validate
+from shoal.tables.errors import TableError
+from shoal.tables.read import read_table
 
 
 def evaluate_model(request: Request, model: Model, source: str) -> tuple[Validation, int]:
-    """Return the metrics and the number of rows that cannot be scored; raises AnalysisError."""
-    try:
-        whole = read_table(source, [each.column for each in request.parsed.variables])
-        table = complete_rows(whole, request)
-        model.check(table)
-        if not model.design.outcome.levels:
-            numbers_of(table, model.design.outcome.variable.name)
-    except SiteError as error:
-        raise AnalysisError(error.local) from None
+    """Return the metrics and the number of rows that are not scored; raises AnalysisError."""
     # The table belongs to the caller, so nothing is hidden, and it belongs to none of the sites.
-    request, limits = replace(request, site_term=False), Limits(min_rows=1, min_cell_count=1)
-    data = SiteData(request, limits, 0, 1, table, table, 0)
-    steps = validate(Study(request, [source], limits), model)
-    found = drive(steps, lambda query: answer_query(data, query))
+    request = replace(request, site_term=False, validation=0.0, weights="", propensity="")
+    study, key = Study(request, [source], Limits(1, 1), [0], is_secure=False), Key(b"")
+    try:
+        table = read_table(source, request.sources, request.entries | model.entries, strict=False)
+        whole = Rows(table, np.arange(len(table)), is_strict=False)
+        rows, passed = select_rows(whole, request, 0, is_strict=False)
+        data = SiteData(
+            study, 0, {**rows, HELD_OUT: rows[USED]}, passed, [key], key, Memory(None, Release(""))
+        )
+        found = drive(validate(study, model), lambda query: answer_query(data, query))
+    except TableError as error:
+        raise AnalysisError(error.local) from None
     if found is None:
         raise AnalysisError(
             f"{source} has too few rows or events to score; a row needs all columns of the "
@@ -37,7 +42,7 @@ def evaluate_model(request: Request, model: Model, source: str) -> tuple[Validat
         )
     if model.family == BINOMIAL:
         # With the rows at hand, the area needs no bins.
-        scored = Scored.of(data, model.to_json())
-        concordant, pairs = concordant_pairs(-scored.outcome, scored.outcome == 1, scored.linear)
+        linear, outcome = scored(data, model)
+        concordant, pairs = concordant_pairs(-outcome, outcome == 1, linear)
         found = replace(found, metrics=found.metrics | {"auroc": concordant / pairs})
-    return found, len(whole) - found.rows
+    return found, len(table) - found.rows

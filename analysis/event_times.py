@@ -1,33 +1,54 @@
-"""Discover the times at which events happen at any site."""
+"""The times at which all sites compare their rows: exact ones, or steps with enough events."""
 
+from collections.abc import Sequence
 from dataclasses import dataclass
+from fractions import Fraction
 
 import numpy as np
 
-from shoal.analysis.column import Mask, Table
-from shoal.analysis.design import Factor
+from shoal.analysis.cells import Axes, Axis, people_in, size_of
+from shoal.analysis.design import Design, Factor
 from shoal.analysis.errors import AnalysisError
-from shoal.analysis.query import Floats, Integers, Steps, ask, integers
-from shoal.analysis.request import Request
-from shoal.analysis.site_data import Selection, SiteData
+from shoal.analysis.groups import single_cell
+from shoal.analysis.levels import decimals_of
+from shoal.analysis.overlap import remember
+from shoal.analysis.profile import Profiles
+from shoal.analysis.quantiles import Distribution, Grid, Ranks, search
+from shoal.analysis.query import Steps, ask, both, integers, together
+from shoal.analysis.rough import Source, measure_roughly
+from shoal.analysis.site_data import TIME, Rows, SiteData
 from shoal.analysis.sparse_counts import encode_counts, summed_counts
+from shoal.analysis.study import Study
+from shoal.analysis.suppression import join_neighbours
+from shoal.analysis.threshold import anywhere, few
+from shoal.tables.table import Floats, Integers, Mask
 
-TIMES_MAX = 20_000
+TIMES_MAX, STEPS = 20_000, 200
 
 
 @dataclass(frozen=True)
 class EventTimes:
-    """Ascending times, and the number of events at each."""
+    """Ascending times, and the number of events at each. For steps, how rows are moved to them."""
 
     times: Floats
     events: Integers
+    event_cuts: Floats | None = None
+    censoring_cuts: Floats | None = None
+    # For each interval between the latter, the time at which its rows leave.
+    exits: Floats | None = None
+
+    def moved(self, times: Floats, is_event: Mask) -> Floats:
+        """Return the times as the model sees them."""
+        if self.event_cuts is None or self.censoring_cuts is None or self.exits is None:
+            return times
+        steps = self.times[np.searchsorted(self.event_cuts, times, "right")]
+        exits = self.exits[np.searchsorted(self.censoring_cuts, times, "right")]
+        return np.where(is_event, steps, exits)
 
 
-def follow_up(table: Table, request: Request, outcome: Factor) -> tuple[Floats, Mask]:
+def follow_up(rows: Rows, outcome: Factor) -> tuple[Floats, Mask]:
     """Return each row's time, and whether it ends with an event."""
-    assert request.parsed.time
-    # Adding zero turns -0.0 into 0.0, which has other bits.
-    return table.columns[request.parsed.time.name].values + 0.0, outcome.read(table) == 1
+    return rows.numbers(TIME), outcome.read(rows) == 1
 
 
 def own_event_times(times: Floats, is_event: Mask) -> EventTimes:
@@ -35,13 +56,13 @@ def own_event_times(times: Floats, is_event: Mask) -> EventTimes:
     return EventTimes(*np.unique(times[is_event], return_counts=True))
 
 
-def common_event_times(outcome: Factor, selection: Selection) -> Steps[EventTimes]:
-    """Return the event times of all sites; raises AnalysisError if there are too many."""
-    rows = {"outcome": outcome.to_json(), "selection": selection}
-    distinct, too_many = (yield from ask(distinct_times, 2, **rows)).tolist()
+def exact_event_times(study: Study, outcome: Factor) -> Steps[EventTimes]:
+    """Return every event time, if all sites allow that; raises AnalysisError for too many."""
+    assert study.least == 1, "an event time is one person's"
+    distinct, too_many = (yield from ask(distinct_times, 2, outcome=outcome)).tolist()
     counts = None
     if not too_many:
-        counts = yield from summed_counts(events_by_time, distinct, TIMES_MAX, **rows)
+        counts = yield from summed_counts(events_by_time, distinct, TIMES_MAX, outcome=outcome)
     if counts is None:
         raise AnalysisError(
             f"there are more than {TIMES_MAX:,} different event times; round them with a time step"
@@ -49,22 +70,93 @@ def common_event_times(outcome: Factor, selection: Selection) -> Steps[EventTime
     return EventTimes(integers([*counts]).view(np.float64), integers([*counts.values()]))
 
 
-def distinct_times(data: SiteData, outcome: object, selection: Selection) -> Integers:
+def distinct_times(data: SiteData, outcome: Factor) -> Integers:
     """Answer with the number of event times, and whether they alone exceed the limit."""
-    count = len(_own(data, outcome, selection).times)
+    count = len(own_event_times(*follow_up(data.used, outcome)).times)
     return integers(count, count > TIMES_MAX)
 
 
-def events_by_time(data: SiteData, outcome: object, selection: Selection, width: int) -> Integers:
+def events_by_time(data: SiteData, outcome: Factor, width: int) -> Integers:
     """Answer with the number of events for each time, whose bits are its key."""
-    own = _own(data, outcome, selection)
+    own = own_event_times(*follow_up(data.used, outcome))
     keys = own.times.view(np.int64).tolist()
     return encode_counts(dict(zip(keys, own.events.tolist(), strict=True)), width)
 
 
-def _own(data: SiteData, outcome: object, selection: Selection) -> EventTimes:
-    table = data.rows(selection)
-    return own_event_times(*follow_up(table, data.request, Factor.from_json(outcome)))
+def time_grid(study: Study, profiles: Profiles) -> Steps[Grid]:
+    """Return the grid on which the times of all groups are divided."""
+    time, step = study.request.parsed.time, study.request.time_step
+    assert time
+    unit = Fraction(repr(step)) if step else None
+    return Grid.around(
+        (yield from measure_roughly(Source(TIME))), decimals_of(time.value, profiles), unit
+    )
 
 
-QUESTIONS = (distinct_times, events_by_time)
+def time_distribution(study: Study, grid: Grid, group: Axes, *, hides_total: bool) -> Distribution:
+    """Return an empty distribution of the times in one cell."""
+    assert study.request.parsed.time
+    subjects = tuple(study.request.parsed.time.value.columns)
+    return Distribution(Source(TIME, group), grid, subjects, hides_total)
+
+
+def find_steps(study: Study, distributions: Sequence[Distribution]) -> Steps[None]:
+    """Divide times into as many steps as their people allow, up to several hundred."""
+    yield from search(
+        study,
+        distributions,
+        lambda each: lambda it: it.count * STEPS > sum(it.count for it in each.bins),
+    )
+
+
+def stepped_event_times(study: Study, profiles: Profiles, design: Design) -> Steps[EventTimes]:
+    """Return steps in which no category has few events or few censored people."""
+    assert design.outcome.levels
+    status = [single_cell((design.outcome.levels,), each) for each in (0, 1)]
+    grid, (has_censored,) = yield from both(
+        time_grid(study, profiles), anywhere(study, people_in, 1, axes=status[0])
+    )
+    found = [time_distribution(study, grid, each, hides_total=False) for each in status]
+    yield from find_steps(study, found[not has_censored :])
+    tables = [(), *{tuple(f.levels for f in term if f.levels): None for term in design.terms}]
+
+    def joined(distribution: Distribution) -> Steps[tuple[Floats, list[Ranks]]]:
+        bins = distribution.counted
+
+        def cuts(cells: list[int]) -> Floats:
+            starts = zip(bins[1:], np.diff(cells), strict=True)
+            return grid.cuts(each.lower for each, is_new in starts if is_new)
+
+        def are_small(cells: list[int]) -> Steps[Mask]:
+            steps = (Axis(TIME, cuts=tuple(cuts(cells).tolist())), *distribution.source.group)
+            crossed = [(*steps, *each) for each in dict.fromkeys(tables)]
+            flags = yield from together(
+                few(study, people_in, size_of(it), axes=it) for it in crossed
+            )
+            return np.hstack([each.reshape(cells[-1] + 1, -1) for each in flags]).any(axis=1)
+
+        if (cells := (yield from join_neighbours(len(bins), are_small))) is None:
+            raise AnalysisError(
+                f"a common baseline needs {study.least} events and censored people in each "
+                "category; leave out --common-baseline"
+            )
+        members = (
+            [it for it, at in zip(bins, cells, strict=True) if at == each]
+            for each in sorted({*cells})
+        )
+        return cuts(cells) if cells else np.zeros(0), [*map(Ranks, members)]
+
+    (censoring_cuts, censored), (event_cuts, events) = yield from together(map(joined, found))
+    yield from remember(*(each.wanted for each in found if each.bins))
+    # A step is placed at its middle, so that it counts the rows that outlast most of it.
+    times, exits = (
+        np.array([grid.value(each.value((each.count - 1) / 2)) for each in own] or [0.0])
+        for own in (events, censored)
+    )
+    study.warn(
+        f"the common baseline has {len(times)} steps of enough events instead of exact times, so the "
+        "estimates approximate the pooled ones; they are exact if all sites set min_cell_count = 1"
+    )
+    return EventTimes(
+        times, integers([each.count for each in events]), event_cuts, censoring_cuts, exits
+    )

@@ -8,7 +8,8 @@ from typing import Self
 
 import numpy as np
 
-from shoal.analysis.query import Floats, Integers, integers
+from shoal.analysis.query import integers
+from shoal.tables.table import Floats, Integers
 
 _LIMB_BITS = 48
 # Sums over standardised columns need only the range from 1 / REAL_MAX to REAL_MAX.
@@ -18,7 +19,6 @@ REAL_MAX = float(1 << (_LIMB_BITS * REAL_LENGTH // 2))
 _WIDE_LIMBS = 16
 _WIDE_ONE = 1 << (_LIMB_BITS * _WIDE_LIMBS // 2)
 MOMENTS_LENGTH = 1 + 2 * _WIDE_LIMBS
-VALUE_MAX = 1e50
 
 
 def encode_reals(*parts: Floats | float, limbs: int = REAL_LENGTH) -> Integers:
@@ -63,6 +63,12 @@ class Moments:
         return cls(count, count * centre + first, count * centre**2 + 2 * centre * first + second)
 
     @classmethod
+    def around(cls, count: int, mean: float, deviation: float) -> Self:
+        """Return the moments of values with this mean and standard deviation."""
+        centre = Fraction(mean)
+        return cls(count, count * centre, count * (centre**2 + Fraction(deviation) ** 2))
+
+    @classmethod
     def decode(cls, sums: Integers) -> list[Self]:
         """Decode a sum of the results of `encode_moments`."""
         return [
@@ -90,7 +96,7 @@ class Moments:
 
 
 def encode_moments(moments: Iterable[Moments]) -> Integers:
-    """Encode the moments of values up to VALUE_MAX as MOMENTS_LENGTH integers each."""
+    """Encode the moments of values up to 1e50 as MOMENTS_LENGTH integers each."""
     return integers([[each.count, *_limbs(each.total), *_limbs(each.squares)] for each in moments])
 
 

@@ -1,67 +1,46 @@
-"""Parse a model formula. It comes from another member, so no part of it is ever evaluated.
+"""Parse a model formula. Its values are those of expression.py.
 
-formula    = response "~" summand {"+" summand}
-response   = value | "Surv(" NAME "," value ")"
-value      = variable | comparison
-summand    = "1" | "offset(" variable ")" | term {"*" term}
-term       = atom {":" atom}
-atom       = variable | "(" term {"+" term} ")"
-variable   = NAME | ("log" | "sqrt") "(" NAME ")" | ("C" | "factor") "(" NAME ["," reference] ")"
-           | "I(" (NAME ("^" | "**") DIGIT | comparison) ")"
-reference  = ["ref" "="] LITERAL
-comparison = NAME ("==" | "!=" | "<" | "<=" | ">" | ">=") LITERAL
-
-A name with spaces or punctuation is written in backticks.
+formula   = response "~" summand {("+" | "-") summand}
+response  = value | "Surv(" sum "," value ")"
+summand   = "1" | "offset(" atom ")" | "strata(" NAME {"," NAME} ")" | crossed
+crossed   = term {("*" | "/") term}
+term      = factor {":" factor}
+factor    = variable | "(" crossed {"+" crossed} ")" ["^" DIGIT]
+variable  = NAME | ("log" | "sqrt") "(" sum ")" | "I(" value ")" | cut
+          | ("C" | "factor") "(" NAME ["," ["ref" "="] literal] ")"
+          | "ns(" sum "," (["df" "="] DIGIT | "knots" "=" literals)
+                          ["," "Boundary.knots" "=" literals] ")"
 """
 
-import math
-import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from typing import NoReturn
 
 from shoal.analysis.errors import AnalysisError
+from shoal.analysis.expression import CUT, FUNCTIONS, NUMBER, POWER, Expression, Parser
 from shoal.analysis.json_form import JsonForm
 
-FORMULA_CHARACTERS_MAX = 4000
-TERMS_MAX = 200
-ORDER_MAX = 3
-CATEGORICAL, POWER = "C", "^"
-EQUALITIES, INEQUALITIES = ("==", "!="), ("<", "<=", ">", ">=")
-COMPARISONS = (*EQUALITIES, *INEQUALITIES)
-TRANSFORMS = ("log", "sqrt")
-_EXPONENTS = ("2", "3", "4")
-_NAME = r"[^\W\d][\w.]*"
-_NUMBER = r"-?(?:[0-9]+\.?[0-9]*|\.[0-9]+)(?:[eE][-+]?[0-9]+)?"
-_TOKEN = re.compile(rf"""{_NAME}|`[^`]+`|"[^"]+"|'[^']+'|{_NUMBER}|[=!<>]=|\*\*|\S""")
+TERMS_MAX, ORDER_MAX, SPLINE_DEGREES_MAX = 200, 3, 12
+# In strata(), this name stands for the site.
+SITE = "site"
 
 
 @dataclass(frozen=True)
 class Variable(JsonForm):
-    """A column, or a function of it. `argument` is an exponent, a literal or a reference level."""
+    """A value, and how a model or a summary uses it."""
 
-    column: str
-    function: str = ""
-    argument: str = ""
-
-    def __post_init__(self) -> None:
-        if self.function not in ("", CATEGORICAL, POWER, *TRANSFORMS, *COMPARISONS):
-            raise AnalysisError(f"the function {self.function!r:.40} is unknown")
-        if self.function == POWER and self.argument not in _EXPONENTS:
-            raise AnalysisError(f"an exponent must be one of {', '.join(_EXPONENTS)}")
-        if self.function in INEQUALITIES and not (
-            re.fullmatch(_NUMBER, self.argument) and math.isfinite(float(self.argument))
-        ):
-            raise AnalysisError(f'"{self.function}" must be followed by a number')
+    value: Expression
+    # Whether its values are categories even if they are numbers.
+    is_category: bool = False
+    reference: str = ""
+    # For a natural spline: its degrees of freedom, and any inner and outer knots that are given.
+    degrees: int = 0
+    knots: tuple[float, ...] = ()
+    boundary: tuple[float, ...] = ()
 
     @property
     def name(self) -> str:
         """How results and messages refer to it."""
-        if self.function in TRANSFORMS:
-            return f"{self.function}({self.column})"
-        if self.function in COMPARISONS:
-            return f"{self.column} {self.function} {self.argument}"
-        return f"{self.column}^{self.argument}" if self.function == POWER else self.column
+        return self.value.name
 
 
 Term = tuple[Variable, ...]
@@ -75,6 +54,8 @@ class Formula:
     time: Variable | None
     terms: tuple[Term, ...]
     offset: Variable | None
+    # None without strata(). The site is always a stratum then, and is not listed.
+    strata: tuple[Variable, ...] | None
 
     @property
     def predictors(self) -> list[Variable]:
@@ -84,134 +65,135 @@ class Formula:
     @property
     def variables(self) -> list[Variable]:
         """Everything that a row must have to be used."""
-        return [*filter(None, (self.response, self.time, self.offset)), *self.predictors]
+        roles = filter(None, (self.response, self.time, self.offset))
+        return [*roles, *self.predictors, *(self.strata or ())]
 
 
-def parse_formula(text: str) -> Formula:
+def parse_formula(text: str, derived: Mapping[str, Expression] | None = None) -> Formula:
     """Parse a formula; raises AnalysisError."""
-    if len(text) > FORMULA_CHARACTERS_MAX or not text.isprintable():
-        raise AnalysisError(
-            f"a formula must be one line of at most {FORMULA_CHARACTERS_MAX:,} characters"
-        )
-    formula = _Parser(text).formula()
+    formula = _FormulaParser(text, derived or {}, "the formula").formula()
     names = [variable.name for variable in formula.variables]
     if repeated := [name for name in names if names.count(name) > 1]:
         raise AnalysisError(f'the formula uses "{repeated[0]}" in two different roles')
+    if constant := [each.name for each in formula.variables if not each.value.columns]:
+        raise AnalysisError(f'the formula has "{constant[0]}" where a column is expected')
     return formula
 
 
-class _Parser:
-    """A recursive descent over the grammar above."""
-
-    def __init__(self, text: str) -> None:
-        # The next token is the last one.
-        self._tokens: list[str] = ["", "", *reversed(_TOKEN.findall(text))]
-
+class _FormulaParser(Parser):
     def formula(self) -> Formula:
         time = offset = None
-        if self._call("Surv"):
-            time = Variable(self._name())
-            self._expect(",")
-        response = self._value()
+        strata: tuple[Variable, ...] | None = None
+        if self.call("Surv"):
+            time = Variable(self.sum())
+            self.expect(",")
+        response = Variable(self.value())
         if time:
-            self._expect(")")
-        self._expect("~")
+            self.expect(")")
+        self.expect("~")
         terms: list[Term] = []
-        while True:
-            if offset is None and self._call("offset"):
+        sign = self.accept("-") or "+"
+        while sign:
+            if self.tokens[-1] == ("1" if sign == "-" else "0"):
+                raise AnalysisError("a formula cannot remove the intercept")
+            if sign == "-":
+                removed = {*map(frozenset, self._crossed())}
+                terms = [each for each in terms if frozenset(each) not in removed]
+            elif offset is None and self.call("offset"):
                 offset = self._variable()
-                self._expect(")")
-            elif not self._accept("1"):
+                self.expect(")")
+            elif self.call("strata"):
+                strata = (*(strata or ()), *self._strata())
+            elif not self.accept("1"):
                 terms = _distinct([*terms, *self._crossed()])
-            if not self._accept("+"):
-                break
-        if self._tokens[-1]:
-            self._fail('"+" or the end')
-        return Formula(response, time, tuple(sorted(terms, key=len)), offset)
+            sign = self.accept("+", "-")
+        self.end('"+"')
+        if len(strata or ()) > ORDER_MAX:
+            raise AnalysisError(f"strata() takes at most {ORDER_MAX} columns")
+        return Formula(response, time, tuple(sorted(terms, key=len)), offset, strata)
+
+    def _strata(self) -> list[Variable]:
+        found = [self.variable()]
+        while self.accept(","):
+            found.append(self.variable())
+        self.expect(")")
+        return [Variable(each, is_category=True) for each in found if each.name != SITE]
 
     def _crossed(self) -> list[Term]:
-        terms = self._term(is_nested=False)
-        while self._accept("*"):
-            right = self._term(is_nested=False)
-            terms = _distinct([*terms, *right, *_products(terms, right)])
+        terms = self._term()
+        while operator := self.accept("*", "/"):
+            right = self._term()
+            if operator == "*":
+                terms = _distinct([*terms, *right, *_products(terms, right)])
+            else:
+                outer = tuple(dict.fromkeys(variable for term in terms for variable in term))
+                terms = _distinct([*terms, *_products([outer], right)])
         return terms
 
-    def _term(self, *, is_nested: bool) -> list[Term]:
-        terms: list[Term] = [()]
-        while True:
-            if not is_nested and self._accept("("):
-                atom = self._term(is_nested=True)
-                while self._accept("+"):
-                    atom += self._term(is_nested=True)
-                self._expect(")")
-            else:
-                atom = [(self._variable(),)]
-            terms = _products(terms, _distinct(atom))
-            if not self._accept(":"):
-                return terms
+    def _term(self) -> list[Term]:
+        terms = self._factor()
+        while self.accept(":"):
+            terms = _products(terms, self._factor())
+        return terms
 
-    def _value(self) -> Variable:
-        return self._comparison() if self._tokens[-2] in COMPARISONS else self._variable()
+    def _factor(self) -> list[Term]:
+        if not self.accept("("):
+            return [(self._variable(),)]
+        terms = self._crossed()
+        while self.accept("+"):
+            terms = _distinct([*terms, *self._crossed()])
+        self.expect(")")
+        crossed = terms
+        if self.accept(POWER):
+            for _ in range(int(self.accept("2", "3") or self.fail("the exponent 2 or 3")) - 1):
+                crossed = _distinct([*crossed, *_products(crossed, terms)])
+        return crossed
 
     def _variable(self) -> Variable:
-        if function := self._call(*TRANSFORMS):
-            variable = Variable(self._name(), function)
-        elif self._call(CATEGORICAL, "factor"):
-            column, reference = self._name(), ""
-            if self._accept(","):
-                if self._accept("ref"):
-                    self._expect("=")
-                reference = self._literal()
-            variable = Variable(column, CATEGORICAL, reference)
-        elif self._call("I"):
-            if self._tokens[-2] in (POWER, "**"):
-                column, _ = self._name(), self._tokens.pop()
-                variable = Variable(column, POWER, self._literal())
-            else:
-                variable = self._comparison()
-        elif self._tokens[-2] == "(":
-            self._fail("a column, or one of the functions C, I, log, sqrt and offset")
+        if self.tokens[-2] == "(" and self.tokens[-1] in (*FUNCTIONS, CUT):
+            return Variable(self.derived() if self.tokens[-1] == CUT else self.atom())
+        if self.call("C", "factor"):
+            value, reference = self.variable(), ""
+            if self.accept(","):
+                self._keyword("ref")
+                reference = self.literal().text
+            variable = Variable(value, True, reference)
+        elif self.call("I"):
+            variable = Variable(self.value())
+        elif self.call("ns"):
+            variable = self._spline()
         else:
-            return Variable(self._name())
-        self._expect(")")
+            return Variable(self.variable())
+        self.expect(")")
         return variable
 
-    def _comparison(self) -> Variable:
-        column = self._name()
-        operator = self._accept(*COMPARISONS) or self._fail('a comparison such as "=="')
-        return Variable(column, operator, self._literal())
+    def _spline(self) -> Variable:
+        value, knots, boundary = self.sum(), tuple[float, ...](), tuple[float, ...]()
+        self.expect(",")
+        if self._keyword("knots"):
+            degrees = len(knots := self._numbers()) + 1
+        else:
+            self._keyword("df")
+            allowed = map(str, range(2, SPLINE_DEGREES_MAX + 1))
+            degrees = int(self.accept(*allowed) or self.fail(f"df = 2 to {SPLINE_DEGREES_MAX}"))
+        if self.accept(","):
+            if not self._keyword("Boundary.knots"):
+                self.fail("Boundary.knots")
+            boundary = self._numbers()
+        ordered = [*boundary[:1], *knots, *boundary[1:]]
+        if ordered != sorted({*ordered}) or len(boundary) not in (0, 2):
+            raise AnalysisError("the knots of ns() must ascend, between two Boundary.knots")
+        if degrees > SPLINE_DEGREES_MAX:
+            raise AnalysisError(f"ns() takes fewer than {SPLINE_DEGREES_MAX} knots")
+        return Variable(value, degrees=degrees, knots=knots, boundary=boundary)
 
-    def _name(self) -> str:
-        if not re.fullmatch(f"{_NAME}|`.+`", self._tokens[-1]):
-            self._fail("a column name (use `backticks` if it has spaces or punctuation)")
-        return self._tokens.pop().strip("`")
+    def _numbers(self) -> tuple[float, ...]:
+        return tuple(float(Expression(NUMBER, text=each.text).text) for each in self.literals())
 
-    def _literal(self) -> str:
-        if re.fullmatch(_NUMBER, self._tokens[-1]):
-            return self._tokens.pop()
-        if not re.fullmatch("\".+\"|'.+'", self._tokens[-1]):
-            self._fail("a number or a quoted text")
-        return self._tokens.pop()[1:-1]
-
-    def _call(self, *functions: str) -> str:
-        function = self._accept(*functions) if self._tokens[-2] == "(" else ""
-        if function:
-            self._tokens.pop()
-        return function
-
-    def _accept(self, *tokens: str) -> str:
-        return self._tokens.pop() if self._tokens[-1] in tokens else ""
-
-    def _expect(self, token: str) -> None:
-        if not self._accept(token):
-            self._fail(f'"{token}"')
-
-    def _fail(self, expected: str) -> NoReturn:
-        token = self._tokens[-1]
-        if token in ("0", "-1", "-"):
-            raise AnalysisError("a formula cannot remove terms or the intercept")
-        found = f'has "{token:.40}"' if token else "ends"
-        raise AnalysisError(f"the formula {found} where {expected} is expected")
+    def _keyword(self, name: str) -> bool:
+        if is_given := bool(self.accept(name)):
+            self.expect("=")
+        return is_given
 
 
 def _products(left: list[Term], right: list[Term]) -> list[Term]:

@@ -1,12 +1,14 @@
 """The derivatives of generalised linear models with their canonical links."""
 
+from collections.abc import Iterable, Iterator
+
 import numpy as np
 
-from shoal.analysis.newton import Derivatives
-from shoal.analysis.query import Floats, Integers, Steps, ask
 from shoal.analysis.request import BINOMIAL, GAUSSIAN
-from shoal.analysis.scaling import Scaled, offsets
-from shoal.analysis.site_data import SiteData
+from shoal.analysis.scaling import Scaled, weights_of
+from shoal.analysis.site_data import WHOLE, SiteData
+from shoal.analysis.system import Derivatives
+from shoal.tables.table import Floats, Integers
 
 
 def mean_of(family: str, linear: Floats) -> Floats:
@@ -23,39 +25,55 @@ def deviances(family: str, outcome: Floats, linear: Floats) -> Floats:
     if family == GAUSSIAN:
         return (outcome - linear) ** 2
     if family == BINOMIAL:
-        return 2 * np.logaddexp(0, np.where(outcome == 1, -linear, linear))
+        wrong = linear * (1 - 2 * outcome)
+        return 2 * (np.maximum(wrong, 0) + np.log1p(np.exp(-np.abs(wrong))))
     # This form has no cancellation, however large the counts are.
     excess = np.minimum(linear - np.log(np.where(outcome > 0, outcome, 1)), 300)
     return 2 * np.where(outcome > 0, outcome * (np.expm1(excess) - excess), np.exp(excess))
 
 
-def glm_derivatives(scaled: Scaled, point: Floats) -> Steps[Derivatives]:
+def glm_share(data: SiteData, scaled: Scaled, point: Floats) -> Derivatives:
     """Return the derivatives of minus half the deviance. The intercept is the first parameter."""
-    length = Derivatives.length(len(point))
-    sums = yield from ask(glm_sums, length, scaled=scaled.to_json(), point=point.tolist())
-    return Derivatives.decode(sums, len(point))
-
-
-def glm_sums(data: SiteData, scaled: object, point: list[float]) -> Integers:
-    """Answer `glm_derivatives`."""
-    model, family, size = Scaled.from_json(scaled), data.request.family, len(point)
-    outcome, offset = model.outcome(data), offsets(data.rows(model.selection), data.request)
+    rows, family, size = data.used, scaled.family, len(point)
+    outcome, offset, weights = scaled.outcome(rows), scaled.design.offsets(rows), weights_of(rows)
     value, gradient, information = 0.0, np.zeros(size), np.zeros((size, size))
-    for rows, block in model.blocks(data):
-        matrix = np.column_stack([np.ones(len(block)), block])
-        linear = matrix @ point + offset[rows]
+    for own, block in scaled.blocks(rows, data.place):
+        linear = point @ block + offset[own]
         if family not in (GAUSSIAN, BINOMIAL) and linear.max() > 45:
-            return Derivatives.out_of_range(size).encode()
-        weights = mean = mean_of(family, linear)
+            return Derivatives.out_of_range(size)
+        variances = mean = mean_of(family, linear)
         if family == GAUSSIAN:
-            weights = np.ones(len(mean))
+            variances = np.ones(len(mean))
         elif family == BINOMIAL:
-            weights = mean * mean_of(family, -linear)
-        value -= deviances(family, outcome[rows], linear).sum() / 2
-        gradient += (outcome[rows] - mean) @ matrix
-        matrix *= np.sqrt(weights)[:, None]
-        information += matrix.T @ matrix
-    return Derivatives(value, gradient, information).encode()
+            variances = mean * mean_of(family, -linear)
+        value -= (weights[own] * deviances(family, outcome[own], linear)).sum() / 2
+        gradient += block @ (weights[own] * (outcome[own] - mean))
+        information += block * (weights[own] * variances) @ block.T
+    return Derivatives(value, gradient, information)
 
 
-QUESTIONS = (glm_sums,)
+def glm_scores(data: SiteData, scaled: Scaled, point: Floats) -> Derivatives:
+    """Return the cross-products of the people's scores."""
+    rows = data.used
+    outcome, offset, weights = scaled.outcome(rows), scaled.design.offsets(rows), weights_of(rows)
+
+    def scores() -> Iterator[tuple[Integers, Floats]]:
+        for own, block in scaled.blocks(rows, data.place):
+            residuals = outcome[own] - mean_of(scaled.family, point @ block + offset[own])
+            yield rows.places[own], block * (weights[own] * residuals)
+
+    return score_products(data, scores(), len(point))
+
+
+def score_products(
+    data: SiteData, scores: Iterable[tuple[Integers, Floats]], size: int
+) -> Derivatives:
+    """Sum the scores of each person's rows, which are given with their places, and cross them."""
+    people = data.rows[WHOLE].people
+    if people is None:
+        products = sum((each @ each.T for _, each in scores), np.zeros((size, size)))
+        return Derivatives(0.0, np.zeros(size), products)
+    totals = np.zeros((people.max() + 1, size))
+    for places, each in scores:
+        np.add.at(totals, people[places], each.T)
+    return Derivatives(0.0, np.zeros(size), totals.T @ totals)

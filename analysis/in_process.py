@@ -1,54 +1,82 @@
 """Run an analysis over tables on this machine, without nodes."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from os import PathLike
+from pathlib import Path
 
 import numpy as np
 
-from shoal.analysis.errors import AnalysisError, SiteError
+from shoal.analysis.chance import Key, agreed_keys
+from shoal.analysis.errors import AnalysisError
+from shoal.analysis.memory import Memory, Release, Shelf
 from shoal.analysis.protocol import analyse
-from shoal.analysis.query import Integers, Query, Steps, T
+from shoal.analysis.query import Query, drive
 from shoal.analysis.request import Limits, Request
 from shoal.analysis.result import Result
-from shoal.analysis.site import Site
-
-
-def drive(steps: Steps[T], total: Callable[[Query], Integers]) -> T:
-    """Run a generator to its end, with a function that returns the sum for each query."""
-    try:
-        query = next(steps)
-        while True:
-            query = steps.send(total(query))
-    except StopIteration as end:
-        result: T = end.value
-        return result
+from shoal.analysis.site import answer_query, usable_rows
+from shoal.analysis.site_data import SiteData
+from shoal.analysis.study import PARTIES_MIN, Study
+from shoal.tables.errors import TableError
+from shoal.tables.read import fingerprint
+from shoal.tables.table import Integers
 
 
 def run_in_process(
     request: Request,
     sources: Mapping[str, str | PathLike[str]],
     limits: Limits | None = None,
-    record: list[tuple[Query, Integers]] | None = None,
+    observe: Callable[[Query, Integers, Sequence[SiteData]], object] = lambda *_: None,
+    *,
+    memories: Path | None = None,
+    parties: Sequence[int] = (),
+    is_secure: bool | None = None,
+    seed: bytes = b"",
 ) -> Result:
     """Return the result for the tables of these sites; raises AnalysisError.
 
-    Each query and its sum is appended to `record`.
+    Args:
+        observe: Is called with each query, its sum and the sites.
+        memories: A directory in which the sites remember their releases.
+        parties: As in `Study`. By default each site is a party.
+        is_secure: Whether to assume secure aggregation. By default, with three or more sites.
+        seed: The source of all secrets, which are therefore repeatable.
     """
-    limits = limits or Limits()
-    sites = {
-        name: Site(str(source), request, limits, place, len(sources))
-        for place, (name, source) in enumerate(sources.items())
-    }
+    names = [*sources]
+    is_secure = len(names) >= PARTIES_MIN if is_secure is None else is_secure
+    study = Study(request, names, limits or Limits(), parties or range(len(names)), is_secure)
+    job = str(1 + len({each.name for each in memories.glob("*/*.json")} if memories else ()))
+    sites = []
+    for place, (name, source) in enumerate(sources.items()):
+        with _blamed(name):
+            rows, passed = usable_rows(str(source), request, study.limits, place)
+            release = Release(
+                job,
+                job,
+                analysis=request.describe(),
+                sites=dict(zip(names, names, strict=True)),
+                is_secure=is_secure,
+                fingerprint=fingerprint(str(source)),
+            )
+        shelf = Shelf(memories / name) if memories else None
+        memory = Memory(shelf, release, dict(zip(names, study.parties, strict=True)))
+        keys = agreed_keys(seed + job.encode(), place, len(names))
+        sites.append(SiteData(study, place, rows, passed, keys, Key(seed).of(name), memory))
 
     def total(query: Query) -> Integers:
         sums = np.zeros(query.length, np.int64)
-        for name, site in sites.items():
-            try:
-                sums += site.answer(query)
-            except SiteError as error:
-                raise AnalysisError(f"{name}: {error.shared}") from error
-        if record is not None:
-            record.append((query, sums))
+        for name, site in zip(names, sites, strict=True):
+            with _blamed(name):
+                sums += answer_query(site, query)
+        observe(query, sums, sites)
         return sums
 
-    return drive(analyse(request, [*sources], limits), total)
+    return drive(analyse(study), total)
+
+
+@contextmanager
+def _blamed(site: str) -> Iterator[None]:
+    try:
+        yield
+    except TableError as error:
+        raise AnalysisError(f"{site}: {error.shared}") from error

@@ -5,7 +5,7 @@ from collections.abc import Callable
 from dataclasses import MISSING, fields, is_dataclass
 from functools import cache
 from types import UnionType
-from typing import Any, Self, get_args, get_origin, get_type_hints
+from typing import Any, Self, Union, get_args, get_origin, get_type_hints
 
 from shoal.analysis.errors import AnalysisError
 
@@ -36,7 +36,7 @@ def _plain(value: Any) -> Any:
 
 def _parsed(hint: Any, value: Any, path: str) -> Any:
     origin, inner = get_origin(hint), get_args(hint)
-    if origin is UnionType:
+    if origin in (UnionType, Union):
         # The only unions are optional values.
         return None if value is None else _parsed(inner[0], value, path)
     if origin is tuple and isinstance(value, list):
@@ -48,7 +48,7 @@ def _parsed(hint: Any, value: Any, path: str) -> Any:
         if unknown := [name for name in value if name not in hints]:
             raise AnalysisError(f"{path} has the unknown field {unknown[0]!r:.60}")
         for field in fields(hint):
-            if field.default is MISSING and field.name not in value:
+            if field.default is field.default_factory is MISSING and field.name not in value:
                 raise AnalysisError(f"{path}.{field.name} is missing")
         return hint(**{name: _parsed(hints[name], value[name], f"{path}.{name}") for name in value})
     if hint is float and type(value) in (int, float) and abs(value) <= sys.float_info.max:

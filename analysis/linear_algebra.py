@@ -10,7 +10,7 @@ from decimal import Context, Decimal
 
 import numpy as np
 
-from shoal.analysis.query import Floats
+from shoal.tables.table import Floats
 
 # With a smaller pivot, relative to its column, an inverse has fewer than six correct digits.
 _PIVOT_MIN = 1e-10

@@ -1,22 +1,23 @@
 """A fitted model, which predicts for new rows."""
 
 import os
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from functools import cached_property
 from typing import Any
 
 import numpy as np
 
-from shoal.analysis.column import Table, TableBuilder
+from shoal.analysis.cells import cells_in, size_of
 from shoal.analysis.design import Design
-from shoal.analysis.errors import AnalysisError, SiteError
-from shoal.analysis.formula import Variable
+from shoal.analysis.errors import AnalysisError
 from shoal.analysis.glm import mean_of
 from shoal.analysis.json_form import JsonForm
-from shoal.analysis.query import Floats
-from shoal.analysis.reading import find_column, read_table
 from shoal.analysis.request import BINOMIAL, COX, MODELS
-from shoal.analysis.variables import derive, numbers_of
+from shoal.analysis.site_data import Rows
+from shoal.tables.dictionary import Entry, parse_dictionary
+from shoal.tables.errors import TableError
+from shoal.tables.read import read_table, table_of
+from shoal.tables.table import Floats
 
 
 @dataclass(frozen=True)
@@ -25,77 +26,87 @@ class Model(JsonForm):
 
     family: str
     design: Design
-    offset: Variable | None
-    # In a Cox model, this gives the average row a relative hazard of 1.
+    # In a Cox model, this gives a typical row a relative hazard of 1.
     intercept: float
     coefficients: tuple[float, ...]
+    # How the columns of the formula are read, as a dictionary in its plain form.
+    inputs: dict[str, Any] = field(default_factory=dict)
     # The mean of the sites' coefficients over the rows, which applies to rows of no known site.
     average_site: float = 0.0
+    # For absolute risks: each stratum's cumulative hazard at each horizon, or None if unknown.
+    horizons: tuple[float, ...] = ()
+    baselines: tuple[tuple[float | None, ...], ...] = ()
 
     def __post_init__(self) -> None:
-        if self.family not in MODELS or len(self.coefficients) != self.design.width:
+        shape = [len(self.horizons)] * size_of(self.design.strata_axes) * bool(self.horizons)
+        if (
+            self.family not in MODELS
+            or len(self.coefficients) != self.design.width
+            or [*map(len, self.baselines)] != shape
+            or not self.inputs.keys() >= {*self.columns}
+        ):
             raise AnalysisError("the model's family or coefficients do not match its terms")
-
-    @property
-    def variables(self) -> list[Variable]:
-        """The variables that a prediction needs."""
-        used = (factor.variable for term in self.design.terms for factor in term)
-        return [*dict.fromkeys([*used, *filter(None, [self.offset])])]
 
     @property
     def columns(self) -> list[str]:
         """The columns that a prediction needs."""
-        return [*dict.fromkeys(variable.column for variable in self.variables)]
+        design = self.design
+        factors = [*design.factors, *design.strata * bool(self.horizons)]
+        values = [*(each.value for each in factors), *filter(None, [design.offset])]
+        return [*dict.fromkeys(name for each in values for name in each.columns)]
+
+    @cached_property
+    def entries(self) -> dict[str, Entry]:
+        """The parsed `inputs`."""
+        return parse_dictionary(self.inputs)
 
     @property
     def output(self) -> str:
         """What `predict` returns."""
-        return {BINOMIAL: "probability", COX: "relative_hazard"}.get(self.family, "mean")
+        if self.family == COX:
+            return "risk" if self.horizons else "relative_hazard"
+        return "probability" if self.family == BINOMIAL else "mean"
 
-    def predict(self, rows: Any, *, site: str | None = None) -> Floats:
-        """Return each row's probability, mean or relative hazard; raises AnalysisError.
+    def predict(
+        self, rows: Any, *, site: str | None = None, horizon: float | None = None
+    ) -> Floats:
+        """Return each row's probability, mean, relative hazard or risk; raises AnalysisError.
 
-        The result is NaN for a row with a missing value or an unknown category.
+        The result is NaN for a row with a missing value, an unknown category or a value outside
+        the dictionary's range.
 
         Args:
             rows: A data frame, a list of dictionaries, or the path of a table.
             site: For a model with a term for the site, its name. The default is the average site.
+            horizon: For a Cox model with horizons, one of them. The default is the first.
         """
         if site is not None and site not in self.design.sites:
             raise AnalysisError(f'the model has no term for the site "{site:.60}"')
+        if horizon is not None and horizon not in self.horizons:
+            raise AnalysisError(f"the model's horizons are {[*self.horizons]}; see --horizon")
+        entries = {name: self.entries[name] for name in self.columns}
         try:
-            table = derive(self._table(rows), self.variables)
-            self.check(table)
-        except SiteError as error:
+            if isinstance(rows, str | os.PathLike):
+                source, is_empty = os.fspath(rows), not entries
+                table = read_table(source, [*entries], entries, with_others=is_empty, strict=False)
+            else:
+                table = table_of(rows, entries)
+            own = Rows(table, np.arange(len(table)), is_strict=False)
+            linear = self.linear_predictor(
+                own, None if site is None else self.design.sites.index(site)
+            )
+            if not self.horizons:
+                return mean_of(self.family, linear)
+            strata = cells_in(own, self.design.strata_axes)
+        except TableError as error:
             raise AnalysisError(error.local) from None
-        place = None if site is None else self.design.sites.index(site)
-        return mean_of(self.family, self.linear_predictor(table, place))
+        at = 0 if horizon is None else self.horizons.index(horizon)
+        baselines = np.array([*(each[at] for each in self.baselines), None], np.float64)
+        return -np.expm1(-baselines[strata] * mean_of(COX, linear))
 
-    def check(self, table: Table) -> None:
-        """Raise SiteError if a variable has text where the model needs numbers."""
-        for factor in (factor for term in self.design.terms for factor in term):
-            if not factor.levels:
-                numbers_of(table, factor.variable.name)
-
-    def linear_predictor(self, table: Table, place: int | None) -> Floats:
-        """Return the linear predictor for a table of the variables, at one site or on average."""
-        linear = np.full(len(table), self.intercept + (self.average_site if place is None else 0))
-        for rows, block in self.design.blocks(table, place or 0):
-            linear[rows] += block @ self.coefficients
-        return linear + table.columns[self.offset.name].values if self.offset else linear
-
-    def _table(self, rows: Any) -> Table:
-        if isinstance(rows, str | os.PathLike):
-            return read_table(os.fspath(rows), self.columns, with_others=not self.columns)
-        records: list[Mapping[Any, Any]] = (
-            rows.to_dict("records") if hasattr(rows, "to_dict") else [*rows]
-        )
-        header = [*dict.fromkeys(str(name) for record in records for name in record)]
-        cells: dict[str, Iterable[Any]] = {}
-        for name in self.columns:
-            if len(found := find_column(name, header)) != 1 and records:
-                raise AnalysisError(f'the rows must have exactly one column "{name}"')
-            cells[name] = [record.get(found[0]) for record in records]
-        builder = TableBuilder(cells)
-        builder.add(range(1, len(records) + 1), cells)
-        return builder.table()
+    def linear_predictor(self, rows: Rows, place: int | None) -> Floats:
+        """Return the linear predictor at one site, or on average."""
+        linear = self.design.offsets(rows) + self.intercept + (place is None) * self.average_site
+        for own, block in self.design.blocks(rows, place or 0):
+            linear[own] += self.coefficients @ block
+        return linear

@@ -3,14 +3,14 @@
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
-from typing import Self
 
 import numpy as np
 
 from shoal.analysis.errors import AnalysisError
-from shoal.analysis.fixed_point import REAL_LENGTH, REAL_MAX, decode_reals, encode_reals
-from shoal.analysis.linear_algebra import Singular, inverse, product, quadratic_form, total
-from shoal.analysis.query import Floats, Integers, Steps
+from shoal.analysis.linear_algebra import Singular, quadratic_form
+from shoal.analysis.query import Steps
+from shoal.analysis.system import System, Task
+from shoal.tables.table import Floats
 
 ITERATIONS_MAX = 40
 # The squared length of the last step, in standard errors.
@@ -22,37 +22,8 @@ _ADAPTING_ITERATIONS, _UPDATES = 5, 3
 _WEIGHT_RANGE = (1e-2, 1e6)
 
 
-@dataclass(frozen=True)
-class Derivatives:
-    """A log-likelihood up to a constant, its gradient, and the information matrix."""
-
-    value: float
-    gradient: Floats
-    information: Floats
-
-    @staticmethod
-    def length(parameters: int) -> int:
-        """Return the length of the encoding."""
-        return REAL_LENGTH * (1 + parameters + parameters * (parameters + 1) // 2)
-
-    @classmethod
-    def out_of_range(cls, parameters: int) -> Self:
-        """Return what makes Newton's method shorten a step that would overflow."""
-        return cls(-REAL_MAX, np.zeros(parameters), np.zeros((parameters, parameters)))
-
-    def encode(self) -> Integers:
-        """Return a site's answer."""
-        upper = np.triu_indices(len(self.gradient))
-        return encode_reals(self.value, self.gradient, self.information[upper])
-
-    @classmethod
-    def decode(cls, sums: Integers, parameters: int) -> Self:
-        """Decode the sum of the answers."""
-        value, gradient, upper = np.split(decode_reals(sums), [1, 1 + parameters])
-        information = np.zeros((parameters, parameters))
-        rows, columns = np.triu_indices(parameters)
-        information[rows, columns] = information[columns, rows] = upper
-        return cls(float(value[0]), gradient, information)
+class Separation(AnalysisError):
+    """The likelihood rises without bound."""
 
 
 @dataclass(frozen=True)
@@ -70,7 +41,7 @@ class Penalty:
 class Problem:
     """What Newton's method needs to know about a model."""
 
-    derivatives: Callable[[Floats], Steps[Derivatives]]
+    derivatives: Callable[[Floats], Steps[System]]
     start: Floats
     labels: Sequence[str]
     penalties: Sequence[Penalty]
@@ -86,14 +57,12 @@ class Problem:
 
 @dataclass(frozen=True)
 class Optimum:
-    """The estimates, the inverse of the penalised information, and the unpenalised values."""
+    """The estimates, the derivatives there, and the unpenalised value at the start."""
 
     estimates: Floats
-    covariance: Floats
-    value: float
+    system: System
+    penalty: Floats
     start_value: float
-    # The number of parameters, less what the penalties take away.
-    degrees: float
     iterations: int
 
 
@@ -107,21 +76,19 @@ def maximise(problem: Problem) -> Steps[Optimum]:
         dispersion = problem.dispersion(found.value)
         try:
             if len(decrements) < _ADAPTING_ITERATIONS and any(p.is_adaptive for p in penalties):
-                penalties = _adapted(penalties, found, point, dispersion)
+                penalties = yield from _adapted(penalties, found, point, dispersion)
             penalty = _matrix(penalties, size)
             typical = 0.0 if decrements else problem.typical_information
-            covariance = inverse(found.information + penalty, typical)
+            solved = yield from found.solve(Task(penalty, point, typical=typical))
         except Singular as error:
             if decrements and problem.can_diverge:
                 raise _separation(problem, step) from None
             raise _collinearity(problem, error.columns) from None
-        gradient = found.gradient - product(penalty, point)
-        step = product(covariance, gradient)
-        decrements.append(total(step * gradient) / dispersion)
+        step = solved.step
+        decrements.append(solved.decrement / dispersion)
         is_noise = _is_stalled(decrements[-2:], 1e-10, ratio=0.5)
         if decrements[-1] < _DECREMENT_MAX or np.abs(step).max() < _STEP_MIN or is_noise:
-            degrees = size - total(covariance * penalty)
-            return Optimum(point + step, covariance, found.value, start_value, degrees, iteration)
+            return Optimum(point + step, found, penalty, start_value, iteration)
         # Near a finite optimum the decrement falls quadratically; with separation, by a factor e.
         is_diverging = (
             _is_stalled(decrements[-4:], 1e-7, ratio=0.2) or found.value > problem.perfect_value
@@ -158,22 +125,20 @@ def _matrix(penalties: Sequence[Penalty], size: int) -> Floats:
 
 
 def _adapted(
-    penalties: Sequence[Penalty], found: Derivatives, point: Floats, dispersion: float
-) -> Sequence[Penalty]:
+    penalties: Sequence[Penalty], found: System, point: Floats, dispersion: float
+) -> Steps[Sequence[Penalty]]:
     """Update the weights towards the maximum of the marginal likelihood (MacKay, 1992).
 
-    The updates use the quadratic approximation at `point`, so they cost no sums.
+    The updates use the quadratic approximation at `point`, so no site reads its rows for them.
     """
-    target = found.gradient + product(found.information, point)
+    forms = [(each.span, each.matrix) for each in penalties]
     for _ in range(_UPDATES):
-        covariance = inverse(found.information + _matrix(penalties, len(point)))
-        estimates = product(covariance, target)
-        updated = []
-        for each in penalties:
+        solved = yield from found.solve(Task(_matrix(penalties, len(point)), point, forms))
+        estimates, updated = point + solved.step, []
+        for each, trace in zip(penalties, solved.forms, strict=True):
             if each.is_adaptive:
-                taken = each.weight * total(covariance[each.span, each.span] * each.matrix)
                 size = max(quadratic_form(each.matrix, estimates[each.span]), 1e-30)
-                weight = dispersion * (len(each.matrix) - taken) / size
+                weight = dispersion * (len(each.matrix) - each.weight * trace) / size
                 each = replace(each, weight=min(max(weight, _WEIGHT_RANGE[0]), _WEIGHT_RANGE[1]))
             updated.append(each)
         penalties = updated
@@ -192,8 +157,8 @@ def _moving(problem: Problem, step: Floats) -> str:
     return f"the estimates of {_listed(problem, terms or columns)}"
 
 
-def _separation(problem: Problem, step: Floats) -> AnalysisError:
-    return AnalysisError(
+def _separation(problem: Problem, step: Floats) -> Separation:
+    return Separation(
         f"separation: the outcome of some rows is predicted perfectly, so {_moving(problem, step)} "
         "are infinite; combine categories, remove the column, or add a ridge penalty"
     )

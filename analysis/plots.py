@@ -7,7 +7,8 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from shoal.analysis.display import number
-from shoal.analysis.regression import INTERCEPT, Fit
+from shoal.analysis.estimates import INTERCEPT
+from shoal.analysis.regression import Fit
 from shoal.analysis.result import Result
 from shoal.analysis.summary import ColumnSummary
 from shoal.analysis.tables import RATIOS, Row

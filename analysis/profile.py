@@ -1,38 +1,43 @@
-"""Agree on the type of a column, and find the sites at which it has another scale."""
+"""Agree on what each column holds, and on the categories of each variable."""
 
-import math
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
 from enum import IntEnum
+from typing import Any
 
 import numpy as np
 
-from shoal.analysis.column import Column
-from shoal.analysis.fixed_point import MOMENTS_LENGTH, Moments, encode_moments
-from shoal.analysis.query import Floats, Integers, Steps, ask, integers, one_hot
-from shoal.analysis.site_data import Selection, SiteData
+from shoal.analysis import coding
+from shoal.analysis.categories import CATEGORIES_MAX, Categories, find_categories
+from shoal.analysis.errors import AnalysisError
+from shoal.analysis.query import Steps, ask, both, known, together
+from shoal.analysis.reading import entry_of
+from shoal.analysis.request import STATS
+from shoal.analysis.site_data import WHOLE, SiteData
 from shoal.analysis.study import Study
+from shoal.analysis.threshold import announce, anywhere
+from shoal.analysis.variables import BINARY, has_numbers, is_binary
+from shoal.tables.dictionary import Entry, Kind, plain_dictionary, toml_line
+from shoal.tables.spelling import find_name, name_key
+from shoal.tables.table import Integers, Mask
 
 DECIMALS_MAX = 6
-# The powers of two between which the scales of sites are compared.
-_EXPONENT_MAX = 64
-_SCALE_RATIO_MAX = 6
 
 
 class Content(IntEnum):
     """What a column holds at one site."""
 
     EMPTY = 0
-    NUMBERS = 1
-    MOSTLY_NUMBERS = 2
-    TEXT = 3
+    ZERO_ONE = 1
+    ONE_TWO = 2
+    NUMBERS = 3
+    YES_NO = 4
+    CODES = 5
+    TEXT = 6
+    DATES = 7
 
-    @classmethod
-    def of(cls, column: Column) -> "Content":
-        """Classify a column."""
-        present, texts = column.is_present.sum(), column.is_text.sum()
-        if not texts:
-            return cls.NUMBERS if present else cls.EMPTY
-        return cls.TEXT if 2 * texts >= present else cls.MOSTLY_NUMBERS
+
+_WORDS = {Content.YES_NO: "yes and no", Content.TEXT: "text", Content.DATES: "dates"}
 
 
 @dataclass(frozen=True)
@@ -40,134 +45,194 @@ class Profile:
     """What a column holds over all sites."""
 
     name: str
-    present: int
-    # Whether all cells are 0, 1, yes or no.
-    is_binary: bool
+    kind: Kind
+    # Whether it holds only 0 and 1, or yes and no.
+    is_binary: bool = False
     # The most decimals of any number, or None if there are more than DECIMALS_MAX.
-    decimals: int | None
-    contents: tuple[Content, ...]
-
-    @property
-    def is_numeric(self) -> bool:
-        """Whether no site has text."""
-        return max(self.contents) <= Content.NUMBERS
-
-    def conflict(self, study: Study) -> str:
-        """Describe how the column mixes numbers and text, or return "" if it does not."""
-        if self.is_binary or self.is_numeric or {*self.contents} <= {Content.EMPTY, Content.TEXT}:
-            return ""
-        mixed, numbers, texts = (
-            study.names(each is content for each in self.contents)
-            for content in (Content.MOSTLY_NUMBERS, Content.NUMBERS, Content.TEXT)
-        )
-        fault = (
-            f"text among its numbers at {mixed}"
-            if mixed
-            else f"text at {texts} but numbers at {numbers}"
-        )
-        return (
-            f'the column "{self.name}" has {fault}; correct it, or write C({self.name}) if its '
-            "values are categories"
-        )
+    decimals: int | None = 0
+    # None for numbers, and for too many categories.
+    categories: Categories | None = None
+    # Roughly how many people each category has.
+    sizes: tuple[int, ...] = ()
+    entry: Entry | None = None
+    # Why no result can use it.
+    fault: str = ""
 
 
-@dataclass(frozen=True)
-class Scale:
-    """The moments of a numeric column, and the binary exponent of its typical magnitude."""
-
-    moments: Moments
-    exponent: int
+Profiles = Mapping[str, Profile]
 
 
-def count_rows() -> Steps[tuple[int, int]]:
-    """Return the numbers of usable rows, including held-out ones, and of incomplete rows."""
-    usable, incomplete = (yield from ask(row_counts, 2)).tolist()
-    return usable, incomplete
+def input_entries(profiles: Profiles, names: Sequence[str]) -> dict[str, Any]:
+    """Return the dictionary by which a model reads these columns, in its plain form."""
+    entries = {}
+    for found in (profiles[each] for each in names):
+        entry = found.entry or Entry(Kind.YES_NO if found.is_binary else found.kind)
+        if entry.kind is Kind.CATEGORY and found.categories and not entry.categories:
+            entry = replace(entry, categories=found.categories.names)
+        entries[found.name] = entry
+    return plain_dictionary(entries)
 
 
-def row_counts(data: SiteData) -> Integers:
-    """Answer `count_rows`."""
-    return integers(len(data.table) + len(data.held_out), data.incomplete)
+def common_columns(study: Study) -> Steps[list[str]]:
+    """Return the columns to read. A summary of all has only those that every site can read."""
+    request = study.request
+    if request.kind != STATS or request.columns:
+        return request.sources
+    found = yield from announce(study, header)
+    common, seen = [*request.sources], {*map(name_key, request.sources)}
+    for name in (name for own in found for name in own if name_key(name) not in seen):
+        states = [
+            [*own.values()][at[0]] if len(at := find_name(name, [*own])) == 1 else None
+            for own in found
+        ]
+        seen.add(name_key(name))
+        if None in states:
+            absent = study.names(each is None for each in states)
+            study.warn(f'the column "{name}" is left out, because it is absent at {absent}')
+        elif any(states):
+            study.warn(f"left out at {study.names(states)}: {max(states, key=bool)}")
+        else:
+            common.append(name)
+    if not common:
+        why = f"; {study.warnings[0]}" if study.warnings else ""
+        raise AnalysisError(f"the tables of the sites have no usable column in common{why}")
+    yield from ask(adopt_names, 1, names=common)
+    return common
 
 
-def profile(study: Study, name: str) -> Steps[Profile]:
-    """Return the profile of a column, which reveals none of its values."""
-    sums = yield from ask(content_counts, DECIMALS_MAX + 4 + len(study.sites), name=name)
-    present, binary, *rest = sums.tolist()
-    votes, contents = rest[: DECIMALS_MAX + 2], rest[DECIMALS_MAX + 2 :]
-    decimals = max(index for index, count in enumerate(votes) if count)
-    return Profile(
-        name,
-        present,
-        is_binary=0 < binary == present,
-        decimals=decimals if decimals <= DECIMALS_MAX else None,
-        contents=tuple(map(Content, contents)),
+def header(data: SiteData) -> dict[str, str]:
+    """Return this site's columns, each with the reason why it cannot be used, or ""."""
+    table = data.rows[WHOLE].table
+    return dict.fromkeys(table.columns, "") | {name: it.shared for name, it in table.faults.items()}
+
+
+def adopt_names(data: SiteData, names: list[str]) -> Integers:
+    """Spell the common columns as the queries will, and drop all others."""
+    own = [*data.rows[WHOLE].table.columns]
+    renamed = {}
+    for rows in data.rows.values():
+        columns = {name: rows.table.columns[own[find_name(name, own)[0]]] for name in names}
+        rows.table = renamed.setdefault(id(rows.table.lines), replace(rows.table, columns=columns))
+    return np.zeros(1, np.int64)
+
+
+def agree_on_columns(study: Study, names: Sequence[str]) -> Steps[Profiles]:
+    """Return the profiles. A fault stops the analysis, or removes a column from a summary."""
+    profiles = yield from together(_profile(study, name) for name in names)
+    request = study.request
+    needed = [*request.conditions, *(each.value for each in request.variables)]
+    if request.kind == STATS:
+        needed = [*request.conditions, *(it.value for it in filter(None, [request.grouping]))]
+    for each in (each for each in profiles if each.fault):
+        if any(each.name in value.columns for value in needed):
+            raise AnalysisError(each.fault)
+        study.warn(f"left out: {each.fault}")
+    return {each.name: each for each in profiles}
+
+
+def _profile(study: Study, name: str) -> Steps[Profile]:
+    sums, needs = yield from both(
+        ask(content, len(study.sites), name=name),
+        anywhere(study, needs_decimals, DECIMALS_MAX + 1, name=name),
     )
-
-
-def content_counts(data: SiteData, name: str) -> Integers:
-    """Answer `profile`."""
-    column = data.column(name)
-    numbers = column.numbers[~np.isnan(column.numbers)]
-    exact = (each for each in range(DECIMALS_MAX + 1) if (numbers.round(each) == numbers).all())
-    return integers(
-        column.is_present.sum(),
-        np.isin(column.values, (0, 1)).sum(),
-        one_hot(next(exact, DECIMALS_MAX + 1), DECIMALS_MAX + 2),
-        data.attributed(Content.of(column)),
-    )
-
-
-def measure(name: str, selection: Selection) -> Steps[Scale]:
-    """Return the scale of a numeric column that has at least the minimum cell count of values."""
-    length = MOMENTS_LENGTH + 2 * _EXPONENT_MAX + 1
-    sums = yield from ask(moments_and_magnitude, length, name=name, selection=selection)
-    # Each site has one vote, so that a large site in other units cannot move the median.
-    votes = np.cumsum(sums[MOMENTS_LENGTH:])
-    median = int(np.searchsorted(votes, votes[-1] / 2))
-    return Scale(Moments.decode(sums[:MOMENTS_LENGTH])[0], median - _EXPONENT_MAX)
-
-
-def moments_and_magnitude(data: SiteData, name: str, selection: Selection) -> Integers:
-    """Answer `measure`."""
-    values = data.numbers(name, selection)
-    exponent = _exponent(values, data.limits.min_cell_count)
-    vote = -1 if exponent is None else round(exponent) + _EXPONENT_MAX
-    return integers(encode_moments([Moments.of(values)]), one_hot(vote, 2 * _EXPONENT_MAX + 1))
-
-
-def compare_scales(study: Study, name: str, scale: Scale, selection: Selection) -> Steps[None]:
-    """Warn about the sites whose values are much larger or smaller than is typical."""
-    flags = yield from ask(
-        has_other_scale,
-        len(study.sites),
-        name=name,
-        selection=selection,
-        typical=scale.exponent,
-        is_rarely_zero=abs(scale.moments.mean) > scale.moments.deviation(),
-    )
-    if flags.any():
-        study.warnings.append(
-            f'the column "{name}" is on a very different scale at {study.names(flags)}; check its '
-            "unit and how missing values are coded"
+    contents, entry = [*map(Content, sums.tolist())], entry_of(study.request, name)
+    kinds, decimals = {*contents} - {Content.EMPTY}, int(needs.sum())
+    found = Profile(name, Kind.NUMBER, False, decimals if not needs.all() else None, entry=entry)
+    if entry and entry.categories:
+        sizes = yield from coding.rough_sizes(name, entry.categories)
+        listed = Categories(entry.categories) if len(sizes) <= CATEGORIES_MAX else None
+        return replace(found, kind=Kind.CATEGORY, categories=listed, sizes=tuple(sizes.tolist()))
+    is_settled = bool(entry and entry.range)
+    if {Content.ZERO_ONE, Content.ONE_TWO} == kinds and not is_settled:
+        rarer = min(sorted(kinds, reverse=True), key=contents.count)
+        return replace(found, fault=coding.other_coding(name, study.names(sums == rarer)))
+    if kinds and kinds <= {Content.ZERO_ONE, Content.YES_NO}:
+        kind = Kind.YES_NO if Content.YES_NO in kinds else Kind.NUMBER
+        sizes = yield from coding.rough_sizes(name, BINARY)
+        return Profile(name, kind, True, 0, Categories(BINARY), tuple(sizes.tolist()), entry)
+    if kinds == {Content.DATES}:
+        return replace(found, kind=Kind.DATE)
+    if (
+        kinds <= {Content.ZERO_ONE, Content.ONE_TWO, Content.NUMBERS}
+        and name not in study.request.coded
+    ):
+        if is_settled:
+            return found
+        faults = yield from both(
+            coding.compare_codes(study, name), coding.compare_ranges(study, name)
         )
+        return replace(found, fault=max(faults, key=bool))
+    if (
+        kinds <= {Content.TEXT, Content.CODES}
+        or not kinds & _WORDS.keys()
+        or (name in study.request.coded and not kinds & {Content.YES_NO, Content.DATES})
+    ):
+        return (yield from _with_categories(study, replace(found, kind=Kind.CATEGORY)))
+    words = [_WORDS.get(each, "numbers") if each else "" for each in contents]
+    described = " but ".join(
+        f"{word} at {study.names(each == word for each in words)}"
+        for word in dict.fromkeys(filter(None, words))
+    )
+    line = toml_line(name, {"type": "category"})
+    advice = f"translate it in the mappings, or add `{line}` to the dictionary"
+    return replace(found, fault=f'the column "{name}" has {described}; {advice}')
 
 
-def has_other_scale(
-    data: SiteData, name: str, selection: Selection, typical: int, is_rarely_zero: bool
-) -> Integers:
-    """Answer `compare_scales`."""
-    values, least = data.numbers(name, selection), data.limits.min_cell_count
-    if (exponent := _exponent(values, least)) is None:
-        return data.attributed(is_rarely_zero and len(values) >= least and not values.any())
-    return data.attributed(abs(exponent - typical) > math.log2(_SCALE_RATIO_MAX))
+def _with_categories(study: Study, found: Profile) -> Steps[Profile]:
+    name = found.name
+    if (categories := (yield from find_categories(study, name))) is None:
+        return found
+    sizes = yield from coding.rough_sizes(name, categories.names)
+    fault = yield from (
+        known("")
+        if found.entry
+        else coding.compare_categories(study, name, categories.names, sizes)
+    )
+    if not found.entry and len({*map(name_key, categories.names)}) < len(categories.names):
+        line = toml_line(name, {"type": "category"})
+        doubt = (
+            f'the column "{name}" has categories that differ only in their letter case; join them '
+            f"with `codes` in the mappings, or add `{line}` to the dictionary"
+        )
+        if study.request.kind == STATS and not fault:
+            study.warn(doubt)
+        else:
+            fault = fault or doubt
+    return replace(found, categories=categories, sizes=tuple(sizes.tolist()), fault=fault)
 
 
-def _exponent(values: Floats, least: int) -> float | None:
-    magnitudes = np.abs(values[values != 0])
-    if len(magnitudes) < least:
-        return None
-    return min(max(math.log2(np.median(magnitudes)), -_EXPONENT_MAX), _EXPONENT_MAX)
+def content(data: SiteData, name: str) -> Integers:
+    """Answer with what a column holds at this site."""
+    found = data.rows[WHOLE].table.columns[name]
+    values = found.values
+    if np.isnan(values).all():
+        return data.attributed(Content.EMPTY)
+    if found.kind in (Kind.DATE, Kind.YES_NO):
+        return data.attributed(Content.DATES if found.kind is Kind.DATE else Content.YES_NO)
+    if found.kind is Kind.CATEGORY:
+        is_pair = {*found.categories} == {"1", "2"}
+        codes = (
+            Content.ONE_TWO if is_pair and not entry_of(data.study.request, name) else Content.CODES
+        )
+        return data.attributed(codes if has_numbers(found) else Content.TEXT)
+    if is_binary(found):
+        return data.attributed(Content.ZERO_ONE)
+    is_pair = is_binary(replace(found, values=values - 1))
+    return data.attributed(Content.ONE_TWO if is_pair else Content.NUMBERS)
 
 
-QUESTIONS = (row_counts, content_counts, moments_and_magnitude, has_other_scale)
+def needs_decimals(data: SiteData, name: str) -> Mask:
+    """Return for 0 to DECIMALS_MAX decimals whether this site's numbers have more."""
+    found = data.rows[WHOLE].table.columns[name]
+    values = (
+        found.values[~np.isnan(found.values)] if found.kind is not Kind.CATEGORY else np.zeros(0)
+    )
+    needs = np.zeros(DECIMALS_MAX + 1, bool)
+    for decimals in range(len(needs)):
+        # The first rows usually settle it.
+        needs[decimals] = any(
+            (each.round(decimals) != each).any() for each in (values[:99], values)
+        )
+        if not needs[decimals]:
+            break
+    return needs

@@ -4,38 +4,62 @@ Every site runs the same generator on the same sums. It uses only integers, frac
 rounded operations, so its queries and its result have the same bits on every machine.
 """
 
-from collections.abc import Sequence
+from dataclasses import replace
 
+from shoal.analysis.cohort import count_cohort
+from shoal.analysis.disclosure import disclosures, protection
 from shoal.analysis.errors import AnalysisError
-from shoal.analysis.query import SITES_MAX, Steps
+from shoal.analysis.levels import check_literals
+from shoal.analysis.overlap import has_history
+from shoal.analysis.profile import agree_on_columns, common_columns
+from shoal.analysis.query import SITES_MAX, Steps, both, three
 from shoal.analysis.regression import fit
-from shoal.analysis.request import FIT, STATS, Limits, Request
+from shoal.analysis.request import FIT, STATS
 from shoal.analysis.result import Result
 from shoal.analysis.study import Study
 from shoal.analysis.summary import summarise
 from shoal.analysis.survival import estimate_survival
+from shoal.analysis.threshold import anywhere, receive_keys, share_keys
 
 
-def analyse(request: Request, site_names: Sequence[str], limits: Limits) -> Steps[Result]:
+def analyse(study: Study) -> Steps[Result]:
     """Yield queries, receive the sum of all sites' answers to each, and return the result.
 
     Raises AnalysisError, with the same message at every site.
     """
-    if not 0 < len(site_names) <= SITES_MAX:
+    if not 0 < len(study.sites) <= SITES_MAX:
         raise AnalysisError(f"an analysis needs between 1 and {SITES_MAX} sites")
-    study = Study(request, site_names, limits)
-    summary = fitted = survival = None
     try:
-        if request.kind == STATS:
-            summary, used, dropped = yield from summarise(study)
-        elif request.kind == FIT:
-            fitted, used, dropped = yield from fit(study)
-        else:
-            survival, used, dropped = yield from estimate_survival(study)
+        return (yield from _analyse(study))
     except AnalysisError:
         raise
     except (ArithmeticError, LookupError, RecursionError, TypeError, ValueError) as error:
         # The sums are untrusted input, and no true data has, for example, a negative variance.
         raise AnalysisError("the sums are inconsistent; a site has sent wrong values") from error
-    sites, warnings = tuple(site_names), tuple(study.warnings)
-    return Result(request, sites, limits, used, dropped, warnings, summary, fitted, survival)
+
+
+def _analyse(study: Study) -> Steps[Result]:
+    request = study.request
+    sealed, (history,), names = yield from three(
+        share_keys(study), anywhere(study, has_history, 1), common_columns(study)
+    )
+    study.overlaps = bool(history)
+    _, profiles = yield from both(receive_keys(sealed), agree_on_columns(study, names))
+    check_literals(study, profiles)
+    cohort = yield from count_cohort(study)
+    result = Result(
+        request, tuple(study.sites), study.limits, cohort.used, cohort.incomplete, flow=cohort.flow
+    )
+    if request.kind == STATS:
+        result = replace(result, summary=(yield from summarise(study, profiles, cohort.used)))
+    elif request.kind == FIT:
+        result = replace(result, fit=(yield from fit(study, profiles, cohort.used)))
+    else:
+        result = replace(
+            result, survival=(yield from estimate_survival(study, profiles, cohort.used))
+        )
+    return replace(
+        result,
+        warnings=tuple(study.warnings),
+        disclosures=(f"{protection(study).capitalize()}.", *disclosures(study)),
+    )

@@ -1,172 +1,346 @@
-"""Histograms, quantiles and knots of a numeric column, from counts below common thresholds.
+"""Divide a column's values into bins of enough people, and estimate quantiles from the bins.
 
-Thresholds are integers in a decimal unit, so that a search ends at the exact value for columns
-with few decimals, and so that all sites compute the same thresholds.
+Thresholds are integers in a decimal unit, so that a search ends at the exact value for columns with
+few decimals. The sites test the nodes of a binary tree over a grid, and each of the smallest nodes
+that pass becomes the *core* of a bin. Only the bins are counted.
 """
 
 import math
 from bisect import bisect_right
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field, replace
 from decimal import Decimal
 from fractions import Fraction
 from itertools import pairwise
-from typing import Any, Self
 
 import numpy as np
 
+from shoal.analysis.cells import Axis
 from shoal.analysis.fixed_point import Moments
-from shoal.analysis.levels import Levels
-from shoal.analysis.query import Integers, Steps, ask, integers
-from shoal.analysis.site_data import Group, Selection, SiteData
+from shoal.analysis.overlap import BINS, Wanted, near
+from shoal.analysis.query import Steps, ask, both, integers, together
+from shoal.analysis.rough import Source, sorted_values
+from shoal.analysis.site_data import SiteData
+from shoal.analysis.study import Study
+from shoal.analysis.threshold import anywhere, enough, few
+from shoal.tables.table import Floats, Integers, Mask
 
 # The unit of a column with many decimals is this many powers of ten below its deviation.
 _DIGITS = 9
-_SEARCH_STEPS_MAX = 7
-_KNOT_STEPS, _KNOT_PARTS = 3, 16
+_INNER, _OUTER, PARTS_MAX, _ROUNDS_MAX = 32, 16, 64, 4
+_Range = tuple[float, float]
+
+
+@dataclass(frozen=True)
+class Bin:
+    """The values from `lower` up to, but without, `upper`, in units. The ends may be infinite."""
+
+    lower: float
+    upper: float
+    # The part of it that is known to hold enough people.
+    core: _Range
+    count: int = 0
+    # Whether the core could be divided further, and whether that may rest on a single site.
+    is_leaf: bool = False
+    is_lone: bool = False
+    # Where its values are taken to lie.
+    span: _Range = (0, 0)
+
+
+def round_step(least: Fraction) -> Fraction:
+    """Return the smallest of 1, 2 and 5 times a power of ten that is not below a number."""
+    decade = Fraction(10) ** Decimal(float(least) or 1).adjusted()
+    return next(each * decade for each in (1, 2, 5, 10, 20) if each * decade >= least)
+
+
+@dataclass(frozen=True)
+class Grid:
+    """A unit, and thresholds that are round and dense around the mean."""
+
+    unit: Fraction
+    edges: tuple[float, ...]
+
+    @classmethod
+    def around(cls, rough: Moments, decimals: int | None, unit: Fraction | None = None) -> "Grid":
+        """Return a grid for values with these moments, which may be those of no value."""
+        mean, deviation = (rough.mean, rough.deviation()) if rough.count else (0.0, 1.0)
+        finest = Decimal(max(deviation, abs(mean) * 1e-5) or 1.0).adjusted() - _DIGITS
+        unit = unit or Fraction(10) ** (finest if decimals is None else max(finest, -decimals))
+        width = int(round_step(max(Fraction(1), Fraction(deviation) / unit / 5)))
+        # Similar columns get the same tree, and so the same bins.
+        first = (round(Fraction(mean) / unit / width / 8) * 8 - _INNER // 2) * width
+        inner = range(first, first + (_INNER + 1) * width, width)
+        reach = [width * 4 ** (1 + each) for each in range(_OUTER)]
+        edges = [*(first - each for each in reach[::-1]), *inner, *(inner[-1] + it for it in reach)]
+        return cls(unit, tuple(map(float, edges)))
+
+    def cuts(self, edges: Iterable[float]) -> Floats:
+        """Return the numbers that separate the values below these thresholds from the others."""
+        return (np.array([*edges], np.float64) - 0.5) * float(self.unit)
+
+    def value(self, units: float) -> float:
+        """Return a number of units as a value."""
+        return float(Fraction(units) * self.unit)
+
+    @property
+    def inner(self) -> tuple[float, ...]:
+        """The thresholds that are evenly spaced."""
+        return self.edges[_OUTER:-_OUTER]
 
 
 @dataclass
 class Distribution:
-    """What is known about the values of one column, in all rows or in one group."""
+    """What is known about the values of one column in one group, which must not have few people."""
 
-    # The arguments of `counts_below` that select the values.
-    source: dict[str, Any]
-    unit: Fraction
-    # The number of values below each threshold that has been asked.
-    below: dict[int, int] = field(default_factory=dict)
-
-    @classmethod
-    def of(cls, name: str, selection: Selection, moments: Moments, decimals: int | None) -> Self:
-        """Return an empty distribution with a suitable unit."""
-        spread = max(moments.deviation(), abs(moments.mean) * 1e-5) or 1.0
-        finest = Decimal(spread).adjusted() - _DIGITS
-        exponent = finest if decimals is None else max(finest, -decimals)
-        return cls({"name": name, "selection": selection}, Fraction(10) ** exponent)
-
-    def within(self, by: str, levels: Levels, level: int) -> Self:
-        """Return an empty distribution of the values in one group."""
-        return type(self)(self.source | {"group": [by, levels.to_json(), level]}, self.unit)
+    source: Source
+    grid: Grid
+    subjects: tuple[str, ...]
+    # Whether the last bin is never counted, so that the total stays hidden.
+    hides_total: bool = False
+    bins: list[Bin] = field(default_factory=list)
 
     @property
-    def count(self) -> int:
-        """The number of values, once the thresholds of `grid` have been asked."""
-        return self.below[max(self.below)]
+    def wanted(self) -> Wanted:
+        """Its bins, for the sites' memories."""
+        return self._wanted(self.bins)
 
-    def grid(self, moments: Moments) -> list[int]:
-        """Return round thresholds around the mean, between two that enclose all values."""
-        mean = moments.total / moments.count / self.unit
-        deviation = Fraction(moments.deviation()) / self.unit
-        least = max(1, math.ceil(deviation / 4))
-        decade = 10 ** (len(str(least)) - 1)
-        width = next(each * decade for each in (1, 2, 5, 10) if each * decade >= least)
-        first, last = (math.floor((mean + side * 4 * deviation) / width) for side in (-1, 1))
-        reach = math.ceil(deviation * (math.isqrt(moments.count) + 1)) + 2 * width
-        inner = range(first * width, (last + 2) * width, width)
-        return [inner[0] - reach, *inner, inner[-1] + reach]
+    @property
+    def counted(self) -> list[Bin]:
+        """The bins that are known to have values."""
+        return [each for each in self.bins if each.count]
 
-    def learn(self, thresholds: list[int]) -> Steps[None]:
-        """Ask how many values are below these thresholds."""
-        if new := sorted({*thresholds} - {*self.below}):
-            cuts = [float((each - Fraction(1, 2)) * self.unit) for each in new]
-            sums = yield from ask(counts_below, len(new), cuts=cuts, **self.source)
-            self.below = dict(sorted([*self.below.items(), *zip(new, sums.tolist(), strict=True)]))
+    def _wanted(self, bins: Sequence[Bin]) -> Wanted:
+        cuts = tuple(self.grid.cuts(each.lower for each in bins[1:]).tolist())
+        axes = (*self.source.group, Axis(self.source.value, cuts=cuts))
+        return Wanted(BINS, self.subjects, axes, self.source.rows)
 
-    def bins(self) -> list[tuple[int, int, int]]:
-        """Return the lower and upper threshold and the count of each bin."""
-        return [(a, b, self.below[b] - self.below[a]) for a, b in pairwise(self.below)]
+    def divide(self, study: Study, chosen: Sequence[Bin], parts: int) -> Steps[None]:
+        """Divide these bins, or at first all values."""
+        is_first = not self.bins
+        if is_first:
+            whole = self.grid.edges[0], self.grid.edges[-1]
+            self.bins = [Bin(-math.inf, math.inf, whole, is_lone=True)]
+        grids = {
+            each: self.grid.edges if is_first else _divided(each, parts, study.least)
+            for each in (self.bins if is_first else chosen)
+        }
+        found = yield from together(self._cores(study, *each) for each in grids.items())
+        children = dict(zip(grids, found, strict=True))
+        bins = [child for each in self.bins for child in children.get(each, [each])]
+        bins = yield from self._without_unsafe(study, bins, is_first)
+        if len(bins) > len(self.bins) or is_first:
+            ends = self.grid.cuts(each.upper for each in bins[: len(bins) - self.hides_total])
+            below = (
+                yield from ask(counts_below, len(ends), source=self.source, cuts=ends)
+            ).tolist()
+            counts = [b - a for a, b in pairwise([0, *below])] + [0] * self.hides_total
+        else:
+            counts = [each.count for each in self.bins]
+        self.bins = [_with_count(*each, study.least) for each in zip(bins, counts, strict=True)]
 
-    def bracket(self, rank: int) -> tuple[int, int]:
-        """Return the bin of the value with this zero-based rank."""
-        thresholds, place = [*self.below], bisect_right([*self.below.values()], rank)
-        return thresholds[place - 1], thresholds[place]
+    def _cores(self, study: Study, parent: Bin, edges: Sequence[float]) -> Steps[list[Bin]]:
+        """Return a bin for each of the smallest nodes that have enough people."""
+        nodes = [*_tree(0, len(edges) - 1)]
+        ranges = self.grid.cuts(edges)[np.array(nodes)]
+        call = {"source": self.source, "ranges": ranges}
+        is_shared, is_lone = yield from both(
+            enough(study, people_between, len(nodes), **call),
+            anywhere(study, has_enough_alone, len(nodes) * parent.is_lone, **call),
+        )
+        passes = is_shared | is_lone if parent.is_lone else is_shared
+        smallest: list[int] = []
+        # A node comes after its children.
+        for index in np.flatnonzero(passes).tolist():
+            if not smallest or nodes[smallest[-1]][1] <= nodes[index][0]:
+                smallest.append(index)
+        cores = [(edges[nodes[each][0]], edges[nodes[each][1]]) for each in smallest]
+        ends = [parent.lower, *(lower for lower, _ in cores[1:]), parent.upper]
+        return [
+            Bin(*pair, core, 0, nodes[at][1] - nodes[at][0] == 1, not is_shared[at])
+            for at, pair, core in zip(smallest, pairwise(ends), cores, strict=False)
+        ] or [replace(parent, is_leaf=False)]
+
+    def _without_unsafe(self, study: Study, bins: list[Bin], is_first: bool) -> Steps[list[Bin]]:
+        """Set off the tails, and merge the bins that have few people or nearly repeat others."""
+        tails = []
+        if is_first:
+            start, end = bins[0].core[0], bins[-1].core[1]
+            tails = [Bin(-math.inf, start, (start - 1, start), is_lone=True)]
+            tails += [Bin(end, math.inf, (end, end + 1), is_lone=True)] * (not self.hides_total)
+            bins = [tails[0], replace(bins[0], lower=start), *bins[1:]]
+            bins[-1:] = [replace(bins[-1], upper=end), tails[1]] if tails[1:] else bins[-1:]
+        old, must_compare = {each.upper for each in self.bins}, True
+        unsure = [each for each in bins if each.is_lone and each not in self.bins]
+        while len(bins) > 1 and (unsure or must_compare):
+            ranges = self.grid.cuts(end for it in unsure for end in (it.lower, it.upper))
+            are_few, are_near = yield from both(
+                few(
+                    study,
+                    people_between,
+                    len(unsure),
+                    source=self.source,
+                    ranges=ranges.reshape(-1, 2),
+                ),
+                near(study, self._wanted(bins) if must_compare else Wanted(BINS, ())),
+            )
+            ends = [each.upper for each in bins]
+            dropped = {
+                it
+                for it, flag in zip(ends, are_near[:, len(bins) : -1].any(0), strict=False)
+                if flag
+            }
+            for each in (each for each, flag in zip(unsure, are_few, strict=True) if flag):
+                if not dropped & {each.lower, each.upper} - old:
+                    dropped.add(each.lower if each.upper in old else each.upper)
+            merged = _joined(bins, dropped - old, tails)
+            unsure = [each for each in merged if each.is_lone and each not in bins]
+            unsure = [each for each in unsure if not {each.lower, each.upper} <= {*old, -math.inf}]
+            bins, must_compare = merged, False
+        return bins
+
+
+def _joined(bins: Sequence[Bin], dropped: set[float], tails: Sequence[Bin]) -> list[Bin]:
+    """Merge bins across these thresholds. A tail adds nothing to the core."""
+    merged = [bins[0]]
+    for each in bins[1:]:
+        if each.lower not in dropped:
+            merged.append(each)
+            continue
+        last = merged.pop()
+        if last in tails or each in tails:
+            kept = each if last in tails else last
+            merged.append(replace(kept, lower=last.lower, upper=each.upper))
+        else:
+            core = last.core[0], each.core[1]
+            merged.append(
+                Bin(last.lower, each.upper, core, 0, False, last.is_lone and each.is_lone)
+            )
+    return merged
+
+
+def _with_count(bin_: Bin, count: int, least: int) -> Bin:
+    lower, upper = bin_.core
+    # A frequent value hardly changes if a few others share its bin.
+    if upper - lower > 1 or count < 2 * least:
+        reach = upper - lower
+        lower, upper = max(bin_.lower, lower - reach), min(bin_.upper, upper + reach)
+        lower = lower if math.isfinite(bin_.lower) else bin_.core[0]
+        upper = upper if math.isfinite(bin_.upper) else bin_.core[1]
+    return replace(bin_, count=count, span=(lower, upper))
+
+
+def _tree(start: int, end: int) -> Iterable[tuple[int, int]]:
+    if end - start > 1:
+        yield from _tree(start, middle := (start + end) // 2)
+        yield from _tree(middle, end)
+    yield start, end
+
+
+def _divided(bin_: Bin, parts: int, least: int) -> list[float]:
+    (lower, upper), parts = bin_.core, min(parts, 1 << (2 * bin_.count // least).bit_length())
+    # Many rows often share the round number at which a bin begins, above all zero.
+    inner = (lower + int(upper - lower) * part // parts for part in range(parts))
+    return sorted({lower + 1, *inner, upper})
+
+
+def search(
+    study: Study,
+    distributions: Sequence[Distribution],
+    is_crowded: Callable[[Distribution], Callable[[Bin], bool]],
+    parts: int = PARTS_MAX,
+) -> Steps[None]:
+    """Count the values in bins, and keep dividing those that are too crowded."""
+    yield from together(each.divide(study, (), parts) for each in distributions)
+    for _ in range(_ROUNDS_MAX):
+        branches = []
+        for each in distributions:
+            divisible = (it for it in each.bins if it.is_leaf and it.core[1] - it.core[0] > 1)
+            large = [it for it in divisible if it.count >= 2 * study.least]
+            if large and (chosen := [*filter(is_crowded(each), large)]):
+                branches.append(each.divide(study, chosen, parts))
+        yield from together(branches)
+
+
+class Ranks:
+    """The values of one or more groups, each spread evenly over the span of its bin."""
+
+    def __init__(self, bins: Iterable[Bin]) -> None:
+        self.bins = [each for each in bins if each.count]
+        self.count = sum(each.count for each in self.bins)
+        self._counts = np.array([each.count for each in self.bins], np.float64)
+        self._starts, self._ends = np.array([each.span for each in self.bins]).reshape(-1, 2).T
+        self.breaks: list[float] = sorted({*self._starts.tolist(), *self._ends.tolist()})
+
+    def below(self, threshold: float) -> float:
+        """Estimate the number of values below a threshold."""
+        shares = np.clip((threshold - self._starts) / (self._ends - self._starts), 0, 1)
+        return math.fsum((self._counts * shares).tolist())
+
+    def exactly_below(self, threshold: float) -> int | None:
+        """Return the number of values below a threshold, unless a bin straddles it."""
+        if any(each.lower < threshold < each.upper for each in self.bins):
+            return None
+        return sum(each.count for each in self.bins if each.upper <= threshold)
+
+    def value(self, rank: float) -> float:
+        """Estimate the value with this zero-based rank, in units."""
+        place = min(bisect_right(self.breaks, rank + 0.5, key=self.below), len(self.breaks) - 1)
+        start, end = self.breaks[place - 1 : place + 1]
+        before, after = self.below(start), self.below(end)
+        return min(end - 1, start + (end - start) * (rank + 0.5 - before) // (after - before))
+
+    def error(self, rank: int) -> float:
+        """Return the most by which `value` can be wrong, if the rank is not an extreme one."""
+        estimate, bounds = self.value(rank), []
+        for side in (0, 1):
+            passed = 0
+            ends = [((each.lower, each.upper)[side], each) for each in self.bins]
+            for end, each in sorted(ends, key=lambda pair: pair[0]):
+                if (passed := passed + each.count) > rank:
+                    bounds.append((end if math.isfinite(end) else each.core[side]) - side)
+                    break
+        return max(abs(estimate - each) for each in bounds)
 
     def quantile(self, fraction: Fraction) -> tuple[float, float]:
         """Return a quantile as R and NumPy interpolate it by default, and its largest error."""
         place = fraction * (self.count - 1)
-        (a, b), (c, d) = self.bracket(math.floor(place)), self.bracket(math.ceil(place))
-        value = ((1 - place % 1) * (a + b - 1) + place % 1 * (c + d - 1)) / 2
-        return float(value * self.unit), float((max(b - a, d - c) - 1) * self.unit / 2)
+        ranks, share = (math.floor(place), math.ceil(place)), float(place % 1)
+        first, second = map(self.value, ranks)
+        return first + share * (second - first), max(map(self.error, ranks))
 
 
-def counts_below(
-    data: SiteData, name: str, selection: Selection, cuts: list[float], group: Group | None = None
-) -> Integers:
-    """Answer `Distribution.learn`."""
-    places = np.searchsorted(cuts, data.numbers(name, selection, group), side="right")
-    return integers(np.bincount(places, minlength=len(cuts) + 1).cumsum()[:-1])
+def find_extreme(study: Study, source: Source, grid: Grid, sign: int) -> Steps[float]:
+    """Return the maximum or the minimum, which is one person's value."""
+    edges = sorted({*(sign * each for each in grid.edges), -1e60, 1e60})
+    while len(edges) > 2:
+        cuts = grid.cuts(edges[1:-1])
+        found = yield from anywhere(study, reaches, len(cuts), source=source, cuts=cuts, sign=sign)
+        lower, upper = edges[(place := int(found.sum())) : place + 2]
+        edges = sorted({*(lower + (upper - lower) * part // 256 for part in range(256)), upper})
+    return grid.value(sign * edges[0])
 
 
-def search(distribution: Distribution, fractions: list[Fraction], parts: int) -> Steps[None]:
-    """Narrow the bins of these quantiles by dividing them into parts.
-
-    One step usually reaches a fiftieth of the interquartile range; outliers can demand more.
-    Extremes are searched down to the unit.
-    """
-    last = distribution.count - 1
-    ranks = {rounded(each * last) for each in fractions for rounded in (math.floor, math.ceil)}
-    tolerance = 1
-    for _ in range(_SEARCH_STEPS_MAX):
-        thresholds = []
-        for rank in ranks:
-            lower, upper = distribution.bracket(rank)
-            if upper - lower > (tolerance if 0 < rank < last else 1):
-                thresholds += _divided(lower, upper, parts)
-        yield from distribution.learn(thresholds)
-        first, third = distribution.bracket(last // 4), distribution.bracket(3 * last // 4)
-        # If the quartiles are one and the same value, the tails set the scale.
-        if first == third and first[1] - first[0] == 1:
-            first, third = distribution.bracket(min(ranks)), distribution.bracket(max(ranks))
-        tolerance = max(1, (third[0] - first[1]) // 25)
+def reaches(data: SiteData, source: Source, cuts: Floats, sign: int) -> Mask:
+    """Return which cuts this site's extreme exceeds."""
+    return np.asarray((sign * sorted_values(data, source)[0]).max(initial=-np.inf) >= cuts)
 
 
-def find_knots(
-    distribution: Distribution, moments: Moments, pieces: int, least: int
-) -> Steps[tuple[float, ...]]:
-    """Return knots with about equally many rows between them, and `least` rows beyond each end."""
-    yield from distribution.learn(distribution.grid(moments))
-    for _ in range(_KNOT_STEPS):
-        bins = distribution.bins()
-        crowded = max(2 * least, _rows_per_piece(bins, pieces) / 2)
-        yield from distribution.learn(
-            [
-                each
-                for a, b, count in bins
-                if count >= crowded
-                for each in _divided(a, b, _KNOT_PARTS)
-            ]
-        )
-    bins = distribution.bins()
-    first, last = (distribution.bracket(rank)[0] for rank in (least - 1, moments.count - least))
-    inner = [(lower, count) for lower, _, count in bins if first <= lower < last and count]
-    share = max(least, math.ceil(_rows_per_piece(bins, pieces) / 2))
-    while len(knots := _spaced(inner, share, least)) >= pieces:
-        share += 1 + share // 20
-    return tuple(float(each * distribution.unit) for each in sorted({first, *knots, last}))
+def people_between(data: SiteData, source: Source, ranges: Floats) -> Integers:
+    """Count the people in each range, at least up to the minimum cell count."""
+    values, people = sorted_values(data, source)
+    starts, ends = np.searchsorted(values, ranges).T
+    if people is None:
+        return integers(ends - starts)
+    # So many rows always belong to enough people.
+    ends = np.minimum(ends, starts + data.study.least * data.rows[source.rows].rows_per_person)
+    return integers([len({*people[a:b].tolist()}) for a, b in zip(starts, ends, strict=True)])
 
 
-def _spaced(bins: list[tuple[int, int]], share: int, least: int) -> list[int]:
-    """Put a knot after every `share` rows, and at each value that alone has as many."""
-    knots, passed = [], 0
-    for lower, count in bins:
-        if passed >= least and max(passed, count) >= share:
-            knots.append(lower)
-            passed = 0
-        passed += count
-    return knots
+def has_enough_alone(data: SiteData, source: Source, ranges: Floats) -> Mask:
+    """Return in which ranges this site has enough people by itself."""
+    return people_between(data, source, ranges) >= data.study.least
 
 
-def _divided(lower: int, upper: int, parts: int) -> list[int]:
-    # Many rows often share the round number at which a bin begins, above all zero.
-    return [lower + 1, *(lower + (upper - lower) * part // parts for part in range(1, parts))]
-
-
-def _rows_per_piece(bins: list[tuple[int, int, int]], pieces: int) -> float:
-    """Share the rows among the pieces. A frequent value takes one piece, however many it has."""
-    counts = sorted(count for *_, count in bins)
-    rest = sum(counts)
-    while pieces > 1 and counts and counts[-1] * pieces > rest:
-        rest, pieces = rest - counts.pop(), pieces - 1
-    return rest / pieces
-
-
-QUESTIONS = (counts_below,)
+def counts_below(data: SiteData, source: Source, cuts: Floats) -> Integers:
+    """Answer with the number of values below each cut."""
+    return integers(np.searchsorted(sorted_values(data, source)[0], cuts))

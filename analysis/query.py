@@ -1,40 +1,39 @@
 """Queries, and generators that compute a value from the sums of the sites' answers.
 
-A *question* is a function from a site's data and JSON arguments to a vector of integers. Each file
-keeps its questions next to the generators that ask them, and lists them in QUESTIONS.
+A *question* is a function from a site's data and some arguments to a vector of integers, which are
+added modulo 2^64. Each file keeps its questions next to the generators that ask them. No query is
+sent: every site derives the same ones from the same sums.
 """
 
+import hashlib
+import json
 from collections.abc import Callable, Generator, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from typing import Any, TypeVar
 
 import numpy as np
-from numpy.typing import NDArray
 
 from shoal.analysis.errors import AnalysisError
-from shoal.analysis.json_form import JsonForm
+from shoal.tables.table import Integers
 
-LENGTH_MAX = 1 << 19
-# Each value of an answer has a smaller magnitude, so the sums of SITES_MAX sites fit into int64.
-MAGNITUDE_LIMIT = 1 << 52
+LENGTH_MAX = 1 << 22
 SITES_MAX = 1024
-Integers = NDArray[np.int64]
-Floats = NDArray[np.float64]
 T = TypeVar("T")
 U = TypeVar("U")
+V = TypeVar("V")
 
 
-@dataclass(frozen=True)
-class Question(JsonForm):
-    """A call of one of the functions in QUESTIONS, and the length of its answer."""
+@dataclass(frozen=True, eq=False)
+class Question:
+    """A call at each site, and the length of its answer."""
 
-    name: str
+    function: Callable[..., Integers]
     length: int
     arguments: dict[str, Any]
 
 
-@dataclass(frozen=True)
-class Query(JsonForm):
+@dataclass(frozen=True, eq=False)
+class Query:
     """The questions whose answers are concatenated and summed in one step."""
 
     questions: tuple[Question, ...]
@@ -51,13 +50,29 @@ class Query(JsonForm):
         """The number of values in a site's answer."""
         return sum(each.length for each in self.questions)
 
+    def digest(self) -> bytes:
+        """Return a hash, by which the sites confirm that they answer the same query."""
+        return hashlib.sha256(json.dumps(self, default=_identifying).encode()).digest()
+
+
+def _identifying(value: Any) -> Any:
+    if isinstance(value, np.ndarray):
+        return hashlib.sha256(value.astype(value.dtype.newbyteorder("<")).tobytes()).hexdigest()
+    if isinstance(value, slice):
+        return value.start, value.stop
+    if callable(value):
+        return value.__name__
+    return [getattr(value, each.name) for each in fields(value)]
+
 
 Steps = Generator[Query, Integers, T]
 
 
 def ask(question: Callable[..., Integers], length: int, /, **arguments: Any) -> Steps[Integers]:
     """Return the sum of all sites' answers to a question."""
-    return (yield Query((Question(question.__name__, length, arguments),)))
+    if not length:
+        return np.zeros(0, np.int64)
+    return (yield Query((Question(question, int(length), arguments),)))
 
 
 def known(value: T) -> Steps[T]:
@@ -92,11 +107,28 @@ def both(first: Steps[T], second: Steps[U]) -> Steps[tuple[T, U]]:
     return one, other
 
 
+def three(first: Steps[T], second: Steps[U], third: Steps[V]) -> Steps[tuple[T, U, V]]:
+    """Like `both`, for three generators."""
+    one, (other, last) = yield from both(first, both(second, third))
+    return one, other, last
+
+
 def integers(*parts: Any) -> Integers:
     """Concatenate numbers and arrays into an answer."""
-    return np.concatenate([np.asarray(part, np.int64).ravel() for part in parts])
+    return np.concatenate([np.asarray(part, np.int64).ravel() for part in (*parts, ())])
 
 
 def one_hot(index: int, length: int, value: int = 1) -> Integers:
     """Return zeros with one value. At a site's own place, the sum attributes it to that site."""
     return np.where(np.arange(length) == index, value, 0).astype(np.int64)
+
+
+def drive(steps: Steps[T], total: Callable[[Query], Integers]) -> T:
+    """Run a generator to its end, with a function that returns the sum for each query."""
+    try:
+        query = next(steps)
+        while True:
+            query = steps.send(total(query))
+    except StopIteration as end:
+        result: T = end.value
+        return result

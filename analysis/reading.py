@@ -1,142 +1,163 @@
-"""Read a site's table with the readers that training uses."""
+"""Read the columns that a request names, and select its rows."""
 
-import re
-from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
-from itertools import chain, islice
-from typing import NamedTuple
+from collections.abc import Mapping
+from dataclasses import replace
 
-from shoal.analysis.cells import Style, column_key, read_cell
-from shoal.analysis.column import Table, TableBuilder
-from shoal.analysis.errors import SiteError
-from shoal.analysis.request import COLUMNS_MAX
-from shoal.tables.source import DOCUMENTATION
-from shoal.training.data.layout import NUMBERED
-from shoal.training.data.report import NoColumns, Report, Unreadable
-from shoal.training.data.rows import DataFile, Rows
-from shoal.training.data.source import DataSource
-from shoal.training.errors import TrainingError
+import numpy as np
 
-ROWS_MAX = 100_000_000
-_BATCH_ROWS = 4096
-# How R and pandas name the column of row numbers that they write.
-_ROW_INDEX = re.compile(r"|Unnamed: \d+|__index_level_\d+__")
+from shoal.analysis.expression import POWER, Expression
+from shoal.analysis.identifiers import is_identifier
+from shoal.analysis.request import COLUMNS_MAX, POISSON, STATS, Request
+from shoal.analysis.site_data import HELD_OUT, PLACE, TIME, USED, WEIGHT, WHOLE, Rows
+from shoal.analysis.variables import codes_of, is_binary, refuse_rows, renamed
+from shoal.tables.dictionary import Entry, Kind, toml_line
+from shoal.tables.errors import TableError
+from shoal.tables.read import read_table, record_column
+from shoal.tables.spelling import find_name, whole_spelling
+from shoal.tables.table import Column, Floats, Integers, Table
+
+# Times that agree in this many digits are tied, as the differences of two ages may be.
+_TIME_DIGITS = 10
 
 
-class _Part(NamedTuple):
-    """A file or a sheet. `header` pairs each column's name with its key in the rows."""
-
-    name: str
-    header: list[tuple[str, str]]
-    rows: Rows
+def entry_of(request: Request, name: str) -> Entry | None:
+    """Return what the dictionary says about a column."""
+    found = find_name(name, [*request.entries])
+    return [*request.entries.values()][found[0]] if found else None
 
 
-def read_table(source: str, names: Sequence[str], *, with_others: bool = False) -> Table:
-    """Read the named columns, and possibly all others, of a file or folder; raises SiteError."""
+def read_rows(source: str, request: Request) -> Rows:
+    """Return all rows, without any column that identifies people; raises TableError."""
+    declared = [name for name, each in request.entries.items() if each.kind is Kind.IDENTIFIER]
+    record = record_column(source) or (declared[0] if len(declared) == 1 else "")
+    table = _read(source, request, [*request.sources, *filter(None, [record])])
+    people = codes_of(table.columns[record]) + 1 if record else None
+    columns, faults = dict(table.columns), dict(table.faults)
+    for name, column in table.columns.items():
+        if is_identifier(name, column, is_declared=bool(entry_of(request, name))):
+            del columns[name]
+            faults[name] = _identifies(name, column)
+            if name in request.sources:
+                raise faults[name]
+    if len(columns) > COLUMNS_MAX:
+        raise TableError(f"the table has more than {COLUMNS_MAX} columns; choose some of them")
+    if taken := sorted(columns.keys() & request.derived.keys()):
+        raise TableError(f'the table has a column "{taken[0]}"; rename the derived variable')
+    table = replace(table, columns=columns, faults=faults)
+    return Rows(table, np.arange(len(table)), people, is_strict=False)
+
+
+def _identifies(name: str, column: Column) -> TableError:
+    fault = f'the column "{name}" identifies people, and is never analysed'
+    if column.kind is Kind.IDENTIFIER:
+        return TableError(fault)
+    if is_identifier(name, column, is_declared=True):
+        return TableError(f"{fault}; if it does not, give it another name in the site's mapping")
+    line = toml_line(name, {"type": column.kind.value})
+    return TableError(f"{fault}; if it does not, add `{line}` to the dictionary")
+
+
+def _read(source: str, request: Request, names: list[str]) -> Table:
+    """Read a table in which codes keep their spelling, so that 250.1 is not 250.10."""
+    with_others = request.kind == STATS and not request.columns
+    coded = {name for name in request.coded if not entry_of(request, name)}
     try:
-        return _Reader(DataSource.parse(source), names, with_others).table()
-    except Unreadable as error:
-        raise SiteError("the table cannot be read", f"{source}: {error}") from None
-    except TrainingError as error:
-        raise SiteError("the table cannot be read", str(error)) from None
+        table = read_table(source, names, request.entries, with_others=with_others)
+    except TableError:
+        if not coded:
+            raise
+        return read_table(
+            source, names, request.entries, categorical=coded, with_others=with_others
+        )
+    numeric = {it: table.columns[it] for it in coded if table.columns[it].kind is Kind.NUMBER}
+    if not (numeric := {name: each for name, each in numeric.items() if not is_binary(each)}):
+        return table
+    texts = read_table(source, [*numeric], dict.fromkeys(numeric, Entry(Kind.CATEGORY))).columns
+    spelled = {name: _spelled(each, texts[name]) for name, each in numeric.items()}
+    return replace(table, columns={**table.columns, **spelled})
 
 
-def find_column(name: str, header: Iterable[str]) -> list[str]:
-    """Return the columns that a name may mean: those spelled exactly so, or else similarly."""
-    similar = [each for each in header if column_key(each) == column_key(name)]
-    return [each for each in similar if each.strip() == name] or similar
+def _spelled(numbers: Column, texts: Column) -> Column:
+    """Return a column of numbers as the categories that its file spells."""
+    codes = np.where(np.isnan(numbers.values), -1, codes_of(texts))
+    used = np.flatnonzero(np.bincount(codes + 1)[1:])
+    names = [texts.categories[each] for each in used]
+    column = Column(Kind.CATEGORY, np.searchsorted(used, codes) + 0 * numbers.values, names)
+    # Next to missing values, pandas writes the codes 1 and 2 as 1.0 and 2.0.
+    if all(each.endswith((".0", ",0")) for each in names):
+        return renamed(column, [*map(whole_spelling, names)])
+    return column
 
 
-class _Reader:
-    def __init__(self, source: DataSource, names: Sequence[str], with_others: bool) -> None:
-        self._source, self._names, self._with_others = source, [*dict.fromkeys(names)], with_others
-        # A row is a dictionary, which hides repeated names. These are the headers as written.
-        self._headers: dict[tuple[str, ...], Sequence[str]] = {}
-
-    def table(self) -> Table:
-        builder, names, count = None, self._names, 0
-        for part in self._parts():
-            if builder is None:
-                names = [*names, *self._others(part)]
-                builder = TableBuilder(names)
-            keys = {name: _row_key(name, part) for name in names}
-            while batch := [*islice(part.rows, _BATCH_ROWS)]:
-                if (count := count + len(batch)) > ROWS_MAX:
-                    raise SiteError(f"the table has more than {ROWS_MAX:,} rows")
-                lines, rows = zip(*batch, strict=True)
-                builder.add(lines, {name: [row.get(keys[name]) for row in rows] for name in names})
-        if builder is None:
-            raise SiteError("the table has no rows", f"{self._source.path} has no rows")
-        return builder.table()
-
-    def _others(self, part: _Part) -> list[str]:
-        if not self._with_others:
-            return []
-        header = [name for name, _ in part.header if not _ROW_INDEX.fullmatch(name.strip())]
-        if len(header) > COLUMNS_MAX:
-            raise SiteError(f"the table has more than {COLUMNS_MAX} columns; choose some of them")
-        taken = {each for name in self._names for each in find_column(name, header)}
-        return [name.strip() for name in header if name not in taken]
-
-    def _select(self, cells: Sequence[str]) -> list[str]:
-        """Return the columns to read if these cells can be the header, or raise NoColumns."""
-        self._headers[tuple(dict.fromkeys(cells))] = cells
-        found = [each for name in self._names for each in find_column(name, cells)]
-        if self._with_others and not found:
-            filled = [each for each in cells if each.strip()]
-            are_names = all(read_cell(each)[1] is Style.TEXT for each in filled)
-            found = filled if are_names and len(filled) > max(1, len(cells) - 2) else []
-        if not found or self._source.label_names:
-            raise NoColumns
-        return [*cells] if self._with_others else found
-
-    def _parts(self) -> Iterator[_Part]:
-        source = self._source
-        is_folder = not source.is_dataset and source.path.is_dir()
-        for path in [source.path] if source.is_dataset else source.files():
-            file = source.open(path, self._select, Report())
-            if is_folder and (DOCUMENTATION.fullmatch(path.name) or not file.is_table()):
-                continue
-            parts = self._tables(file)
-            yield from self._sheet([*parts]) if path.is_file() and file.is_workbook() else parts
-
-    def _tables(self, file: DataFile) -> Iterator[_Part]:
-        for name, rows in file.tables():
-            head = [*islice(rows, _BATCH_ROWS)]
-            # The objects of a JSON file may omit their missing values.
-            keys = tuple(dict.fromkeys(key for _, row in head for key in row))
-            written = names = self._headers.get(keys, keys)
-            if keys and (given := self._source.label_names):
-                if len(given) != len(keys) or not all(map(NUMBERED.fullmatch, keys)):
-                    raise Unreadable(f"?names= needs a table of {len(given)} columns and no header")
-                names = given
-            if keys:
-                yield _Part(name, [*zip(names, written, strict=True)], chain(head, rows))
-
-    def _sheet(self, sheets: list[_Part]) -> list[_Part]:
-        """Return the sheet with the data; a workbook often also has notes or a code book."""
-
-        def fit(sheet: _Part) -> tuple[int, int]:
-            header = [name for name, _ in sheet.header]
-            found = sum(bool(find_column(name, header)) for name in self._names)
-            return found, len(header) * self._with_others
-
-        fits = Counter(map(fit, sheets))
-        best = [sheet for sheet in sheets if fit(sheet) == max(fits)]
-        if len(best) > 1 and max(fits)[0] == len(self._names):
-            fault = "several sheets of the workbook could be the table"
-            names = " and ".join(sheet.name for sheet in best[:2])
-            raise SiteError(fault, f"{fault}: {names}; hide or remove all but one")
-        return best[:1]
+def select_rows(
+    whole: Rows, request: Request, place: int, *, is_strict: bool = True
+) -> tuple[Mapping[str, Rows], Integers]:
+    """Return the rows by their use, and how many conditions each passes; raises TableError."""
+    passed, is_used = np.zeros(len(whole), np.int64), np.ones(len(whole), bool)
+    for each in request.conditions:
+        is_used &= whole.column(each).values == 1
+        passed += is_used
+    values = [each.value for each in request.variables]
+    if request.kind != STATS:
+        for name in dict.fromkeys(name for each in values for name in each.columns):
+            if (is_missing := np.isnan(whole.table.columns[name].values)).all():
+                raise TableError(f'the column "{name}" is empty')
+            is_used &= ~is_missing
+    rows = whole.take(is_used)
+    rows.is_strict = is_strict
+    for each in (*values, *request.conditions):
+        _refuse_products_of_flags(whole, each)
+    for each in values:
+        rows.column(each)
+    if request.kind != STATS:
+        _add_roles(rows, request, place)
+    if not request.validation:
+        return {WHOLE: whole, USED: rows, HELD_OUT: rows.take(np.zeros(len(rows), bool))}, passed
+    people = np.arange(len(rows)) if rows.people is None else rows.people
+    distinct, own = np.unique(people, return_inverse=True)
+    # The seed is fixed, so that models of the same rows are validated on the same rows.
+    order = np.random.RandomState(place).permutation(len(distinct))
+    is_held_out = order[own] < round(request.validation * len(distinct))
+    return {WHOLE: whole, USED: rows.take(~is_held_out), HELD_OUT: rows.take(is_held_out)}, passed
 
 
-def _row_key(name: str, part: _Part) -> str:
-    header = [each for each, _ in part.header]
-    found = find_column(name, header)
-    if len(found) == 1:
-        return dict(part.header)[found[0]]
-    fault = f'the table has {"more than one" if found else "no"} column "{name}"'
-    local = f"{part.name}: {fault}; its columns are {', '.join(header):.600}"
-    if all(map(NUMBERED.fullmatch, header)):
-        local = f"{part.name}: {fault} and no header; add one, or append ?names=A,B,... to the path"
-    raise SiteError(fault, local)
+def _add_roles(rows: Rows, request: Request, place: int) -> None:
+    """Check the columns that cannot be negative, and add the time, the weight and the site."""
+    formula = request.parsed
+    counts = formula.response if request.family == POISSON else None
+    for each in filter(None, (formula.time, counts)):
+        is_negative = rows.numbers(each.value) < 0
+        refuse_rows(rows.table, is_negative, f'"{each.name}" has a negative number')
+    if formula.time:
+        if rows.column(formula.time.value).kind is Kind.DATE:
+            raise TableError(f'the time "{formula.time.name}" is a date; subtract the first day')
+        rows.add(TIME, _rounded(rows.numbers(formula.time.value), request.time_step))
+    if request.weight:
+        weights = rows.numbers(request.weight.value)
+        refuse_rows(rows.table, weights <= 0, f'the weight "{request.weights}" is not positive')
+        rows.add(WEIGHT, weights)
+    if request.site_term:
+        rows.add(PLACE, np.full(len(rows), float(place)))
+
+
+def _rounded(times: Floats, step: float) -> Floats:
+    if step:
+        # Without the rounding, 0.07 / 0.01 would be above 7.
+        times = np.ceil(np.round(times / step, 9)) * step
+    scales = 10.0 ** np.clip(_TIME_DIGITS - np.ceil(np.log10(times + 1e-300)), 0, 22)
+    # Adding zero turns -0.0 into 0.0, which has other bits.
+    return np.rint(times * scales) / scales + 0.0
+
+
+def _refuse_products_of_flags(whole: Rows, value: Expression) -> None:
+    """A product with a column of two values is a sum over a group that no limit has checked."""
+    for part in (each for each in value.parts() if each.operator in ("*", "/", POWER)):
+        if part.operator == POWER or all(each.columns for each in part.operands):
+            for name in part.columns:
+                values = whole.table.columns[name].values
+                values = values[~np.isnan(values)]
+                if len(values) >= 10 and np.isin(values, (values.min(), values.max())).all():
+                    raise TableError(
+                        f'"{part.name}" multiplies by "{name}", which has only two values; write '
+                        "an interaction or a filter instead"
+                    )

@@ -76,7 +76,7 @@ dd { margin: 0; }
 </dl>
 <h2>What the analysis discloses</h2>
 <ul>
-{% for sentence in result.request.disclosures() %}<li>{{ sentence }}</li>{% endfor %}
+{% for sentence in result.disclosures %}<li>{{ sentence }}</li>{% endfor %}
 </ul>
 </body>
 </html>

@@ -6,13 +6,24 @@ The daemon imports this file, so it loads nothing outside Shoal and the standard
 import math
 import re
 from collections.abc import Iterable
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, field, fields
 from functools import cached_property
-from typing import Self
+from typing import Any, Self
 
 from shoal.analysis.errors import AnalysisError
-from shoal.analysis.formula import CATEGORICAL, Formula, Variable, parse_formula
+from shoal.analysis.expression import (
+    COLUMN,
+    MERGE,
+    Expression,
+    Parser,
+    column,
+    parse_conditions,
+    parse_derived,
+)
+from shoal.analysis.formula import Formula, Variable, parse_formula
 from shoal.analysis.json_form import JsonForm
+from shoal.tables.dictionary import Entry, parse_dictionary
+from shoal.tables.errors import InputError
 
 STATS, FIT, SURVIVAL = "stats", "fit", "survival"
 GAUSSIAN, BINOMIAL, POISSON, COX = "gaussian", "binomial", "poisson", "cox"
@@ -26,19 +37,16 @@ COLUMNS_MAX = 200
 NAME_CHARACTERS_MAX = 200
 RIDGE_MAX = 1e12
 VALIDATION_MAX = 0.5
+CONDITIONS_MAX, DERIVED_MAX, HORIZONS_MAX = 20, 50, 10
+_COMMON = ("dictionary", "derive", "where")
 _OPTIONS = {
-    STATS: ("by", "columns"),
+    STATS: (*_COMMON, "by", "columns"),
     FIT: (
-        "formula",
-        "family",
-        "ridge",
-        "site_term",
-        "common_baseline",
-        "additive",
-        "validation",
-        "time_step",
+        *_COMMON,
+        *("formula", "family", "ridge", "site_term", "common_baseline", "additive"),
+        *("validation", "time_step", "weights", "propensity", "robust", "horizons"),
     ),
-    SURVIVAL: ("formula", "time_step"),
+    SURVIVAL: (*_COMMON, "formula", "time_step"),
 }
 
 
@@ -62,91 +70,144 @@ class Request(JsonForm):
     validation: float = 0.0
     # If positive, survival times are rounded up to multiples of it.
     time_step: float = 0.0
+    # The data dictionary, in its plain form.
+    dictionary: dict[str, Any] = field(default_factory=dict)
+    # Definitions such as "bmi = weight / height^2", and the conditions that select the cohort.
+    derive: tuple[str, ...] = ()
+    where: tuple[str, ...] = ()
+    # Each row's weight, or a logistic model of the treatment whose inverse probabilities are.
+    weights: str = ""
+    propensity: str = ""
+    robust: bool = False
+    # The times by which a Cox model predicts absolute risks.
+    horizons: tuple[float, ...] = ()
 
     def __post_init__(self) -> None:
         if self.kind not in _OPTIONS:
             raise AnalysisError(f"the kind of analysis must be one of {', '.join(_OPTIONS)}")
-        for field in fields(self)[1:]:
-            if getattr(self, field.name) and field.name not in _OPTIONS[self.kind]:
-                raise AnalysisError(f'"{field.name}" does not apply to the analysis "{self.kind}"')
+        for each in fields(self)[1:]:
+            if getattr(self, each.name) and each.name not in _OPTIONS[self.kind]:
+                raise AnalysisError(f'"{each.name}" does not apply to the analysis "{self.kind}"')
+        if len(self.derive) > DERIVED_MAX or len(self.conditions) > CONDITIONS_MAX:
+            raise AnalysisError(
+                f"an analysis may have {DERIVED_MAX} derived variables and {CONDITIONS_MAX} filters"
+            )
+        if taken := sorted(self.derived.keys() & self.entries.keys()):
+            raise AnalysisError(f'the derived variable "{taken[0]}" needs a name of its own')
         if self.kind == STATS:
             self._check_columns()
         else:
             self._check_model()
 
     @cached_property
+    def entries(self) -> dict[str, Entry]:
+        """The variables of the dictionary."""
+        try:
+            return parse_dictionary(self.dictionary)
+        except InputError as error:
+            raise AnalysisError(f"the dictionary is invalid: {error}") from None
+
+    @cached_property
+    def derived(self) -> dict[str, Expression]:
+        """The derived variables by name."""
+        return parse_derived(self.derive)
+
+    @cached_property
+    def conditions(self) -> list[Expression]:
+        """The conditions of the cohort, in the order in which they apply."""
+        return [each for text in self.where for each in parse_conditions(text, self.derived)]
+
+    @cached_property
     def parsed(self) -> Formula:
         """The formula of a fit or of survival curves."""
-        return parse_formula(self.formula)
+        return parse_formula(self.formula, self.derived)
+
+    @cached_property
+    def treatment_model(self) -> Formula | None:
+        """The formula of the propensity model."""
+        return parse_formula(self.propensity, self.derived) if self.propensity else None
+
+    @cached_property
+    def weight(self) -> Variable | None:
+        """The variable of `weights`."""
+        if not self.weights:
+            return None
+        parser = Parser(self.weights, self.derived, "the weight")
+        found = parser.sum()
+        parser.end()
+        return Variable(found)
+
+    @property
+    def is_robust(self) -> bool:
+        """Whether standard errors come from the sandwich estimator."""
+        return self.robust or self.is_weighted
+
+    @property
+    def is_weighted(self) -> bool:
+        """Whether the rows have weights."""
+        return bool(self.weights or self.propensity)
 
     @property
     def described(self) -> list[Variable]:
         """The entries of `columns` as variables."""
         calls = ((name, re.fullmatch(r"C\((.+)\)", name)) for name in self.columns)
-        return [Variable(call[1], CATEGORICAL) if call else Variable(name) for name, call in calls]
+        return [self.variable(call[1] if call else name, bool(call)) for name, call in calls]
 
     @property
-    def grouping(self) -> str:
-        """The name of what divides summary statistics or survival curves into groups, or ""."""
-        variables = self.parsed.predictors if self.kind == SURVIVAL else []
-        return variables[0].name if variables else self.by
+    def grouping(self) -> Variable | None:
+        """What divides summary statistics or survival curves into groups."""
+        if self.kind == SURVIVAL and (found := self.parsed.predictors):
+            return Variable(found[0].value, True, found[0].reference)
+        return self.variable(self.by, True) if self.by else None
+
+    @property
+    def variables(self) -> list[Variable]:
+        """The variables that the request names, apart from its conditions."""
+        if self.kind == STATS:
+            chosen = self.described or [*map(Variable, self.derived.values())]
+            return [*filter(None, [self.grouping]), *chosen]
+        treatment = self.treatment_model.variables if self.treatment_model else []
+        return [*filter(None, [self.grouping, self.weight]), *self.parsed.variables, *treatment]
+
+    @property
+    def sources(self) -> list[str]:
+        """The columns that the request names."""
+        values = (*self.conditions, *(each.value for each in self.variables))
+        return [*dict.fromkeys(name for each in values for name in each.columns)]
+
+    @cached_property
+    def coded(self) -> set[str]:
+        """The columns whose values are categories even if they are numbers."""
+        parts = (part for each in self.variables for part in each.value.parts())
+        values = [part.operands[0] for part in parts if part.operator == MERGE]
+        values += [each.value for each in self.variables if each.is_category]
+        return {each.definition.text for each in values if each.definition.operator == COLUMN}
+
+    def variable(self, name: str, is_category: bool = False) -> Variable:
+        """Return the derived variable or the column of this name."""
+        return Variable(self.derived.get(name) or column(name), is_category)
 
     def describe(self) -> str:
         """Return one line that says what is computed."""
-        if self.kind == STATS:
-            by = f" by {self.by}" if self.by else ""
-            return f"summary statistics of {', '.join(self.columns) or 'all columns'}{by}"
         options = {
             "stratified by site": self.family == COX and not self.common_baseline,
             "common baseline hazard": self.common_baseline,
             "additive": self.additive,
             "with a term for the site": self.site_term,
             f"ridge {self.ridge:g}": self.ridge,
+            f"weighted by {self.weights}": self.weights,
+            f"weighted by the inverse probability of {self.propensity}": self.propensity,
+            "robust standard errors": self.is_robust,
             f"times rounded up to multiples of {self.time_step:g}": self.time_step,
             f"{100 * self.validation:g}% of the rows held out": self.validation,
+            f"where {' & '.join(self.where)}": self.where,
         }
         chosen = ", ".join(text for text, is_set in options.items() if is_set)
-        model = MODELS.get(self.family, "Kaplan-Meier curves")
-        return f"{model}: {self.formula}" + (f" ({chosen})" if chosen else "")
-
-    def disclosures(self) -> list[str]:
-        """Return what the members, and anyone who obtains the recorded sums, can learn."""
-        rounded = (
-            f"rounded up to multiples of {self.time_step:g}" if self.time_step else "not rounded"
-        )
-        applies = {
-            "Each site reveals the names of all its columns.": (
-                self.kind == STATS and not self.columns
-            ),
-            "The sums over all sites reveal the numbers of rows and missing values, and the count "
-            "of each category. Counts below the minimum cell count are hidden in the result, but "
-            "not in the sums.": True,
-            "The name of a category is sent only if all sites together have at least the minimum "
-            "cell count. Rarer categories enter the sums as hashes, against which a guessed name "
-            "can be tested.": True,
-            "Each site reveals whether a column holds numbers or text, whether its scale or its "
-            "categories differ from those of the other sites, and whether it lacks a value that "
-            "the formula names.": True,
-            "The sums reveal the means, variances and histograms of numeric columns, with narrow "
-            "bins around quantiles. A bin may hold a single row.": (
-                self.kind == STATS or self.additive
-            ),
-            "The sums reveal the means and the weighted cross-products of the model's columns, "
-            "once for each iteration.": self.kind == FIT,
-            "The term for the site reveals each site's own number of rows and the totals of its "
-            "columns and its outcome, even with secure aggregation.": self.site_term,
-            f"The sums reveal all event times, {rounded}, and the number of events at each, which "
-            "is often one.": self.kind == SURVIVAL or self.common_baseline,
-            "The curves reveal the event times and the number at risk in each group, whatever "
-            "the minimum cell count is.": self.kind == SURVIVAL,
-            "The common baseline hazard needs sums over the rows at risk at each event time. The "
-            "difference between two of them can reveal one person's values in all columns of the "
-            "model, even with secure aggregation.": self.common_baseline,
-            "Validation reveals a histogram of the held-out rows' predictions, for a binary "
-            "outcome by class. A bin may hold a single row.": self.validation,
-            "Two analyses of nearly the same rows reveal the rows in which they differ.": True,
-        }
-        return [sentence for sentence, is_true in applies.items() if is_true]
+        what = f"{MODELS.get(self.family, 'Kaplan-Meier curves')}: {self.formula}"
+        if self.kind == STATS:
+            by = f" by {self.by}" if self.by else ""
+            what = f"summary statistics of {', '.join(self.columns) or 'all columns'}{by}"
+        return what + (f" ({chosen})" if chosen else "")
 
     def _check_columns(self) -> None:
         if len(self.columns) > COLUMNS_MAX:
@@ -159,7 +220,7 @@ class Request(JsonForm):
 
     def _check_model(self) -> None:
         formula, is_cox = self.parsed, self.family == COX
-        has_time = is_cox or self.kind == SURVIVAL
+        has_time, treatment = is_cox or self.kind == SURVIVAL, self.treatment_model
         faults = {
             f"the family must be one of {', '.join(MODELS)}": (
                 self.kind == FIT and self.family not in MODELS
@@ -170,7 +231,23 @@ class Request(JsonForm):
             "Surv(...) needs the family cox": formula.time and not has_time,
             "a Cox model needs at least one term": is_cox and not formula.terms,
             'survival curves take one column of groups, or "~ 1" for a single curve': (
-                self.kind == SURVIVAL and len(formula.predictors) > 1
+                self.kind == SURVIVAL
+                and (len(formula.predictors) > 1 or any(v.degrees for v in formula.predictors))
+            ),
+            "strata() needs Surv(...), and cannot have a common baseline hazard": (
+                formula.strata is not None and (self.common_baseline or not has_time)
+            ),
+            "give either weights or a propensity model": self.weight and treatment,
+            'a propensity model is a formula such as "treated ~ age + sex"': (
+                treatment and (treatment.time or treatment.offset or treatment.strata is not None)
+            ),
+            f"horizons need the family cox, and are up to {HORIZONS_MAX} ascending times": (
+                self.horizons
+                and not (
+                    is_cox
+                    and len(self.horizons) <= HORIZONS_MAX
+                    and [*self.horizons] == sorted({it for it in self.horizons if 0 < it < 1e15})
+                )
             ),
             "an offset needs the family poisson": formula.offset and self.family != POISSON,
             "a common baseline hazard needs the family cox": self.common_baseline and not is_cox,
@@ -196,10 +273,10 @@ class Request(JsonForm):
 class Limits(JsonForm):
     """A site's disclosure control."""
 
-    # The fewest usable rows with which the site takes part.
+    # The fewest people with which the site takes part.
     min_rows: int = 5
-    # Counts over all sites below this are hidden, and categories that are this rare have no name.
-    min_cell_count: int = 3
+    # Nothing is summed over fewer people, not counting those of the member that receives the sum.
+    min_cell_count: int = 5
     # The most parameters that a model may have for each of the site's usable rows.
     max_parameters_per_row: float = 0.33
     # Whether a column's minimum and maximum may be released.

@@ -4,6 +4,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from shoal.analysis import tables
+from shoal.analysis.cohort import FlowStep
 from shoal.analysis.display import Section, fit_sections, summary_sections, survival_sections
 from shoal.analysis.json_form import JsonForm
 from shoal.analysis.regression import Fit
@@ -29,10 +30,14 @@ class Result(JsonForm):
     limits: Limits
     rows_used: int
     rows_dropped: int
-    warnings: tuple[str, ...]
+    warnings: tuple[str, ...] = ()
     summary: Summary | None = None
     fit: Fit | None = None
     survival: Survival | None = None
+    flow: tuple[FlowStep, ...] = ()
+    # What the sums revealed.
+    disclosures: tuple[str, ...] = ()
+    format: int = 2
 
     def tables(self) -> dict[str, list[tables.Row]]:
         """Return the rows of each table as JSON values. A hidden value is None."""
@@ -61,7 +66,8 @@ class Result(JsonForm):
 
     def sections(self) -> list[Section]:
         """Return the tables as they are shown to a reader."""
-        by, least = self.request.grouping, self.limits.min_cell_count
+        grouping, least = self.request.grouping, self.limits.min_cell_count
+        by = grouping.name if grouping else ""
         return [
             *(summary_sections(self.summary, by, self.rows_used, least) if self.summary else []),
             *(fit_sections(self.fit) if self.fit else []),

@@ -1,105 +1,61 @@
 """One site of an analysis: it reads its table once, and answers the queries."""
 
-from collections.abc import Callable
-from functools import cached_property
+from collections.abc import Mapping, Sequence
 
-import numpy as np
-
-from shoal.analysis import (
-    categories,
-    cox,
-    event_times,
-    glm,
-    planning,
-    profile,
-    quantiles,
-    scaling,
-    summary,
-    survival,
-    validation,
-)
-from shoal.analysis.column import Table
-from shoal.analysis.errors import SiteError
-from shoal.analysis.query import MAGNITUDE_LIMIT, Integers, Query, integers
-from shoal.analysis.reading import read_table
+from shoal.analysis.query import Query, integers
+from shoal.analysis.reading import read_rows, select_rows
 from shoal.analysis.request import COX, FIT, STATS, Limits, Request
-from shoal.analysis.site_data import SiteData
-from shoal.analysis.variables import complete_rows, numbers_of
+from shoal.analysis.site_data import USED, Rows, SiteData
+from shoal.tables.errors import TableError
+from shoal.tables.table import Integers
 
-_QUESTIONS: dict[str, Callable[..., Integers]] = {
-    question.__name__: question
-    for module in (
-        *(profile, categories, quantiles, summary),
-        *(planning, scaling, glm, event_times, cox, survival, validation),
-    )
-    for question in module.QUESTIONS
-}
+
+def usable_rows(
+    source: str, request: Request, limits: Limits, place: int = 0
+) -> tuple[Mapping[str, Rows], Integers]:
+    """Return the `rows` and `passed` of a `SiteData`; raises TableError unless they fit."""
+    if request.kind != STATS:
+        _refuse_outcome_as_predictor(request)
+    rows, passed = select_rows(read_rows(source, request), request, place)
+    if (people := rows[USED].people_count) < limits.min_rows:
+        raise TableError(
+            "the table has fewer usable rows than the policy's min_rows",
+            f"the table has usable rows of {people} people, but min_rows is {limits.min_rows}",
+        )
+    if request.kind == FIT:
+        # The number of categories is not known yet, so this is checked again later.
+        check_parameters(len(request.parsed.terms) + (request.family != COX), people, limits)
+    return rows, passed
+
+
+def check_parameters(parameters: int, people: int, limits: Limits) -> None:
+    """Raise TableError unless the policy permits a model of this size."""
+    if parameters > limits.max_parameters_per_row * people:
+        fault = "the model has more parameters than the policy's max_parameters_per_row allows"
+        raise TableError(
+            fault,
+            f"{fault}: {parameters} for {people} people, with a limit of "
+            f"{limits.max_parameters_per_row:g} for each",
+        )
+
+
+def _refuse_outcome_as_predictor(request: Request) -> None:
+    formula = request.parsed
+    used: Sequence[str] = [it.name for each in formula.predictors for it in each.value.parts()]
+    for outcome in filter(None, (formula.time, formula.time and formula.response)):
+        if outcome.name in used:
+            raise TableError(
+                f'the formula predicts "{outcome.name}" from itself; every Cox model already '
+                "reports whether its effects change with time"
+            )
 
 
 def answer_query(data: SiteData, query: Query) -> Integers:
-    """Return the concatenated answers to the questions of a query."""
-    answer = integers(*(_QUESTIONS[each.name](data, **each.arguments) for each in query.questions))
-    assert len(answer) == query.length and np.abs(answer).max() < MAGNITUDE_LIMIT
-    return answer
+    """Return a site's answer, once it has recorded what that releases; raises TableError.
 
-
-class Site:
-    """A site's table, under the site's policy. All methods may raise SiteError.
-
-    A site must answer only the queries of its own run of `analyse`. The minimum cell count applies
-    to sums over all sites, so that generator enforces it, and this class cannot.
+    A site must answer only the queries of its own run of `analyse`, which enforces the limits.
     """
-
-    def __init__(
-        self, source: str, request: Request, limits: Limits, place: int, sites: int
-    ) -> None:
-        """`place` is the site's index among the names that `analyse` receives."""
-        self._source, self._request, self._limits = source, request, limits
-        self._place, self._sites = place, sites
-
-    def check(self) -> None:
-        """Read the table, and raise SiteError if it does not fit the request or the policy."""
-        request, data = self._request, self._data
-        data.rows({})
-        if request.kind == FIT:
-            # The number of categories is not known yet, so this is checked again later.
-            data.check_parameters(len(request.parsed.terms) + (request.family != COX), {})
-
-    def answer(self, query: Query) -> Integers:
-        """Return `query.length` integers, each of a magnitude below MAGNITUDE_LIMIT."""
-        self.check()
-        return answer_query(self._data, query)
-
-    @cached_property
-    def _data(self) -> SiteData:
-        request = self._request
-        table, rows = self._described() if request.kind == STATS else self._modelled()
-        is_held_out = np.zeros(len(table), bool)
-        if request.validation:
-            # The seed is fixed, so that models of the same rows are validated on the same rows.
-            order = np.random.RandomState(self._place).permutation(len(table))
-            is_held_out = order < round(request.validation * len(table))
-        parts = table.take(~is_held_out), table.take(is_held_out)
-        return SiteData(request, self._limits, self._place, self._sites, *parts, rows - len(table))
-
-    def _described(self) -> tuple[Table, int]:
-        """Return the rows that have a group, and the number of all rows."""
-        by, chosen = self._request.by, [each.column for each in self._request.described]
-        table = read_table(self._source, [*filter(None, [by]), *chosen], with_others=not chosen)
-        return table.take(table.columns[by].is_present) if by else table, len(table)
-
-    def _modelled(self) -> tuple[Table, int]:
-        """Return the variables of the complete rows, and the number of all rows."""
-        request = self._request
-        whole = read_table(self._source, [each.column for each in request.parsed.variables])
-        for name, column in whole.columns.items():
-            if not column.is_present.any():
-                raise SiteError(f'the column "{name}" is empty')
-        table = complete_rows(whole, request)
-        for variable in request.parsed.variables:
-            content = profile.Content.of(table.columns[variable.name])
-            is_declared = variable in planning.categorical_variables(request)
-            is_mixed = content is profile.Content.MOSTLY_NUMBERS and not is_declared
-            if is_mixed or variable in planning.numeric_variables(request):
-                numbers_of(table, variable.name)
-        return table, len(whole)
+    answer = integers(*(each.function(data, **each.arguments) for each in query.questions))
+    assert len(answer) == query.length
+    data.memory.save()
+    return answer

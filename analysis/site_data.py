@@ -1,79 +1,124 @@
 """What a site's answers are computed from."""
 
-from dataclasses import dataclass, field
-from typing import Any
+from collections.abc import Callable, Hashable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from typing import Any, Self
 
 import numpy as np
 
-from shoal.analysis.column import Column, Table
-from shoal.analysis.errors import SiteError
-from shoal.analysis.levels import Levels
-from shoal.analysis.query import Floats, Integers, one_hot
-from shoal.analysis.reading import find_column
-from shoal.analysis.request import Limits, Request
+from shoal.analysis.chance import Key
+from shoal.analysis.expression import Expression, column
+from shoal.analysis.memory import Memory
+from shoal.analysis.query import T, one_hot
+from shoal.analysis.study import Study
+from shoal.analysis.variables import as_categories, evaluate, numbers_of
+from shoal.tables.dictionary import Kind
+from shoal.tables.table import Column, Floats, Integers, Mask, Table
 
-# For some columns, the levels in JSON. Only the rows that have one of them are used.
-Selection = dict[str, Any]
-# The name of a column, its levels in JSON, and one of those levels.
-Group = tuple[str, object, int]
+# All rows of the table, those that the analysis uses, and those that it holds out.
+WHOLE, USED, HELD_OUT = "whole", "used", "held out"
+# Columns that a site adds to its rows. No name in a request can contain a backtick.
+TIME, WEIGHT, SCORE, PLACE = map(column, ("`time", "`weight", "`score", "`site"))
+
+
+@dataclass(eq=False)
+class Rows:
+    """Some rows of a site's table, with their places in the whole table and their people."""
+
+    table: Table
+    places: Integers
+    # Each row's person, or None if each row is another one.
+    people: Integers | None = None
+    # Whether an undefined value, such as log(0), is a fault instead of a missing value.
+    is_strict: bool = True
+    _cache: dict[Hashable, Any] = field(default_factory=dict)
+
+    def __len__(self) -> int:
+        return len(self.table)
+
+    def take(self, mask: Mask) -> Self:
+        """Return some of the rows."""
+        if mask.all():
+            return type(self)(self.table, self.places, self.people, self.is_strict)
+        people = None if self.people is None else self.people[mask]
+        return type(self)(self.table.take(mask), self.places[mask], people, self.is_strict)
+
+    def add(self, name: Expression, values: Floats) -> None:
+        """Add a column of numbers."""
+        added = {name.text: Column(Kind.NUMBER, values)}
+        self.table = replace(self.table, columns={**self.table.columns, **added})
+
+    def cached(self, key: Hashable, compute: Callable[[], T]) -> T:
+        """Return what `compute` has returned for this key."""
+        if key not in self._cache:
+            self._cache[key] = compute()
+        found: T = self._cache[key]
+        return found
+
+    def column(self, value: Expression) -> Column:
+        """Return an expression's column."""
+        return self.cached(value, lambda: evaluate(value, self.table, strict=self.is_strict))
+
+    def categories(self, value: Expression) -> Column:
+        """Return an expression's column as categories."""
+        return self.cached((value, "categories"), lambda: as_categories(self.column(value)))
+
+    def numbers(self, value: Expression) -> Floats:
+        """Return an expression's values; raises TableError if it has text."""
+        return numbers_of(self.column(value), value.name)
+
+    def count_people(self, cells: Integers, size: int) -> Integers:
+        """Return the number of people in each cell. A row with the cell -1 is in none."""
+        if self.people is not None:
+            span = int(self.people.max(initial=0)) + 1
+            cells = np.unique((cells * span + self.people)[cells >= 0]) // span
+        return np.bincount(cells + 1, minlength=size + 1)[1:]
+
+    def people_among(self, mask: Mask) -> int:
+        """Return the number of people with any of these rows."""
+        return np.count_nonzero(mask) if self.people is None else len(np.unique(self.people[mask]))
+
+    @cached_property
+    def people_count(self) -> int:
+        """The number of people."""
+        return self.people_among(np.ones(len(self), bool))
+
+    @cached_property
+    def rows_per_person(self) -> int:
+        """The most rows of any person."""
+        return 1 if self.people is None else int(np.bincount(self.people).max(initial=1))
 
 
 @dataclass(eq=False)
 class SiteData:
-    """A site's usable rows, its policy and its place among the sites."""
+    """A site's rows, its place among the sites, its keys and its memory."""
 
-    request: Request
-    limits: Limits
+    study: Study
     place: int
-    sites: int
-    table: Table
-    held_out: Table
-    # The number of rows that lack a value.
-    incomplete: int
-    _selected: tuple[Selection, Table] | None = field(default=None, init=False)
+    rows: Mapping[str, Rows]
+    # For each row of the whole table, the number of conditions that it passes before it fails one.
+    passed: Integers
+    # The key that this site shares with each site. That at its own place is its secret.
+    keys: Sequence[Key]
+    # A secret that is the same in all jobs, so that repeating a job cannot average its noise.
+    lasting: Key
+    memory: Memory
+    # For each other party, a key that all sites outside that party know.
+    outside: dict[int, Key] = field(default_factory=dict)
+    # What a site keeps between two questions, by their nonce.
+    kept: dict[int, Any] = field(default_factory=dict)
 
-    def rows(self, selection: Selection) -> Table:
-        """Return the selected rows; raises SiteError if the policy demands more."""
-        if self._selected is None or self._selected[0] != selection:
-            keep = np.ones(len(self.table), bool)
-            for name, levels in selection.items():
-                keep &= Levels.from_json(levels).of(self.table.columns[name]) >= 0
-            if keep.sum() < self.limits.min_rows:
-                raise SiteError(
-                    "the table has fewer usable rows than the policy's min_rows",
-                    f"the table has {keep.sum()} usable rows, but min_rows is "
-                    f"{self.limits.min_rows}",
-                )
-            self._selected = selection, self.table.take(keep)
-        return self._selected[1]
+    @property
+    def used(self) -> Rows:
+        """The rows that the analysis uses."""
+        return self.rows[USED]
 
-    def column(self, name: str, selection: Selection | None = None) -> Column:
-        """Return a column, which the query may spell as another site does."""
-        columns = (self.table if selection is None else self.rows(selection)).columns
-        return columns[name if name in columns else find_column(name, columns)[0]]
-
-    def numbers(self, name: str, selection: Selection, group: Group | None = None) -> Floats:
-        """Return the values of a numeric column that are not missing, possibly in one group."""
-        values = self.column(name, selection).values
-        if group:
-            by, levels, level = group
-            values = values[Levels.from_json(levels).of(self.column(by, selection)) == level]
-        return values[~np.isnan(values)]
-
-    def permits(self, parameters: int, selection: Selection) -> bool:
-        """Return whether the policy permits a model of this size."""
-        return parameters <= self.limits.max_parameters_per_row * len(self.rows(selection))
-
-    def check_parameters(self, parameters: int, selection: Selection) -> None:
-        """Raise SiteError unless the policy permits a model of this size."""
-        if not self.permits(parameters, selection):
-            fault = "the model has more parameters than the policy's max_parameters_per_row allows"
-            raise SiteError(
-                fault,
-                f"{fault}: {parameters} for {len(self.rows(selection))} rows, with a limit of "
-                f"{self.limits.max_parameters_per_row:g} for each",
-            )
+    @property
+    def secret(self) -> Key:
+        """The key that no other site knows."""
+        return self.keys[self.place]
 
     def attributed(self, value: int) -> Integers:
         """Return an answer from whose sum all sites can read this site's value."""
-        return one_hot(self.place, self.sites, value)
+        return one_hot(self.place, len(self.study.sites), value)

@@ -11,7 +11,8 @@ from typing import Any
 
 import numpy as np
 
-from shoal.analysis.query import Integers, Steps, ask
+from shoal.analysis.query import Steps, ask
+from shoal.tables.table import Integers
 
 _CELLS_PER_KEY = 4
 _PIECE_BITS = 22

@@ -1,55 +1,66 @@
-"""Hide small counts, so that they also cannot be recomputed from the totals of a table."""
+"""Merge cells until none has few people. Only the merged cells are ever summed."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from itertools import accumulate
 
 import numpy as np
 
-from shoal.analysis.column import Mask
-from shoal.analysis.json_form import JsonForm
-from shoal.analysis.query import Integers
+from shoal.analysis.cells import Axis
+from shoal.analysis.query import Steps
+from shoal.tables.table import Mask
 
 
 @dataclass(frozen=True)
-class Bin(JsonForm):
-    """The number of values from `lower` up to, but without, `upper`. None is an open end."""
+class Shown:
+    """An axis whose last cell may hold several hidden ones, and the cells that it came from."""
 
-    lower: float | None
-    upper: float | None
-    count: int
+    axis: Axis
+    # The new cell of each original one, or None if it is hidden.
+    cells: Sequence[int | None]
 
-
-def hidden_cells(counts: Integers, least: int) -> Mask:
-    """Mark the counts from 1 to `least - 1`, and others until no row or column has just one."""
-    hidden = (counts > 0) & (counts < least)
-    while True:
-        before = hidden.sum()
-        for line, marks in (
-            *zip(counts, hidden, strict=True),
-            *zip(counts.T, hidden.T, strict=True),
-        ):
-            others = np.flatnonzero(~marks & (line > 0))
-            if marks.sum() == 1 and len(others):
-                marks[others[line[others].argmin()]] = True
-        if hidden.sum() == before:
-            return hidden
+    @property
+    def hidden(self) -> list[int]:
+        """The original cells that are hidden."""
+        return [index for index, each in enumerate(self.cells) if each is None]
 
 
-def merged_bins(bins: Sequence[Bin], least: int) -> tuple[Bin, ...]:
-    """Merge bins with small counts into their neighbours, and drop empty ones.
+def hide_cells(
+    axis: Axis, sizes: Sequence[int], are_unsafe: Callable[[Axis], Steps[Mask]]
+) -> Steps[Shown]:
+    """Merge the unsafe cells with the smallest others, so that no total reveals them.
 
-    An outer edge is left open unless its own bin is large enough, since it locates an extreme.
+    `sizes` are rough. All cells together are assumed to be safe.
     """
-    filled = [each for each in bins if each.count]
-    merged: list[Bin] = []
-    for index, each in enumerate(filled):
-        is_rest_small = sum(later.count for later in filled[index:]) < least
-        if merged and (merged[-1].count < least or is_rest_small):
-            merged[-1] = Bin(merged[-1].lower, each.upper, merged[-1].count + each.count)
-        else:
-            merged.append(each)
-    if filled[0].count < least:
-        merged[0] = Bin(None, merged[0].upper, merged[0].count)
-    if filled[-1].count < least:
-        merged[-1] = Bin(merged[-1].lower, None, merged[-1].count)
-    return tuple(merged)
+    hidden, partners = set[int](), 1
+    while True:
+        shown = [each for each in range(axis.size) if each not in hidden]
+        cells = [shown.index(each) if each in shown else None for each in range(axis.size)]
+        merged = axis.moved([len(shown) if each is None else each for each in cells])
+        if not shown or not (flags := (yield from are_unsafe(merged))).any():
+            return Shown(merged, cells)
+        needs_partner = not hidden or flags[-1]
+        hidden.update(each for each, flag in zip(shown, flags, strict=False) if flag)
+        if needs_partner:
+            others = [each for each in shown if each not in hidden]
+            filled = sorted((each for each in others if sizes[each]), key=lambda it: sizes[it])
+            hidden.update(filled[:partners] or others)
+            partners *= 2
+
+
+def join_neighbours(
+    size: int, are_unsafe: Callable[[list[int]], Steps[Mask]]
+) -> Steps[list[int] | None]:
+    """Return the new cell of each in a sequence, or None if even all together are unsafe."""
+    cells = [*range(size)]
+    while cells and (flags := (yield from are_unsafe(cells))).any():
+        if len(flags) == 1:
+            return None
+        # Each border that stays begins a new cell. A cell joins one neighbour in each round.
+        stays = np.ones(len(flags) - 1, bool)
+        for index in np.flatnonzero(flags):
+            if not index or stays[index - 1]:
+                stays[min(index, len(stays) - 1)] = False
+        new = [0, *accumulate(map(int, stays))]
+        cells = [new[each] for each in cells]
+    return cells

@@ -1,34 +1,58 @@
-"""Kaplan-Meier curves and the log-rank test."""
+"""Kaplan-Meier curves. Unless all sites allow exact times, each step has enough events."""
 
+from collections.abc import Sequence
 from dataclasses import dataclass
+from fractions import Fraction
 
 import numpy as np
 
-from shoal.analysis.design import Design
+from shoal.analysis.cells import Axes, people_in
+from shoal.analysis.design import Factor
 from shoal.analysis.errors import AnalysisError
-from shoal.analysis.event_times import common_event_times, follow_up
+from shoal.analysis.event_times import (
+    exact_event_times,
+    find_steps,
+    time_distribution,
+    time_grid,
+)
+from shoal.analysis.groups import Groups, find_groups, single_cell
+from shoal.analysis.isolation import refuse_spikes
 from shoal.analysis.json_form import JsonForm
-from shoal.analysis.linear_algebra import Singular, inverse, product, quadratic_form
-from shoal.analysis.planning import compare_sites, plan
-from shoal.analysis.query import Floats, Integers, Steps, ask, both, integers
-from shoal.analysis.site_data import Selection, SiteData
+from shoal.analysis.log_rank import life_table, pooled_log_rank, stratified_log_rank
+from shoal.analysis.overlap import COUNTS, SUMS, Wanted, check_sites, near, refusal, remember
+from shoal.analysis.planning import plan_factor, plan_outcome
+from shoal.analysis.profile import Profiles
+from shoal.analysis.quantiles import Distribution, Ranks, find_extreme, round_step
+from shoal.analysis.query import Steps, ask, both, integers, three, together
+from shoal.analysis.rough import Source
+from shoal.analysis.site_data import TIME, SiteData
 from shoal.analysis.study import Study
-from shoal.analysis.summary import GROUPS_MAX
-from shoal.analysis.suppression import hidden_cells
+from shoal.analysis.threshold import anywhere, few
+from shoal.tables.table import Floats, Integers
+
+# The numbers at risk are given at about this many round times.
+_MARKS = 6
 
 
 @dataclass(frozen=True)
 class Curve(JsonForm):
-    """One group's survival after each event time, while enough rows are at risk."""
+    """One group's survival after each step."""
 
     group: str
     rows: int
     # None if it is hidden.
     events: int | None
-    times: tuple[float, ...]
-    survival: tuple[float, ...]
+    # The events of a step lie from its start up to its time.
+    starts: tuple[float, ...] = ()
+    times: tuple[float, ...] = ()
+    survival: tuple[float, ...] = ()
     # Greenwood's variance of the logarithm of survival.
-    log_variances: tuple[float, ...]
+    log_variances: tuple[float, ...] = ()
+    # The time up to which the curve is known, and whether that is the end of its follow-up.
+    end: float = 0.0
+    is_complete: bool = False
+    # The rows at risk at each of the marks; None beyond the end of an incomplete curve.
+    at_risk: tuple[int | None, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -37,77 +61,197 @@ class Survival(JsonForm):
 
     curves: tuple[Curve, ...]
     log_rank: float | None
+    event: str = ""
+    marks: tuple[float, ...] = ()
+    # Whether the curves have exact times. If not, the numbers at risk are interpolated too.
+    is_exact: bool = False
+    # What the test is stratified by. A test with strata is always exact.
+    strata: tuple[str, ...] = ()
 
 
-def estimate_survival(study: Study) -> Steps[tuple[Survival, int, int]]:
-    """Return the curves, and the numbers of rows used and dropped."""
-    planned = yield from plan(study)
-    design, least = planned.design, study.limits.min_cell_count
-    names = design.terms[0][0].names if design.terms else ("all",)
-    if len(names) > GROUPS_MAX:
-        raise AnalysisError(f"survival curves can compare at most {GROUPS_MAX} groups")
-    common, _ = yield from both(
-        common_event_times(design.outcome, planned.selection), compare_sites(study, planned)
+def estimate_survival(study: Study, profiles: Profiles, rows: int) -> Steps[Survival]:
+    """Return the curves of this many rows; raises AnalysisError."""
+    formula = study.request.parsed
+    assert formula.time
+    values = [each.value for each in formula.variables]
+    times = Wanted(SUMS, tuple(formula.time.value.columns))
+    outcome, strata, _ = yield from three(
+        plan_outcome(study, profiles),
+        together(plan_factor(study, profiles, each) for each in formula.strata or ()),
+        both(check_sites(study, times), refuse_spikes(study, values)),
     )
+    groups = yield from find_groups(study, profiles, has_missing=False)
+    groups = groups if groups.axes else Groups((), ["all"], [rows])
+    times = Wanted(SUMS, times.subjects, groups.axes)
+    if (yield from near(study, times)).any():
+        raise AnalysisError(f"these curves are refused: {(yield from refusal(study, [times]))}")
+    estimate = _exact_curves if study.least == 1 else _stepped_curves
+    curves, marks, table = yield from estimate(study, profiles, outcome, groups)
+    yield from remember(times)
+    statistic = None
+    if groups.size > 1 and formula.strata is not None:
+        axes = tuple(each.levels for each in strata if each.levels)
+        statistic = yield from stratified_log_rank(outcome, groups.axes, axes)
+    elif groups.size > 1 and all(each.is_complete for each in curves):
+        statistic = pooled_log_rank(*table)
+    if groups.size > 1 and statistic is None:
+        study.warn(
+            "there is no log-rank test, because a group is never at risk or partly hidden; a test "
+            "with strata(site) needs no curves"
+        )
+    names = ("site", *(each.name for each in strata)) * (formula.strata is not None)
+    event = f"{outcome.name} = {outcome.names[1]}"
+    return Survival(tuple(curves), statistic, event, tuple(marks), study.least == 1, names)
+
+
+_Curves = tuple[list[Curve], list[float], tuple[Floats, Floats]]
+
+
+def _exact_curves(
+    study: Study, profiles: Profiles, outcome: Factor, groups: Groups
+) -> Steps[_Curves]:
+    common, grid = yield from both(exact_event_times(study, outcome), time_grid(study, profiles))
+    sources = (Source(TIME, single_cell(groups.axes, each)) for each in range(groups.size))
+    ends = yield from together(find_extreme(study, each, grid, 1) for each in sources)
+    marks = _marks(max(ends))
+    times = np.union1d(common.times, marks)
     sums = yield from ask(
-        life_table,
-        len(names) * (1 + 2 * len(common.times)),
-        design=design.to_json(),
-        selection=planned.selection,
-        times=common.times.tolist(),
+        life_sums, 2 * groups.size * len(times), outcome=outcome, groups=groups.axes, times=times
     )
-    rows, at_risk, events = np.split(sums.reshape(len(names), -1), [1, 1 + len(common.times)], 1)
-    totals = events.sum(1, keepdims=True)
-    is_hidden = hidden_cells(totals, least)[:, 0]
+    at_risk, events = sums.reshape(2, groups.size, -1).astype(np.float64)
     curves = []
-    for group, name in enumerate(names):
-        # The end of a curve would show when the last few people died.
-        steps = (events[group] > 0) & (at_risk[group] >= least)
-        risk, died = at_risk[group, steps].astype(float), events[group, steps].astype(float)
+    for name, rows, risk, died, end in zip(
+        groups.names, groups.rows, at_risk, events, ends, strict=True
+    ):
+        survival, variances = (each[died > 0].tolist() for each in _product_limit(risk, died))
+        own = tuple(times[died > 0].tolist())
+        counts = tuple(map(int, risk[np.searchsorted(times, marks)]))
         curves.append(
             Curve(
                 name,
-                int(rows[group, 0]),
-                None if is_hidden[group] else int(totals[group, 0]),
-                tuple(common.times[steps].tolist()),
-                tuple(np.cumprod((risk - died) / risk).tolist()),
-                tuple(np.cumsum(died / (risk * np.maximum(risk - died, 1))).tolist()),
+                rows,
+                int(died.sum()),
+                own,
+                own,
+                (*survival,),
+                (*variances,),
+                end,
+                True,
+                counts,
             )
         )
-    statistic = None
-    if len(names) > 1:
-        try:
-            statistic = _log_rank(at_risk.astype(float), events.astype(float))
-        except Singular:
-            study.warnings.append("there is no log-rank test, because a group is never at risk")
-    return Survival(tuple(curves), statistic), int(rows.sum()), planned.rows - int(rows.sum())
+    return curves, marks, (at_risk, events)
 
 
-def _log_rank(at_risk: Floats, events: Floats) -> float:
-    """Return the statistic, from whole numbers with a row for each group; raises Singular."""
-    risk, died = at_risk.sum(0), events.sum(0)
-    shares = (at_risk / risk)[1:]
-    weights = died * (risk - died) / np.maximum(risk - 1, 1)
-    excess = events[1:].sum(1) - product(shares, died)
-    variances = product(shares, weights)
-    covariance = np.diag(variances) - [product(shares, weights * each) for each in shares]
-    return quadratic_form(inverse(covariance, float(variances.max())), excess)
+def life_sums(data: SiteData, outcome: Factor, groups: Axes, times: Floats) -> Integers:
+    """Answer for each group with its rows at risk and its events at each time."""
+    return integers(*life_table(data.used, outcome, groups, times))
 
 
-def life_table(
-    data: SiteData, design: object, selection: Selection, times: list[float]
-) -> Integers:
-    """Answer for each group with its rows, and its rows at risk and events at each time."""
-    parsed, table = Design.from_json(design), data.rows(selection)
-    own, is_event = follow_up(table, data.request, parsed.outcome)
-    reach = np.searchsorted(times, own, side="right")
-    groups = parsed.terms[0][0].read(table) if parsed.terms else np.zeros(len(table))
-    parts = []
-    for group in range(len(parsed.terms[0][0].names) if parsed.terms else 1):
-        leaving = np.bincount(reach[groups == group], minlength=len(times) + 1)
-        events = np.bincount(reach[(groups == group) & is_event], minlength=len(times) + 1)
-        parts += [leaving[::-1].cumsum()[::-1], events[1:]]
-    return integers(*parts)
+def _stepped_curves(
+    study: Study, profiles: Profiles, outcome: Factor, groups: Groups
+) -> Steps[_Curves]:
+    """Combine the bins of each group's event times with those of its censoring times."""
+    assert outcome.levels
+    status = (outcome.levels,)
+    cells = Wanted(COUNTS, tuple(outcome.value.columns), (*groups.axes, *status))
+    grid, (are_few, are_filled), (are_near, are_rows_near) = yield from three(
+        time_grid(study, profiles),
+        both(
+            few(study, people_in, cells.size, axes=cells.axes),
+            anywhere(study, people_in, cells.size, axes=cells.axes),
+        ),
+        both(near(study, cells), near(study, Wanted(SUMS, cells.subjects))),
+    )
+    hidden = (are_few | are_near[:, : cells.size].any(0)).reshape(-1, 2).any(
+        1
+    ) | are_rows_near.any()
+    if hidden.sum() == 1 < groups.size:
+        # The events of all groups together may be known.
+        hidden[min(np.flatnonzero(~hidden), key=lambda each: groups.rows[each])] = True
+    found = {
+        (group, event): time_distribution(
+            study,
+            grid,
+            (*single_cell(groups.axes, group), *single_cell(status, event)),
+            hides_total=bool(hidden[group]),
+        )
+        for group, event in np.argwhere((are_filled & ~are_few).reshape(-1, 2)).tolist()
+    }
+    yield from find_steps(study, [*found.values()])
+    shown = tuple(
+        it.moved(np.where(hidden, -1, np.arange(groups.size)).tolist()) for it in groups.axes
+    )
+    totals = [Wanted(kind, cells.subjects, (*shown, *status)) for kind in (COUNTS, SUMS)]
+    yield from remember(*(each.wanted for each in found.values()), *totals * (not hidden.all()))
+    ranks = {key: Ranks(each.bins) for key, each in found.items()}
+    breaks = np.array(sorted({0.0, *(it for each in ranks.values() for it in each.breaks)}))
+    leaving = np.zeros((groups.size, 2, len(breaks)))
+    for key, each in ranks.items():
+        leaving[key] = [*map(each.below, breaks)]
+    censored, events = np.diff(leaving).transpose(1, 0, 2)
+    widths = np.diff(breaks)
+    # Those censored within an interval are at risk for about half of it.
+    at_risk = (
+        np.array(groups.rows)[:, None]
+        - leaving.sum(1)[:, :-1]
+        - censored * (widths - 1) / (2 * widths)
+    )
+    ends = [
+        _known_end([found.get((group, each)) for each in (0, 1)], bool(are_few[2 * group + 1]))
+        for group in range(groups.size)
+    ]
+    marks, curves = _marks(grid.value(max(ends) - 1)), []
+    for group, (name, rows, end) in enumerate(zip(groups.names, groups.rows, ends, strict=True)):
+        own = [ranks[group, each] for each in (0, 1) if (group, each) in ranks]
+        steps = (
+            [it for it in ranks[group, 1].bins if it.span[1] <= end] if (group, 1) in ranks else []
+        )
+        places = np.searchsorted(breaks, [each.span[1] for each in steps]) - 1
+        survival, variances = (
+            it[places].tolist() for it in _product_limit(at_risk[group], events[group])
+        )
+        units = [float(Fraction(repr(each)) / grid.unit) for each in marks]
+        curves.append(
+            Curve(
+                name,
+                rows,
+                None if hidden[group] else sum(each.count for each in steps),
+                tuple(grid.value(max(0, each.span[0])) for each in steps),
+                tuple(grid.value(each.span[1] - 1) for each in steps),
+                (*survival,),
+                (*variances,),
+                grid.value(max(0, end - 1)),
+                not hidden[group],
+                tuple(
+                    None
+                    if hidden[group] and at > max(0, end)
+                    else round(rows - sum(it.below(at) for it in own))
+                    for at in units
+                ),
+            )
+        )
+    return curves, marks, (at_risk, events)
 
 
-QUESTIONS = (life_table,)
+def _known_end(distributions: Sequence[Distribution | None], has_few_events: bool) -> float:
+    """Return the threshold up to which a group's events and censored rows are both counted."""
+    found = [each for each in distributions if each]
+    if has_few_events or not found:
+        return 0.0
+    if found[0].hides_total:
+        return max(0.0, min(each.bins[-1].core[0] for each in found))
+    return max(each.counted[-1].span[1] for each in found)
+
+
+def _product_limit(at_risk: Floats, events: Floats) -> tuple[Floats, Floats]:
+    """Return the survival after each time, and the variance of its logarithm."""
+    risk = np.where(events > 0, np.maximum(at_risk, events), 1.0)
+    left = np.where(risk - events > 1e-6, risk - events, 0.0)
+    return np.cumprod(left / risk), np.cumsum(events / (risk * np.maximum(left, 1)))
+
+
+def _marks(end: float) -> list[float]:
+    """Return round times from 0 to the end."""
+    step = round_step(Fraction(max(end, 0)) / _MARKS)
+    return [float(step * each) for each in range(int(Fraction(max(end, 0)) / step) + 1)]

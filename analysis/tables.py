@@ -3,9 +3,10 @@
 import math
 from typing import Any
 
+from shoal.analysis.numeric_summary import QUANTILES
 from shoal.analysis.regression import Fit
 from shoal.analysis.request import BINOMIAL, COX, GAUSSIAN, POISSON
-from shoal.analysis.summary import QUANTILES, Summary
+from shoal.analysis.summary import Summary
 from shoal.analysis.survival import Curve, Survival
 from shoal.tables.optional import library
 
@@ -46,7 +47,9 @@ def of_summary(summary: Summary) -> dict[str, list[Row]]:
 def of_fit(fit: Fit) -> dict[str, list[Row]]:
     """Return the tables `coefficients`, `effects`, `statistics`, `validation` and `calibration`."""
     special, family = _special(), fit.model.family
-    degrees = fit.statistics["residual_degrees"] if family == GAUSSIAN else None
+    degrees = (
+        fit.statistics["residual_degrees"] if family == GAUSSIAN and not fit.is_robust else None
+    )
     reach = float(special.stdtrit(degrees, 0.975)) if degrees else _Z
 
     def interval(estimate: float, error: float) -> Row:

@@ -1,26 +1,31 @@
 """Measure a model on the rows that the sites have held out."""
 
 import math
-from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any
 
 import numpy as np
 
-from shoal.analysis.column import Table
+from shoal.analysis.cells import Axis, cells_in, people_in, size_of
 from shoal.analysis.concordance import concordant_pairs
 from shoal.analysis.event_times import follow_up
-from shoal.analysis.fixed_point import MOMENTS_LENGTH, VALUE_MAX, Moments, encode_moments
+from shoal.analysis.fixed_point import MOMENTS_LENGTH, Moments, encode_moments
 from shoal.analysis.glm import deviances, mean_of
 from shoal.analysis.json_form import JsonForm
 from shoal.analysis.model import Model
-from shoal.analysis.query import Floats, Integers, Steps, ask, integers
+from shoal.analysis.overlap import SUMS, Wanted, near, open_sums
+from shoal.analysis.quantiles import Distribution, Grid, Ranks, search
+from shoal.analysis.query import Steps, ask, both, integers, three
 from shoal.analysis.request import BINOMIAL, COX, GAUSSIAN
-from shoal.analysis.site_data import SiteData
+from shoal.analysis.rough import Source, measure_roughly
+from shoal.analysis.site_data import HELD_OUT, SCORE, SiteData
 from shoal.analysis.study import Study
+from shoal.analysis.suppression import join_neighbours
+from shoal.analysis.threshold import anywhere, few
+from shoal.analysis.variables import VALUE_MAX
+from shoal.tables.table import Floats, Integers, Mask
 
-# The linear predictor is counted in this many bins, within four deviations of its mean.
-_BINS = 512
+# The predictions are divided into about this many bins, by which the sites rank their rows.
+_BINS = 100
 _CALIBRATION_GROUPS = 10
 
 
@@ -44,129 +49,138 @@ class Validation(JsonForm):
 
 def validate(study: Study, model: Model) -> Steps[Validation | None]:
     """Return the metrics, or None with a warning if there are too few rows."""
-    least, given = study.limits.min_cell_count, {"model": model.to_json()}
-    rows, events = (yield from ask(scorable_rows, 2, **given)).tolist()
-    smallest = {BINOMIAL: min(events, rows - events), COX: events}.get(model.family, rows)
-    if smallest < max(2, least):
-        study.warnings.append("there are too few held-out rows or events for validation metrics")
+    outcome = model.design.outcome
+    classes = (outcome.levels,) if outcome.levels else ()
+    wanted, size = Wanted(SUMS, tuple(outcome.value.columns), rows=HELD_OUT), size_of(classes)
+    _, (are_few, are_filled), are_near = yield from three(
+        ask(score_rows, 1, model=model),
+        both(
+            few(study, people_in, size, axes=classes, rows=HELD_OUT),
+            anywhere(study, people_in, size, axes=classes, rows=HELD_OUT),
+        ),
+        near(study, wanted),
+    )
+    if (are_few | ~are_filled)[int(model.family == COX) :].any() or are_near.any():
+        study.warn(
+            "there are no validation metrics, because too few rows or events are held out, or too "
+            "few differ from those of an earlier job"
+        )
         return None
     if model.family == COX:
-        pairs = Moments.decode((yield from ask(pair_counts, 2 * MOMENTS_LENGTH, **given)))
-        concordant, comparable = (each.total for each in pairs)
+        sums = yield from ask(pair_counts, 3 * MOMENTS_LENGTH, model=model)
+        rows, concordant, comparable = (each.total for each in Moments.decode(sums))
         return Validation(
-            rows, {"concordance": float(concordant / comparable)} if comparable else {}
+            int(rows), {"concordance": float(concordant / comparable)} if comparable else {}
         )
-    sums = yield from ask(error_moments, 4 * MOMENTS_LENGTH, **given)
-    linear, outcome, errors, deviance = Moments.decode(sums)
-    cuts = linear.mean + linear.deviation() * (np.arange(1, _BINS) * (8 / _BINS) - 4)
-    classes = 2 if model.family == BINOMIAL else 1
-    sums = yield from ask(prediction_counts, classes * _BINS, cuts=cuts.tolist(), **given)
-    counts = sums.reshape(classes, _BINS).tolist()
-    squared_error = float(errors.squares / rows)
+    sums, (ranks, grid) = yield from both(
+        open_sums(ask(error_moments, 3 * MOMENTS_LENGTH, model=model), wanted), _rank_scores(study)
+    )
+    observed, errors, deviance = Moments.decode(sums)
+    squared_error = float(errors.squares / observed.count)
     if model.family == BINOMIAL:
-        metrics = {"auroc": _auroc(*counts), "brier": squared_error, "log_loss": deviance.mean / 2}
+        cuts, below = grid.cuts(ranks.breaks), np.array([*map(ranks.below, ranks.breaks)])
+        sums = yield from ask(rank_moments, 2 * MOMENTS_LENGTH, model=model, cuts=cuts, below=below)
+        negative, positive = (each.mean / observed.count for each in Moments.decode(sums))
+        metrics = {
+            "auroc": 0.5 + positive - negative,
+            "brier": squared_error,
+            "log_loss": deviance.mean / 2,
+        }
     else:
         metrics = {"rmse": math.sqrt(squared_error), "mae": errors.mean}
         if model.family != GAUSSIAN:
             metrics["mean_deviance"] = deviance.mean
-        elif deviation := outcome.deviation():
+        elif deviation := observed.deviation():
             metrics["r_squared"] = 1 - squared_error / (deviation * deviation)
-    edges = [float(cuts[each]) for each in _group_ends(counts, least)]
-    length = 2 * MOMENTS_LENGTH * (len(edges) + 1)
-    groups = Moments.decode((yield from ask(calibration_moments, length, cuts=edges, **given)))
-    calibration = (
-        CalibrationGroup(predicted.count, predicted.mean, observed.mean)
-        for predicted, observed in zip(groups[::2], groups[1::2], strict=True)
+    return Validation(observed.count, metrics, (yield from _calibrate(study, model, ranks, grid)))
+
+
+def _rank_scores(study: Study) -> Steps[tuple[Ranks, Grid]]:
+    grid = Grid.around((yield from measure_roughly(source := Source(SCORE, rows=HELD_OUT))), None)
+    found = Distribution(source, grid, ())
+    yield from search(
+        study, [found], lambda each: lambda it: it.count * _BINS > Ranks(each.bins).count
     )
-    return Validation(rows, metrics, tuple(calibration))
+    return Ranks(found.bins), grid
 
 
-def _auroc(negatives: Sequence[int], positives: Sequence[int]) -> float:
-    doubled = lower = 0
-    for negative, positive in zip(negatives, positives, strict=True):
-        doubled += positive * (2 * lower + negative)
-        lower += negative
-    return doubled / (2 * lower * sum(positives))
+def _calibrate(
+    study: Study, model: Model, ranks: Ranks, grid: Grid
+) -> Steps[tuple[CalibrationGroup, ...]]:
+    """Return groups of whole bins, in which no class has few people."""
+    passed, starts, share = 0, [], ranks.count / _CALIBRATION_GROUPS
+    for each in ranks.bins:
+        if passed >= share * (len(starts) + 1) and ranks.count - passed >= share / 2:
+            starts += [each.lower] * (int(passed / share) - len(starts))
+        passed += each.count
+    cuts = grid.cuts(sorted({*starts}))
+    classes = (model.design.outcome.levels,) if model.design.outcome.levels else ()
+
+    def axis(cells: list[int]) -> Axis:
+        return Axis(SCORE, cuts=tuple(cuts[np.diff(cells) > 0].tolist()))
+
+    def are_small(cells: list[int]) -> Steps[Mask]:
+        axes = (axis(cells), *classes)
+        found = yield from few(study, people_in, size_of(axes), axes=axes, rows=HELD_OUT)
+        return found.reshape(cells[-1] + 1, -1).any(axis=1)
+
+    groups = axis((yield from join_neighbours(len(cuts) + 1, are_small)) or [0] * (len(cuts) + 1))
+    sums = yield from ask(
+        calibration_moments, 2 * MOMENTS_LENGTH * groups.size, model=model, groups=groups
+    )
+    found = Moments.decode(sums)
+    return tuple(
+        CalibrationGroup(predicted.count, predicted.mean, observed.mean)
+        for predicted, observed in zip(found[::2], found[1::2], strict=True)
+    )
 
 
-def _group_ends(counts: list[list[int]], least: int) -> list[int]:
-    """Return the last bin of all groups but the last. No group has a small count in any class."""
-    below = np.cumsum(counts, axis=1).T
-    share, start, ends = below[-1].sum() / _CALIBRATION_GROUPS, np.zeros_like(below[0]), []
-    for index, reached in enumerate(below):
-        own, rest = reached - start, below[-1] - reached
-        is_small = any(0 < count < least for count in (*own, *rest))
-        if own.sum() >= share and rest.sum() >= share / 2 and not is_small:
-            start = reached
-            ends.append(index)
-    return ends
+def score_rows(data: SiteData, model: Model) -> Integers:
+    """Keep the held-out rows that the model can score, and add their linear predictor."""
+    rows, outcome = data.rows[HELD_OUT], model.design.outcome
+    linear = model.linear_predictor(rows, data.place if data.study.request.site_term else None)
+    keep = ~np.isnan(linear + outcome.read(rows))
+    data.rows = {**data.rows, HELD_OUT: rows.take(keep)}
+    data.rows[HELD_OUT].add(SCORE, np.clip(linear[keep], -VALUE_MAX, VALUE_MAX))
+    return integers(0)
 
 
-@dataclass(frozen=True)
-class Scored:
-    """The rows for which a model has a prediction, with their outcomes."""
-
-    model: Model
-    table: Table
-    linear: Floats
-    outcome: Floats
-
-    @classmethod
-    def of(cls, data: SiteData, model: Any) -> "Scored":
-        """Score a site's held-out rows with a model in JSON."""
-        parsed = Model.from_json(model)
-        place = data.place if data.request.site_term else None
-        linear = parsed.linear_predictor(data.held_out, place)
-        outcome = parsed.design.outcome.read(data.held_out)
-        keep = ~np.isnan(linear + outcome)
-        return cls(parsed, data.held_out.take(keep), linear[keep], outcome[keep])
-
-    @property
-    def predicted(self) -> Floats:
-        """The predictions, on the scale of the outcome."""
-        return mean_of(self.model.family, self.linear)
+def scored(data: SiteData, model: Model) -> tuple[Floats, Floats]:
+    """Return the linear predictor and the outcome of the rows of `score_rows`."""
+    return data.rows[HELD_OUT].numbers(SCORE), model.design.outcome.read(data.rows[HELD_OUT])
 
 
-def scorable_rows(data: SiteData, model: object) -> Integers:
-    """Answer with the numbers of held-out rows and of their events."""
-    scored = Scored.of(data, model)
-    events = scored.outcome.sum() if scored.model.design.outcome.levels else 0
-    return integers(len(scored.outcome), events)
+def pair_counts(data: SiteData, model: Model) -> Integers:
+    """Answer with the numbers of rows, and of concordant and comparable pairs within this site."""
+    times, is_event = follow_up(data.rows[HELD_OUT], model.design.outcome)
+    pairs = concordant_pairs(times, is_event, scored(data, model)[0])
+    return _moments(*(np.array([each], np.float64) for each in (len(times), *pairs)))
 
 
-def pair_counts(data: SiteData, model: object) -> Integers:
-    """Answer with the numbers of concordant and comparable pairs within this site."""
-    scored = Scored.of(data, model)
-    times, is_event = follow_up(scored.table, data.request, scored.model.design.outcome)
-    pairs = concordant_pairs(times, is_event, scored.linear)
-    return _moments(*(np.array([each], np.float64) for each in pairs))
+def error_moments(data: SiteData, model: Model) -> Integers:
+    """Answer with the moments of the outcome, the absolute error and the deviance."""
+    linear, outcome = scored(data, model)
+    errors = abs(outcome - mean_of(model.family, linear))
+    return _moments(outcome, errors, deviances(model.family, outcome, linear))
 
 
-def error_moments(data: SiteData, model: object) -> Integers:
-    """Answer with the moments of the linear predictor, outcome, absolute error and deviance."""
-    scored = Scored.of(data, model)
-    deviance = deviances(scored.model.family, scored.outcome, scored.linear)
-    return _moments(scored.linear, scored.outcome, abs(scored.outcome - scored.predicted), deviance)
+def rank_moments(data: SiteData, model: Model, cuts: Floats, below: Floats) -> Integers:
+    """Answer with the moments of each class's ranks, whose difference gives the AUROC."""
+    linear, outcome = scored(data, model)
+    places = np.clip(np.searchsorted(cuts, linear, "right"), 1, len(cuts) - 1)
+    shares = np.clip((linear - cuts[places - 1]) / np.diff(cuts)[places - 1], 0, 1)
+    # Tied predictions share the middle of their ranks.
+    shares[np.diff(cuts)[places - 1] < 1.5 * np.diff(cuts).min()] = 0.5
+    ranks = below[places - 1] + shares * np.diff(below)[places - 1]
+    return _moments(*(ranks[outcome == each] for each in (0, 1)))
 
 
-def prediction_counts(data: SiteData, model: object, cuts: list[float]) -> Integers:
-    """Answer with a histogram of the linear predictor, for a binary outcome by class."""
-    scored = Scored.of(data, model)
-    bins = np.searchsorted(cuts, scored.linear)
-    if scored.model.family != BINOMIAL:
-        return integers(np.bincount(bins, minlength=_BINS))
-    return integers(*(np.bincount(bins[scored.outcome == n], minlength=_BINS) for n in (0, 1)))
-
-
-def calibration_moments(data: SiteData, model: object, cuts: list[float]) -> Integers:
+def calibration_moments(data: SiteData, model: Model, groups: Axis) -> Integers:
     """Answer with the moments of the predictions and the outcomes in each group."""
-    scored = Scored.of(data, model)
-    groups, both = np.searchsorted(cuts, scored.linear), (scored.predicted, scored.outcome)
-    return _moments(*(each[groups == group] for group in range(len(cuts) + 1) for each in both))
+    (linear, outcome), cells = scored(data, model), cells_in(data.rows[HELD_OUT], (groups,))
+    pair = mean_of(model.family, linear), outcome
+    return _moments(*(each[cells == cell] for cell in range(groups.size) for each in pair))
 
 
 def _moments(*values: Floats) -> Integers:
     return encode_moments(Moments.of(np.clip(each, -VALUE_MAX, VALUE_MAX)) for each in values)
-
-
-QUESTIONS = (scorable_rows, pair_counts, error_moments, prediction_counts, calibration_moments)

@@ -1,91 +1,183 @@
-"""Compute the variables of a formula from the columns of a table."""
+"""Compute expressions from the columns of a table."""
 
-import math
 import operator
-from collections.abc import Iterable
+from collections.abc import Callable, Sequence
+from datetime import date
+from itertools import pairwise
+from typing import Any
 
 import numpy as np
 
-from shoal.analysis.cells import literal_key, literal_value, read_cell
-from shoal.analysis.column import Column, Mask, Table
-from shoal.analysis.errors import SiteError
-from shoal.analysis.fixed_point import VALUE_MAX
-from shoal.analysis.formula import CATEGORICAL, EQUALITIES, POWER, Variable
-from shoal.analysis.query import Floats
-from shoal.analysis.request import POISSON, Request
+from shoal.analysis.expression import (
+    AMONG,
+    COLUMN,
+    COMPARISONS,
+    COMPLETE,
+    CUT,
+    EQUALITIES,
+    MERGE,
+    NAMED,
+    NUMBER,
+    POWER,
+    TEXT,
+    Expression,
+)
+from shoal.tables.dictionary import Kind
+from shoal.tables.errors import TableError
+from shoal.tables.spelling import number_spelling, truth
+from shoal.tables.table import Column, Floats, Integers, Mask, Table
 
-_INEQUALITIES = {"<": operator.lt, "<=": operator.le, ">": operator.gt, ">=": operator.ge}
-
-
-def derive(table: Table, variables: Iterable[Variable]) -> Table:
-    """Return a table with a column for each variable, by its name; raises SiteError."""
-    return Table({each.name: _column(table, each) for each in variables}, table.lines)
-
-
-def complete_rows(table: Table, request: Request) -> Table:
-    """Return the formula's variables for the rows that have all of them; raises SiteError."""
-    formula = request.parsed
-    is_complete = np.all([each.is_present for each in table.columns.values()], axis=0)
-    table = derive(table.take(is_complete), formula.variables)
-    counts = formula.response if request.family == POISSON else None
-    for variable in filter(None, (formula.time, counts)):
-        values = numbers_of(table, variable.name)
-        refuse_rows(table, variable.name, values < 0, "a negative number")
-    if formula.time and (step := request.time_step):
-        # Without the rounding, 0.07 / 0.01 would be above 7.
-        steps = np.ceil(np.round(table.columns[formula.time.name].values / step, 9))
-        table = Table(
-            {**table.columns, formula.time.name: Column.of_numbers(steps * step)}, table.lines
-        )
-    return table
+VALUE_MAX = 1e50
+# The categories of a column of yes and no, however a site writes them.
+BINARY = ("0", "1")
+_OPERATIONS: dict[str, Callable[..., Any]] = {
+    **{"+": operator.add, "-": operator.sub, "*": operator.mul, "/": operator.truediv},
+    **{"<": operator.lt, "<=": operator.le, ">": operator.gt, ">=": operator.ge},
+    **{"==": operator.eq, "!=": operator.ne, POWER: operator.pow, "log": np.log, "sqrt": np.sqrt},
+}
 
 
-def numbers_of(table: Table, name: str) -> Floats:
-    """Return a column's values; raises SiteError if it has text, unless all is yes or no."""
-    column = table.columns[name]
-    is_wrong = column.is_text & np.isnan(column.values)
-    if not is_wrong.any() and not np.isin(column.values[column.is_present], (0, 1)).all():
-        is_wrong = column.is_text
-    refuse_rows(table, name, is_wrong, "text where a number is expected")
+def evaluate(value: Expression, table: Table, *, strict: bool = True) -> Column:
+    """Return an expression's column; raises TableError. Unless `strict`, log(0) is just missing."""
+    kind, operands = value.operator, value.operands
+    if kind == COLUMN:
+        return table.columns[value.text]
+    if kind == NAMED:
+        return evaluate(operands[0], table, strict=strict)
+    if kind == NUMBER:
+        return Column(Kind.NUMBER, np.full(len(table), float(value.text)))
+    if kind == COMPLETE:
+        present = [~np.isnan(evaluate(each, table, strict=strict).values) for each in operands]
+        return Column(Kind.YES_NO, np.all(present, axis=0).astype(np.float64))
+    first = evaluate(operands[0], table, strict=strict)
+    if kind == MERGE:
+        source = as_categories(first)
+        return renamed(source, [merged_name(value, each) for each in source.categories])
+    if kind == CUT:
+        values = numbers_of(first, operands[0].name)
+        places = np.searchsorted([float(each.text) for each in operands[1:]], values, "right")
+        return Column(Kind.CATEGORY, places + (values - values), cut_names(value))
+    if kind == AMONG or (kind in COMPARISONS and operands[1].operator in (TEXT, NUMBER)):
+        test = "==" if kind == AMONG else kind
+        found = [_compared(first, operands[0].name, test, each) for each in operands[1:]]
+        return Column(Kind.YES_NO, np.any(found, axis=0) + (first.values - first.values))
+    columns = [first, *(evaluate(each, table, strict=strict) for each in operands[1:])]
+    numbers = [numbers_of(each, it.name) for each, it in zip(columns, operands, strict=True)]
+    is_missing = np.isnan(sum(numbers))
+    with np.errstate(all="ignore"):
+        result = np.where(is_missing, np.nan, _OPERATIONS[kind](*numbers))
+    is_undefined = ~is_missing & ~(np.abs(result) <= VALUE_MAX)
+    if strict:
+        refuse_rows(table, is_undefined, f'"{value.name}" is undefined or too large for some rows')
+    result[is_undefined] = np.nan
+    return Column(Kind.YES_NO if kind in COMPARISONS else _kind_of(value, columns), result)
+
+
+def _kind_of(value: Expression, columns: Sequence[Column]) -> Kind:
+    dates = [each.kind is Kind.DATE for each in columns]
+    if not any(dates) or (value.operator == "-" and all(dates)):
+        return Kind.NUMBER
+    if (value.operator == "+" and not all(dates)) or (value.operator == "-" and dates[0]):
+        return Kind.DATE
+    raise TableError(f'"{value.name}" computes with a date; subtract another date to get days')
+
+
+def _compared(column: Column, name: str, test: str, literal: Expression) -> Mask:
+    text, compare = literal.text, _OPERATIONS[test]
+    if column.kind is Kind.CATEGORY and (literal.operator == TEXT or not has_numbers(column)):
+        names = [*column.categories]
+        if test not in EQUALITIES and text not in names:
+            raise TableError(f'"{name} {test} {text}" needs categories in a dictionary\'s order')
+        return np.asarray(compare(column.values, names.index(text) if text in names else -1))
+    number = literal_number(literal, column.kind)
+    if np.isnan(number):
+        example = 'a date such as "2020-01-31"' if column.kind is Kind.DATE else "a number"
+        raise TableError(f'"{name}" cannot be compared with "{text}", but with {example}')
+    return np.asarray(compare(numbers_of(column, name), number))
+
+
+def literal_number(literal: Expression, kind: Kind) -> float:
+    """Return the value that a literal has in a column of numbers, dates or yes and no, or NaN."""
+    try:
+        if kind is Kind.DATE:
+            return (date.fromisoformat(literal.text) - date(1970, 1, 1)).days
+        return float(literal.text)
+    except ValueError:
+        return np.nan if kind is Kind.DATE else truth(literal.text)
+
+
+def merged_name(merge: Expression, category: str) -> str:
+    """Return the group of a category. One that no group lists keeps its name."""
+    for group in merge.operands[1:]:
+        if not group.operands or category in (each.text for each in group.operands):
+            return group.text
+    return category
+
+
+def cut_names(cut: Expression) -> list[str]:
+    """Return the names of the intervals, in their order."""
+    ends = [each.text for each in cut.operands[1:]]
+    return [f"<{ends[0]}", *(f"{a} to <{b}" for a, b in pairwise(ends)), f">={ends[-1]}"]
+
+
+def renamed(column: Column, names: Sequence[str]) -> Column:
+    """Give each category a new name. Those with the same name become one."""
+    places = {name: place for place, name in enumerate(dict.fromkeys(names))}
+    return Column(Kind.CATEGORY, lookup(column, [places[each] for each in names]), [*places])
+
+
+def lookup(column: Column, values: Sequence[float] | Floats) -> Floats:
+    """Replace each category by its value."""
+    return np.append(np.asarray(values, np.float64), np.nan)[codes_of(column)]
+
+
+def codes_of(column: Column) -> Integers:
+    """Return the index of each cell's category, or -1."""
+    return np.fmax(column.values, -1).astype(np.int64)
+
+
+def as_categories(column: Column) -> Column:
+    """Return a column whose distinct numbers are categories."""
+    if column.kind in (Kind.CATEGORY, Kind.IDENTIFIER):
+        return column
+    if is_binary(column):
+        return Column(Kind.CATEGORY, column.values, BINARY)
+    distinct = np.unique(column.values[~np.isnan(column.values)])
+    places = np.searchsorted(distinct, column.values) + (column.values - column.values)
+    return Column(Kind.CATEGORY, places, [*map(number_spelling, distinct.tolist())])
+
+
+def is_binary(column: Column) -> bool:
+    """Whether all cells are 0, 1, yes, no or missing."""
+    if column.kind is Kind.CATEGORY:
+        return {*column.categories} <= {*BINARY}
+    values = column.values
+    return column.kind is Kind.YES_NO or not (values * (values - 1)).any(where=values == values)
+
+
+def has_numbers(column: Column) -> bool:
+    """Whether its cells are numbers, even if they were read as categories."""
+    return not any(np.isnan(number_in(each)) for each in column.categories)
+
+
+def number_in(text: str) -> float:
+    """Return the number that a category's name is, or NaN."""
+    try:
+        return number if abs(number := float(text)) <= VALUE_MAX else np.nan
+    except ValueError:
+        return np.nan
+
+
+def numbers_of(column: Column, name: str) -> Floats:
+    """Return a column's values, with 1 for yes and 0 for no; raises TableError if it has text."""
+    if not has_numbers(column):
+        raise TableError(f'the column "{name}" has text where a number is expected')
+    if column.kind is Kind.CATEGORY:
+        return lookup(column, [*map(number_in, column.categories)])
     return column.values
 
 
-def refuse_rows(table: Table, name: str, rows: Mask, fault: str) -> None:
-    """Raise SiteError if any of the rows is marked. Only its local message quotes the cell."""
+def refuse_rows(table: Table, rows: Mask, fault: str) -> None:
+    """Raise TableError if any of the rows is marked. Only its local message has the line."""
     if rows.any():
-        column, row = table.columns[name], rows.argmax()
-        cell = (
-            column.texts[column.codes[row]] if column.is_text[row] else f"{column.numbers[row]:g}"
-        )
-        shared = f'the column "{name}" has {fault}'
-        raise SiteError(shared, f'{shared}, such as "{cell:.60}" on line {table.lines[row]}')
-
-
-def _column(table: Table, variable: Variable) -> Column:
-    name, function, argument = variable.column, variable.function, variable.argument
-    column = table.columns[name]
-    if function in ("", CATEGORICAL):
-        return column
-    if function in EQUALITIES:
-        values = _equals(table, name, argument) == (function == "==")
-    elif function in _INEQUALITIES:
-        values = _INEQUALITIES[function](numbers_of(table, name), float(argument))
-    elif function == POWER:
-        values = numbers_of(table, name) ** int(argument)
-        refuse_rows(table, name, np.abs(values) > VALUE_MAX, "a number that is too large")
-    else:
-        numbers = numbers_of(table, name)
-        is_outside = numbers <= 0 if function == "log" else numbers < 0
-        refuse_rows(table, name, is_outside, f"a number for which {function} is undefined")
-        values = np.log(numbers) if function == "log" else np.sqrt(numbers)
-    return Column.of_numbers(np.where(column.is_present, values, np.nan))
-
-
-def _equals(table: Table, name: str, literal: str) -> Mask:
-    column, number = table.columns[name], read_cell(literal)[0]
-    meaning = literal_value(literal)
-    if meaning in (0, 1) and np.isin(column.values[column.is_present], (0, 1)).all():
-        return np.asarray(column.values == meaning)
-    if math.isnan(number):
-        return np.asarray(column.places([literal_key(literal)]) == 0)
-    return np.asarray(numbers_of(table, name) == number)
+        raise TableError(fault, f"{fault}, as on line {table.lines[rows.argmax()]}")

@@ -38,7 +38,21 @@ Secure = Annotated[
 ]
 TimeStep = Annotated[
     float,
-    typer.Option(min=0, help="Round survival times up to multiples of this, to disclose less."),
+    typer.Option(min=0, help="Round survival times up to multiples of this."),
+]
+Dictionary = Annotated[
+    Path | None,
+    typer.Option(metavar="FILE", help="The data dictionary that the sites have agreed on."),
+]
+Where = Annotated[
+    list[str] | None,
+    typer.Option(metavar="CONDITION", help='Select the cohort, as in "age >= 18". Repeatable.'),
+]
+Derive = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="NAME=VALUE", help='Define a variable, as in "bmi = kg / m^2". Repeatable.'
+    ),
 ]
 
 
@@ -85,6 +99,9 @@ def stats(
             help="The columns to describe; C(NAME) counts numbers as categories. Default: all.",
         ),
     ] = "",
+    dictionary: Dictionary = None,
+    where: Where = None,
+    derive: Derive = None,
     report: Report = None,
     job: Name = None,
     sites: Sites = "",
@@ -105,6 +122,9 @@ def stats(
         dataset=dataset,
         by=by,
         columns=split_names(columns),
+        dictionary=dictionary,
+        where=where,
+        derive=derive,
         job=job,
         sites=sites,
         min_sites=min_sites,
@@ -133,8 +153,8 @@ def fit(
         bool,
         typer.Option(
             "--common-baseline",
-            help="Give a Cox model one baseline hazard instead of one for each site. Its sums "
-            "can reveal single rows.",
+            help="Give a Cox model one baseline hazard, in steps of enough events, instead of one "
+            "for each site.",
         ),
     ] = False,
     additive: Annotated[
@@ -149,7 +169,28 @@ def fit(
             "0.2 with --additive, and otherwise 0.",
         ),
     ] = None,
+    weights: Annotated[
+        str, typer.Option(metavar="COLUMN", help="Weight the rows, with robust standard errors.")
+    ] = "",
+    propensity: Annotated[
+        str,
+        typer.Option(
+            metavar="FORMULA",
+            help='Fit a model such as "treated ~ age + sex", and weight each row by the inverse '
+            "probability of its treatment.",
+        ),
+    ] = "",
+    robust: Annotated[
+        bool, typer.Option("--robust", help="Use robust standard errors, clustered by person.")
+    ] = False,
+    horizon: Annotated[
+        list[float] | None,
+        typer.Option(metavar="TIME", help="Let a Cox model predict the risk by then. Repeatable."),
+    ] = None,
     time_step: TimeStep = 0.0,
+    dictionary: Dictionary = None,
+    where: Where = None,
+    derive: Derive = None,
     report: Report = None,
     job: Name = None,
     sites: Sites = "",
@@ -175,7 +216,14 @@ def fit(
         common_baseline=common_baseline,
         additive=additive,
         validation=validation,
+        weights=weights,
+        propensity=propensity,
+        robust=robust,
+        horizons=horizon,
         time_step=time_step,
+        dictionary=dictionary,
+        where=where,
+        derive=derive,
         job=job,
         sites=sites,
         min_sites=min_sites,
@@ -191,6 +239,9 @@ def survival(
     ],
     dataset: DatasetOption,
     time_step: TimeStep = 0.0,
+    dictionary: Dictionary = None,
+    where: Where = None,
+    derive: Derive = None,
     report: Report = None,
     job: Name = None,
     sites: Sites = "",
@@ -211,6 +262,9 @@ def survival(
         dataset=dataset,
         formula=formula,
         time_step=time_step,
+        dictionary=dictionary,
+        where=where,
+        derive=derive,
         job=job,
         sites=sites,
         min_sites=min_sites,

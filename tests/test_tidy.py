@@ -26,7 +26,7 @@ ALLOWED = {
     "recipe": {"gossip"},
     "tables": set(),
     "training": {"compression", "gossip", "recipe", "tables"},
-    "analysis": {"tables", "training"},
+    "analysis": {"tables"},
     "node": CORE,
     "simulator": {*CORE, "node"},
     # These two use each other, because llama.cpp serves what is exported.

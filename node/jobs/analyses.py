@@ -19,6 +19,8 @@ from shoal.node.jobs.site import Site
 from shoal.node.storage.results import require_signed
 from shoal.node.verify.agreement import CERTIFICATE, verify_result
 from shoal.node.verify.formats import Refused
+from shoal.tables.dictionary import read_dictionary
+from shoal.tables.errors import InputError
 
 if TYPE_CHECKING:
     from shoal.analysis.result import Result
@@ -57,10 +59,18 @@ def request_with(kind: str, **options: Any) -> Request:
     if options.get("validation") is None:
         options["validation"] = VALIDATION if options.get("additive") else 0.0
     numbers = {it: float(options.get(it, 0)) for it in ("ridge", "validation", "time_step")}
+    lists = {it: _listed(options.get(it)) for it in ("columns", "derive", "where")}
+    lists["horizons"] = tuple(map(float, _listed(options.get("horizons"))))
+    dictionary = options.get("dictionary") or {}
     try:
-        return Request(kind, **options | numbers | {"columns": tuple(options.get("columns", ()))})
-    except AnalysisError as error:
+        plain = dictionary if isinstance(dictionary, Mapping) else read_dictionary(dictionary)
+        return Request(kind, **options | numbers | lists | {"dictionary": dict(plain)})
+    except InputError as error:
         raise UserError(str(error)) from None
+
+
+def _listed(value: Any) -> tuple[Any, ...]:
+    return (value,) if value and isinstance(value, str | int | float) else tuple(value or ())
 
 
 def new_name(site: Site, kind: str) -> str:

@@ -16,17 +16,25 @@ from itertools import count
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from shoal.analysis.errors import AnalysisError, SiteError
-from shoal.analysis.in_process import drive
+from shoal.analysis.chance import Key
+from shoal.analysis.errors import AnalysisError
+from shoal.analysis.memory import Memory, Release
 from shoal.analysis.protocol import analyse
-from shoal.analysis.query import Integers, Query
+from shoal.analysis.query import Query, drive
 from shoal.analysis.request import Limits, Request
 from shoal.analysis.result_file import RESULT_FILE
-from shoal.analysis.site import Site
+from shoal.analysis.site import answer_query, usable_rows
+from shoal.analysis.site_data import SiteData
+from shoal.analysis.study import Study
+from shoal.gossip.masking.ciphers import KEY_BYTES, derived_key, public_key
 from shoal.node.common.atomic_files import write_durably
 from shoal.node.common.errors import PeerError
 from shoal.node.identity.identity import Identity
-from shoal.node.jobs.summands import SUMS_MAX, Sum, file_name
+from shoal.node.jobs.releases import shelf_of
+from shoal.node.jobs.summands import SEED_FILE, SUMS_MAX, Sum, file_name, pair_keys
+from shoal.tables.errors import TableError
+from shoal.tables.read import fingerprint
+from shoal.tables.table import Integers
 from shoal.training.process import take_stdout
 
 CHANGED = "its table has changed since the analysis began; propose the analysis again"
@@ -40,58 +48,87 @@ class Plan(NamedTuple):
     request: Mapping[str, Any]
     limits: Sequence[Mapping[str, Any]]
     is_secure: bool
+    # The party of each site, by its id.
+    parties: Mapping[str, str]
+
+    def study(self) -> Study:
+        """Return the analysis, under the disclosure control that satisfies every site."""
+        parties = [self.parties[each] for each in self.sites]
+        return Study(
+            Request.from_json(dict(self.request)),
+            [*self.sites.values()],
+            Limits.strictest(Limits.from_json(dict(each)) for each in self.limits),
+            [*map(parties.index, parties)],
+            self.is_secure,
+        )
 
     @property
-    def strictest(self) -> Limits:
-        """The disclosure control that satisfies every site."""
-        return Limits.strictest(Limits.from_json(dict(each)) for each in self.limits)
-
-
-def canonical(content: object) -> bytes:
-    """Encode JSON in the same way on every site."""
-    return json.dumps(content, sort_keys=True, indent=1).encode() + b"\n"
+    def first(self) -> Sum:
+        """The sum that exchanges the keys."""
+        return Sum(bytes.fromhex(self.start), [*map(bytes.fromhex, self.sites)])
 
 
 def compute(plan: Plan, place: Path, prepare: Callable[[Sum, Query], None]) -> bytes:
     """Return the result from the summands in a job's directory, each awaited with `prepare`."""
-    request, ids = Request.from_json(dict(plan.request)), [*map(bytes.fromhex, plan.sites)]
-    numbers = count()
+    numbers = count(1)
+
+    def parts(number: int) -> list[bytes]:
+        return [(place / file_name(number, it)).read_bytes() for it in range(len(plan.sites))]
 
     def total(query: Query) -> Integers:
         if (number := next(numbers)) >= SUMS_MAX:
             raise AnalysisError(f"the analysis needs more than {SUMS_MAX} sums")
-        this = Sum(bytes.fromhex(plan.start), ids, number, canonical(query.to_json()))
-        prepare(this, query)
-        summands = [(place / file_name(number, it)).read_bytes() for it in range(len(ids))]
-        return this.total(summands, query.length)
+        prepare(this := first._replace(number=number, query=query.digest()), query)
+        return this.total(parts(number), query.length)
 
     try:
-        result = drive(analyse(request, [*plan.sites.values()], plan.strictest), total)
+        first = plan.first.with_keys(parts(0))
+        result = drive(analyse(plan.study()), total)
     except PeerError as error:
         raise AnalysisError(str(error).replace(error.reason, plan.sites[error.reason])) from None
-    return canonical(result.to_json())
+    return json.dumps(result.to_json(), sort_keys=True, indent=1).encode() + b"\n"
 
 
 def _take_part(order: Mapping[str, Any], tell: Callable[[object], None]) -> str:
-    plan, place = Plan(**order["plan"]), Path(order["place"])
-    identity = Identity.load(Path(order["key"]))
-    own = [*plan.sites].index(identity.node_id.hex())
-    request = Request.from_json(dict(plan.request))
-    table = Site(order["source"], request, plan.strictest, own, len(plan.sites))
-    table.check()
+    plan, place, source = Plan(**order["plan"]), Path(order["place"]), order["source"]
+    identity, study = Identity.load(Path(order["node"], "identity.key")), plan.study()
+    own, before = [*plan.sites].index(identity.node_id.hex()), fingerprint(source)
+    rows, passed = usable_rows(source, study.request, study.limits, own)
+    if fingerprint(source) != before:
+        raise TableError(CHANGED)
+    release = Release(
+        **order["release"],
+        analysis=study.request.describe(),
+        sites=dict(plan.sites),
+        is_secure=plan.is_secure,
+        fingerprint=before,
+    )
+    memory = Memory(shelf_of(Path(order["node"])), release, plan.parties)
     (place / "sums").mkdir(exist_ok=True)
+    if not (place / SEED_FILE).exists():
+        write_durably(place / SEED_FILE, os.urandom(KEY_BYTES), private=True)
+    # Whatever could change an answer also changes the key, so no mask ever hides two answers.
+    state = json.dumps([before, [each.job for each in memory.earlier]]).encode()
+    private = derived_key((place / SEED_FILE).read_bytes(), hashlib.sha256(state).digest())
 
-    def exchange(this: Sum, query: Query) -> None:
-        summand = this.summand(identity, table.answer(query), is_masked=plan.is_secure)
-        path = place / file_name(this.number, own)
-        if not path.exists():
-            write_durably(path, summand)
-        elif path.read_bytes() != summand:
-            # A second summand under the same mask would reveal the difference.
-            raise SiteError(CHANGED, CHANGED)
-        tell({"sum": this.number})
+    def send(number: int, part: bytes) -> None:
+        if not (path := place / file_name(number, own)).exists():
+            write_durably(path, part)
+        elif path.read_bytes() != part:
+            raise TableError(CHANGED)
+        tell({"sum": number})
         if not sys.stdin.readline():
             sys.exit(1)
+
+    send(0, plan.first.signed(identity, public_key(private)))
+    lasting = Key(derived_key(identity.shared_with(identity.node_id), b"SHOAL-ANALYSIS-BLUR\x01"))
+    data, keys = SiteData(study, own, rows, passed, [], lasting, memory), list[bytes]()
+
+    def exchange(this: Sum, query: Query) -> None:
+        if not keys:
+            keys.extend(pair_keys(private, this.publics, own))
+            data.keys = [*map(Key, keys)]
+        send(this.number, this.summand(identity, answer_query(data, query), keys * plan.is_secure))
 
     result = compute(plan, place, exchange)
     write_durably(place / RESULT_FILE, result)
@@ -107,7 +144,7 @@ def main() -> None:
 
         try:
             tell({"root": _take_part(json.loads(sys.stdin.readline()), tell)})
-        except SiteError as error:
+        except TableError as error:
             tell({"local": error.local, "shared": error.shared})
         except AnalysisError as error:
             tell({"local": str(error), "shared": str(error), "is_general": True})

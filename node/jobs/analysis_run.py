@@ -4,6 +4,7 @@ import asyncio
 import json
 from collections import Counter
 from collections.abc import Sequence
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -14,10 +15,11 @@ from shoal.node.jobs.activity import Condition, Position
 from shoal.node.jobs.board import Board
 from shoal.node.jobs.files import download
 from shoal.node.jobs.job import Job
+from shoal.node.jobs.parties import parties_of
 from shoal.node.jobs.processes import running
 from shoal.node.jobs.records import REASON_MAX, End
 from shoal.node.jobs.site import DataCheck
-from shoal.node.jobs.summands import BYTES_MAX, file_name
+from shoal.node.jobs.summands import BYTES_MAX, SEED_FILE, file_name
 from shoal.node.verify.agreement import CERTIFICATE
 
 # A process that is killed starts again, from the stored summands.
@@ -50,6 +52,7 @@ def plan_of(job: Job) -> dict[str, Any]:
         "request": job.terms.analysis,
         "limits": [each.body.limits or {} for each in sites.values()],
         "is_secure": job.terms.is_secure,
+        "parties": parties_of(job),
     }
 
 
@@ -60,7 +63,13 @@ async def run(board: Board, job: Job, checked: DataCheck) -> str:
     order = {
         "plan": plan,
         "place": str(site.place(job)),
-        "key": str(site.directory / "identity.key"),
+        "node": str(site.directory),
+        "release": {
+            "job": job.id,
+            "name": job.terms.name,
+            "dataset": job.terms.dataset,
+            "time": f"{datetime.now(UTC):%Y-%m-%d %H:%M:%S} UTC",
+        },
         "source": checked.dataset.source,
     }
     board.report(job, Condition.STARTING)
@@ -102,6 +111,8 @@ async def _fetch_summands(board: Board, job: Job, number: int, sites: Sequence[s
 
 def keep_certificate(job: Job, place: Path) -> None:
     """Store the records of an analysis beside its result, so that both can be verified offline."""
+    # Without it, a key that is stolen later unmasks no stored part.
+    (place / SEED_FILE).unlink(missing_ok=True)
     if job.terms.kind == "analysis" and (place / RESULT_FILE).is_file():
         content = json.dumps([each.to_json() for each in job.history], indent=1).encode()
         # The daemon and a command that waits for the result both get here at the job's end.

@@ -9,7 +9,7 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any
 
-from shoal.analysis.errors import AnalysisError, SiteError
+from shoal.analysis.errors import AnalysisError
 from shoal.analysis.request import Limits, Request
 from shoal.node.common.errors import UserError
 from shoal.node.common.memory import needed_bytes, require_memory
@@ -30,6 +30,7 @@ from shoal.node.settings.hub import PREFIX, base_setting
 from shoal.node.settings.node_settings import PolicySettings
 from shoal.node.settings.policy import limits_of, require_policy
 from shoal.node.storage.genesis import Genesis
+from shoal.tables.errors import TableError
 from shoal.training.errors import TrainingError
 from shoal.training.lora import require_base
 from shoal.training.privacy.settings import CLEAR, EXAMPLES, MASKED, NONE, SHARD_TOKENS, Privacy
@@ -239,11 +240,11 @@ def _check_model(
 
 def check_table(site: Site, request: Request, dataset: Dataset) -> DataCheck:
     """Read a site's table as an analysis would."""
-    from shoal.analysis.site import Site as Table
+    from shoal.analysis.site import usable_rows
 
     try:
-        Table(dataset.source, request, limits_of(site.settings.policy), 0, 1).check()
-    except SiteError as error:
+        usable_rows(dataset.source, request, limits_of(site.settings.policy))
+    except TableError as error:
         raise Unacceptable(error.local, error.shared) from None
     return DataCheck(dataset, ["the table has the columns and the rows that the analysis needs"])
 

@@ -4,6 +4,9 @@ import json
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from shoal.analysis.disclosure import disclosures, protection
+from shoal.analysis.request import Limits
+from shoal.analysis.study import Study
 from shoal.consensus.quorum import faults, quorum
 from shoal.node.common.errors import UserError
 from shoal.node.common.memory import gib, needed_bytes
@@ -12,9 +15,10 @@ from shoal.node.jobs.consent import policy_for, request_of, review, spent_on
 from shoal.node.jobs.datasets import read_datasets
 from shoal.node.jobs.draft import read_draft
 from shoal.node.jobs.job import ACCEPTED, DECLINED, UNDECIDED, Job
-from shoal.node.jobs.parties import inviters_of
+from shoal.node.jobs.parties import inviters_of, parties_of, statement
 from shoal.node.jobs.places import full_name
 from shoal.node.jobs.records import Accept, Body, Decline, End, Propose, Record, Start
+from shoal.node.jobs.releases import overlapping
 from shoal.node.jobs.site import Site
 from shoal.node.jobs.standing import Standing
 from shoal.node.jobs.state import time_text
@@ -23,6 +27,7 @@ from shoal.node.settings.policy import limits_of
 from shoal.node.settings.toml_file import toml_value
 from shoal.node.storage.genesis import Genesis, privacy_text
 from shoal.node.verify.origin import origin_lines
+from shoal.tables.dictionary import toml_line
 from shoal.training.task_name import CONFIG_KEY
 
 LISTED_MAX, LABELS_SHOWN = 1000, 12
@@ -100,16 +105,23 @@ def _work(site: Site, job: Job) -> Iterator[Line]:
 def _analysis(site: Site, job: Job) -> Iterator[Line]:
     request = request_of(job)
     yield "analysis", request.describe()
-    if job.terms.is_secure:
-        yield "privacy", "secure aggregation: the sites see only sums over all of them"
-    else:
-        yield (
-            "privacy",
-            "no secure aggregation: each sum below is also revealed for this site alone",
-        )
-    limits = limits_of(site.settings.policy).to_json()
-    yield "privacy", f"no differential privacy; this site's limits are {_assignments(limits)}"
-    yield from ((TO_SITES, each) for each in request.disclosures())
+    yield from (("derives", each) for each in request.derive)
+    yield from (("dictionary", toml_line(*each)) for each in request.dictionary.items())
+    own = limits_of(site.settings.policy)
+    accepted = (Limits.from_json(each.body.limits or {}) for each in job.participants.values())
+    # Before the start, this site's own statement is enough to join parties, and others' may too.
+    parties = [*parties_of(job, statement(site, job.terms.sites, job.proposal.author)).values()]
+    limits = Limits.strictest([*accepted] or [own])
+    study = Study(request, parties, limits, [*map(parties.index, parties)], job.terms.is_secure)
+    yield "privacy", protection(study)
+    if not job.start:
+        yield "privacy", "fewer sites, or another site's limits, can only make that stricter"
+    yield (
+        "privacy",
+        f"no differential privacy; this site's limits are {_assignments(own.to_json())}",
+    )
+    yield from ((TO_SITES, each) for each in disclosures(study))
+    yield from (("overlaps", each) for each in overlapping(site.directory, job.id, request))
     yield from (("all members see", each) for each in JOB_DISCLOSURES)
     yield "memory", "the columns that it uses, in a process that ends with the job"
 

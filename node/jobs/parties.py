@@ -112,14 +112,16 @@ def _stated_links(job: Job, sites: Collection[str]) -> Iterator[Link]:
             yield from (each for each in record.body.invited_by.items() if each[0] in sites)
 
 
-def parties_of(job: Job) -> dict[str, str]:
+def parties_of(job: Job, own: Mapping[str, str] | None = None) -> dict[str, str]:
     """Return each participant's party, from the signed records alone.
 
     Two sites are one party if any participant says so. A party is named after a member, which need
-    not take part. Before the start, this covers all asked sites and the acceptances so far.
+    not take part. Before the start, this covers all asked sites and the acceptances so far, and
+    `own`, which is this site's `statement`.
     """
     sites = job.participants or job.terms.sites
-    return _parties(sites, {*_stated_links(job, sites)})
+    planned = (own or {}).items() if not job.start else ()
+    return _parties(sites, {*_stated_links(job, sites), *planned})
 
 
 def inviters_of(site: Site, job: Job) -> dict[str, str]:

@@ -13,8 +13,8 @@ from shoal.node.network.job_service import Report
 
 # A model is small up to this many parameters, unless it adapts a base model.
 SMALL_PARAMETERS = 1_000_000
-# The jobs of each class that run on a site at once.
-SLOTS = {"large": 1, "small": 4, "analysis": 4}
+# The jobs of each class that run on a site at once. An analysis is checked against all before it.
+SLOTS = {"large": 1, "small": 4, "analysis": 1}
 # How long a job may stall before it makes way: for a fault, for a site that is slower than the
 # others or than it was, and for work of which nobody knows how long it takes.
 FAULT_S, SLOW_S, UNKNOWN_S = 15.0, 30.0, 3600.0

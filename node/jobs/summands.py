@@ -1,7 +1,8 @@
 """One site's part in one sum of an analysis: a signed vector of integers modulo 2^64. No I/O.
 
-With secure aggregation, each pair of sites adds and subtracts one mask. The masks cancel only in
-the sum over all sites of the job, so a smaller set of sites can never be summed.
+The parts of sum 0 are fresh public keys, from which each pair of sites derives a key for this run.
+With secure aggregation, each pair adds and subtracts one mask. The masks cancel only in the sum over
+all sites of the job, so a smaller set of sites can never be summed.
 """
 
 import hashlib
@@ -12,13 +13,15 @@ import numpy as np
 from numpy.typing import NDArray
 
 from shoal.analysis.query import LENGTH_MAX
-from shoal.gossip.masking.ciphers import derived_key, key_stream
+from shoal.gossip.masking.ciphers import KEY_BYTES, derived_key, is_sound, key_stream, shared_key
 from shoal.node.common.errors import PeerError
 from shoal.node.identity.identity import SIGNATURE_BYTES, Identity, verify
 
-DOMAIN, MASK_DOMAIN = b"SHOAL-SUMMAND\x01", b"SHOAL-SUMMAND-MASK\x01"
-VALUES_MAX, SUMS_MAX = LENGTH_MAX, 1000
+DOMAIN, MASK_DOMAIN = b"SHOAL-SUMMAND\x02", b"SHOAL-SUMMAND-MASK\x02"
+VALUES_MAX, SUMS_MAX = LENGTH_MAX, 2000
 BYTES_MAX = SIGNATURE_BYTES + 8 * VALUES_MAX
+# The secret behind a site's fresh key. It is deleted when the job ends.
+SEED_FILE = "sums/seed"
 
 
 def file_name(number: int, place: int) -> str:
@@ -26,37 +29,64 @@ def file_name(number: int, place: int) -> str:
     return f"sums/{number}-{place}"
 
 
+def pair_keys(private: bytes, publics: Sequence[bytes], place: int) -> list[bytes]:
+    """Return a site's key with each site. That at its own place is its secret."""
+    return [
+        derived_key(private, MASK_DOMAIN) if at == place else shared_key(private, each, MASK_DOMAIN)
+        for at, each in enumerate(publics)
+    ]
+
+
 class Sum(NamedTuple):
     """A sum of a job: the id of its start record, its sites in order, its number and its query."""
 
     start: bytes
     sites: Sequence[bytes]
-    number: int
-    query: bytes
+    number: int = 0
+    query: bytes = b""
+    # The sites' fresh public keys, so that no part of another run passes as one of this.
+    publics: Sequence[bytes] = ()
 
     @property
     def _label(self) -> bytes:
-        return self.start + self.number.to_bytes(4, "big") + hashlib.sha256(self.query).digest()
+        content = hashlib.sha256(b"".join([*self.publics, self.query])).digest()
+        return self.start + self.number.to_bytes(4, "big") + content
 
-    def summand(self, identity: Identity, values: NDArray[np.int64], *, is_masked: bool) -> bytes:
-        """Return a site's signed part. A site must never send two different ones for one sum."""
-        words, me = values.astype("<i8").view("<u8"), identity.node_id
-        for other in {*self.sites} - {me} if is_masked else ():
-            key = derived_key(identity.shared_with(other), MASK_DOMAIN + self._label)
-            mask = key_stream(key, words.nbytes).view("<u8")
-            words = words + mask if me < other else words - mask
-        data = words.astype("<u8").tobytes()
+    def signed(self, identity: Identity, data: bytes) -> bytes:
+        """Return a site's part. A site must never send two different ones for one sum."""
         return identity.sign(self._signed_bytes(data)) + data
+
+    def summand(
+        self, identity: Identity, values: NDArray[np.int64], keys: Sequence[bytes]
+    ) -> bytes:
+        """Return a site's signed part, masked if `keys` are its `pair_keys`."""
+        words, me = values.astype("<i8").view("<u8"), identity.node_id
+        for other, key in zip(self.sites, keys, strict=False):
+            if other != me:
+                mask = key_stream(derived_key(key, self._label), words.nbytes).view("<u8")
+                words = words + mask if me < other else words - mask
+        return self.signed(identity, words.astype("<u8").tobytes())
 
     def _signed_bytes(self, data: bytes) -> bytes:
         return DOMAIN + self._label + hashlib.sha256(data).digest()
+
+    def _verified(self, site: bytes, part: bytes, size: int) -> bytes:
+        signature, data = part[:SIGNATURE_BYTES], part[SIGNATURE_BYTES:]
+        if len(data) != size or not verify(site, self._signed_bytes(data), signature):
+            raise PeerError(site.hex(), f"its part of sum {self.number} is not for this query")
+        return data
+
+    def with_keys(self, parts: Sequence[bytes]) -> "Sum":
+        """Read the parts of sum 0; raises PeerError like `total`."""
+        publics = [self._verified(*each, KEY_BYTES) for each in zip(self.sites, parts, strict=True)]
+        for site, public in zip(self.sites, publics, strict=True):
+            if not is_sound(public):
+                raise PeerError(site.hex(), "its key for this analysis is invalid")
+        return self._replace(publics=publics)
 
     def total(self, summands: Sequence[bytes], length: int) -> NDArray[np.int64]:
         """Add all sites' parts. Raises PeerError, whose reason is the id of the site at fault."""
         words = np.zeros(length, "<u8")
         for site, summand in zip(self.sites, summands, strict=True):
-            signature, data = summand[:SIGNATURE_BYTES], summand[SIGNATURE_BYTES:]
-            if len(data) != words.nbytes or not verify(site, self._signed_bytes(data), signature):
-                raise PeerError(site.hex(), f"its part of sum {self.number} is not for this query")
-            words += np.frombuffer(data, "<u8")
+            words += np.frombuffer(self._verified(site, summand, words.nbytes), "<u8")
         return words.view("<i8").astype(np.int64)

@@ -1,0 +1,80 @@
+"""The groups of a summary or of survival curves. A small one is merged, and no row is dropped."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+
+import numpy as np
+
+from shoal.analysis.cells import Axes, people_in, rows_in
+from shoal.analysis.errors import AnalysisError
+from shoal.analysis.levels import levels_of
+from shoal.analysis.overlap import COUNTS, Wanted, near, open_sums, refusal
+from shoal.analysis.profile import Profiles
+from shoal.analysis.query import Steps, ask, both
+from shoal.analysis.study import Study
+from shoal.analysis.suppression import hide_cells
+from shoal.analysis.threshold import few
+from shoal.tables.table import Mask
+
+GROUPS_MAX = 20
+
+
+@dataclass(frozen=True)
+class Groups:
+    """One axis with the name and the rows of each cell, or nothing for a single group."""
+
+    axes: Axes = ()
+    names: Sequence[str] = ()
+    rows: Sequence[int] = ()
+
+    @property
+    def size(self) -> int:
+        """The number of groups."""
+        return max(1, len(self.rows))
+
+
+def single_cell(axes: Axes, cell: int) -> Axes:
+    """Return the axes of one group alone."""
+    return tuple(each.moved([-(it != cell) for it in range(each.size)]) for each in axes)
+
+
+def find_groups(study: Study, profiles: Profiles, *, has_missing: bool) -> Steps[Groups]:
+    """Return the groups of a request; raises AnalysisError."""
+    if not (variable := study.request.grouping):
+        return Groups()
+    levels = levels_of(variable, profiles)
+    assert levels, "a category always has levels"
+    axis, subjects = levels.axis, tuple(variable.value.columns)
+    axis = replace(axis, missing=axis.size) if has_missing else axis
+    shown = yield from hide_cells(
+        axis, [*levels.sizes, 0], lambda it: unsafe_cells(study, Wanted(COUNTS, subjects, (it,)))
+    )
+    wanted = Wanted(COUNTS, subjects, (shown.axis,))
+    if shown.hidden and shown.axis.size == 1:
+        whole = Wanted(COUNTS, subjects, (axis,))
+        if (yield from near(study, whole)).any():
+            why = yield from refusal(study, [whole])
+            raise AnalysisError(f'the groups of "{variable.name}" are refused: {why}')
+    rows = yield from open_sums(ask(rows_in, wanted.size, axes=wanted.axes), wanted)
+    if np.count_nonzero(rows) > GROUPS_MAX:
+        raise AnalysisError(f'"{variable.name}" has more than {GROUPS_MAX} groups')
+    axis = shown.axis.moved(np.where(rows > 0, np.cumsum(rows > 0) - 1, -1).tolist())
+    if shown.hidden:
+        study.warn(
+            f'a group of "{variable.name}" has fewer than {study.least} people, or differs by so '
+            f'few from an earlier one; it is part of the group "{levels.labels(axis)[-1]}"'
+        )
+    return Groups((axis,), levels.labels(axis), rows[rows > 0].tolist())
+
+
+def unsafe_cells(study: Study, wanted: Wanted) -> Steps[Mask]:
+    """Return for each cell of the first axis whether it has few people, or differs by few."""
+    are_few, are_near = yield from both(
+        few(study, people_in, wanted.size, axes=wanted.axes), near(study, wanted)
+    )
+    flags = are_few | are_near[:, : wanted.size].any(0)
+    size = wanted.axes[0].size
+    if size == wanted.size > 1:
+        # A cell with all before it may also be nearly an earlier group.
+        flags |= are_near[:, size:-1].any(0) & (np.arange(size) < size - 1)
+    return np.asarray(flags.reshape(size, -1).any(axis=1))
