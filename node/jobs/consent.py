@@ -109,6 +109,12 @@ def require_permitted(site: Site, terms: Propose, genesis: Genesis | None) -> Da
         dataset = site.dataset(terms.dataset)
     except UserError as error:
         raise Unacceptable(error, NO_DATASET) from None
+    # Budgets count the epsilon of the terms, but an analysis adds the noise of its request.
+    if genesis is None and terms.epsilon != (terms.analysis or {}).get("epsilon", 0):
+        raise Unacceptable(
+            f"job {terms.name} is invalid: it states another epsilon than its analysis has",
+            AGAINST_POLICY,
+        )
     if dataset.epsilon and not terms.epsilon:
         raise Unacceptable(
             f"dataset {terms.dataset} has a privacy budget, but this job has no differential "

@@ -30,9 +30,10 @@ def jobs(tmp_path, table):
 
 
 def analysis(jobs, name="trial", **changes):
-    terms = {"name": name, "kind": "analysis", "draft": None, "analysis": {"kind": "stats"}}
+    request = {"kind": "stats"} | {key: changes[key] for key in changes.keys() & {"epsilon"}}
+    terms = {"name": name, "kind": "analysis", "draft": None, "analysis": request}
     with jobs.site.store(writes=True) as store:
-        store.add(proposal(**terms, sites={IDS[0]: "", jobs.site.id: ""}, **changes))
+        store.add(proposal(**terms | changes, sites={IDS[0]: "", jobs.site.id: ""}))
     return jobs.site.job(name)
 
 
@@ -117,6 +118,14 @@ def test_a_private_analysis_meets_the_policy_and_stops_when_the_budget_falls(job
     jobs.add_dataset("table", table, epsilon=0.5)
     with pytest.raises(consent.Unacceptable, match=r"exceed its budget of 0\.5"):
         consent.renewed(jobs.site, job)
+
+
+@pytest.mark.parametrize(("stated", "real"), [(1.0, 0.0), (0.1, 1.0), (0.0, 1.0)])
+def test_an_analysis_cannot_state_another_epsilon_than_it_has(jobs, table, stated, real):
+    jobs.add_dataset("table", table, epsilon=2 * bool(stated))
+    job = analysis(jobs, epsilon=stated, analysis={"kind": "stats", "epsilon": real})
+    assert "states another epsilon" in consent.decide(jobs.site, job)
+    assert jobs.site.job("trial").reason(jobs.site.id) == consent.AGAINST_POLICY
 
 
 def test_an_analysis_stops_once_the_operator_no_longer_vouches_for_a_site(jobs):
