@@ -6,8 +6,10 @@ from itertools import groupby
 
 from jinja2 import Environment, StrictUndefined
 
+from shoal.analysis.display import number
 from shoal.analysis.plots import figures
 from shoal.analysis.result import Result
+from shoal.analysis.tables import of_flow
 
 # Figures are images, because a browser runs nothing within an image.
 _PAGE = """<!doctype html>
@@ -27,7 +29,10 @@ h2 { font-size: 1.1rem; margin-top: 2rem; border-bottom: 1px solid #ddd; }
 .table { overflow-x: auto; }
 table { border-collapse: collapse; font-variant-numeric: tabular-nums; }
 th, td { padding: .15rem .8rem; text-align: right; white-space: pre; }
-tr > :first-child { text-align: left; }
+thead th { white-space: normal; vertical-align: bottom; }
+tr { background: #fff; }
+tr > :first-child { text-align: left; white-space: pre-wrap; overflow-wrap: anywhere;
+                    min-width: 6.5em; position: sticky; left: 0; background: inherit; }
 thead { border-bottom: 1px solid #222; }
 tbody tr:nth-child(even) { background: #f5f7f7; }
 tbody th { font-weight: normal; }
@@ -38,12 +43,27 @@ img { max-width: 100%; }
 .warning { background: #fff6e0; border-left: 4px solid #e0a000; padding: .4rem .8rem; }
 dl { display: grid; grid-template-columns: fit-content(40%) 1fr; gap: .2rem 1.2rem; }
 dd { margin: 0; }
+.flow { display: grid; grid-template-columns: 1fr 1fr 2fr; max-width: 36rem; margin-top: 1rem; }
+.flow p { border: 1px solid #555; border-radius: 4px; padding: .3rem .6rem; margin: 0; }
+.flow .kept { grid-column: 1 / 3; text-align: center; }
+.flow .excluded { margin: .5rem 0; border-color: #aaa; color: #555; }
+.flow .branch { grid-column: 2; border-left: 1px solid #555;
+                background: linear-gradient(#aaa, #aaa) center / 100% 1px no-repeat; }
+@media (max-width: 600px) {
+  body { margin: 1rem auto; }
+  h1 { font-size: 1.1rem; }
+  table { font-size: 12px; }
+  th, td { padding: .2rem .25rem; }
+  td { white-space: normal; }
+  dl { display: block; }
+  dd { margin-bottom: .4rem; }
+}
 </style>
 </head>
 <body>
 <h1>{{ title }}</h1>
 <p class="note">{{ rows }}</p>
-{% for warning in result.warnings %}
+{% for warning in result.all_warnings() %}
 <p class="warning">Warning: {{ warning }}.</p>
 {% endfor %}
 {% for section in result.sections() %}
@@ -60,15 +80,29 @@ dd { margin: 0; }
 </table></div>
 {% endif %}
 {% for note in section.notes %}<p class="note">{{ note }}</p>{% endfor %}
+{% if flow and loop.first %}
+<div class="flow" role="group" aria-label="Flow chart">
+{% for step in flow %}
+{% if not loop.first %}
+<span class="branch"></span><p class="excluded">{{ number(step.excluded) }} excluded</p>
+{% endif %}
+<p class="kept"><strong>{{ number(step.remaining) }} rows</strong>
+{% if not loop.first %}<br>{{ step.condition }}{% endif %}</p>
+{% endfor %}
+</div>
+{% endif %}
 {% endfor %}
 {% for heading, group in images %}
 <h2>{{ heading }}</h2>
-{% for description, content in group %}
-<img alt="{{ description }}" src="data:image/svg+xml;base64,{{ content }}">
-{% endfor %}
-{% if heading == "Histograms" %}
-<p class="note">Small bins are merged. A grey bar also holds all values beyond it.</p>
+{% for figure in group %}
+<picture>
+{% if figure.narrow %}
+<source media="(max-width: 600px)" srcset="{{ address(figure.narrow) }}">
 {% endif %}
+<img alt="{{ figure.description }}" src="{{ address(figure.svg) }}">
+</picture>
+{% endfor %}
+{% if heading in captions %}<p class="note">{{ captions[heading] }}</p>{% endif %}
 {% endfor %}
 <h2>Provenance</h2>
 <dl>
@@ -81,20 +115,29 @@ dd { margin: 0; }
 </body>
 </html>
 """
+_CAPTIONS = {
+    "Histograms": "Small bins are merged. A grey bar also holds all values beyond it.",
+    "Survival curves": "Bands are 95% intervals. A tick ends a group's follow-up. After a cross, "
+    "its curve is hidden, like the numbers marked *.",
+}
 
 
 def html_report(result: Result, provenance: Mapping[str, str]) -> str:
     """Return the page. `provenance` lists facts such as the mesh and the certificate."""
     title, rows = result.heading()
-    images = [
-        (heading, [(text, b64encode(svg.encode()).decode()) for _, text, svg in group])
-        for heading, group in groupby(figures(result), key=lambda each: each[0])
-    ]
+    images = [(name, [*own]) for name, own in groupby(figures(result), lambda it: it.heading)]
     facts = {
         "Sites": ", ".join(result.sites),
         "Minimum cell count": str(result.limits.min_cell_count),
         **provenance,
     }
     environment = Environment(autoescape=True, undefined=StrictUndefined, trim_blocks=True)
-    page = environment.from_string(_PAGE)
-    return page.render(result=result, title=title, rows=rows, images=images, facts=facts)
+    page = environment.from_string(
+        _PAGE, {"number": number, "address": _address, "captions": _CAPTIONS}
+    )
+    flow = of_flow(result.flow, result.rows_dropped)
+    return page.render(result=result, title=title, rows=rows, flow=flow, images=images, facts=facts)
+
+
+def _address(svg: str) -> str:
+    return f"data:image/svg+xml;base64,{b64encode(svg.encode()).decode()}"

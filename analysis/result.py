@@ -3,9 +3,8 @@
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from shoal.analysis import tables
+from shoal.analysis import display, tables
 from shoal.analysis.cohort import FlowStep
-from shoal.analysis.display import Section, fit_sections, summary_sections, survival_sections
 from shoal.analysis.json_form import JsonForm
 from shoal.analysis.regression import Fit
 from shoal.analysis.request import Limits, Request
@@ -40,11 +39,13 @@ class Result(JsonForm):
     format: int = 2
 
     def tables(self) -> dict[str, list[tables.Row]]:
-        """Return the rows of each table as JSON values. A hidden value is None."""
+        """Return the rows of each table as JSON values. `hidden` names a row's hidden values."""
         found = {
             **(tables.of_summary(self.summary) if self.summary else {}),
             **(tables.of_fit(self.fit) if self.fit else {}),
             **(tables.of_survival(self.survival) if self.survival else {}),
+            "flow": tables.of_flow(self.flow, self.rows_dropped),
+            "variables": tables.of_variables(self.request),
         }
         return {name: rows for name, rows in found.items() if rows}
 
@@ -64,20 +65,26 @@ class Result(JsonForm):
             f"{self.rows_dropped:,} dropped",
         ]
 
-    def sections(self) -> list[Section]:
+    def all_warnings(self) -> list[str]:
+        """Return `warnings`, and those that follow from a p-value."""
+        return [*self.warnings, *(display.fit_warnings(self.fit) if self.fit else [])]
+
+    def sections(self) -> list[display.Section]:
         """Return the tables as they are shown to a reader."""
         grouping, least = self.request.grouping, self.limits.min_cell_count
-        by = grouping.name if grouping else ""
+        by, summary = grouping.name if grouping else "", self.summary
         return [
-            *(summary_sections(self.summary, by, self.rows_used, least) if self.summary else []),
-            *(fit_sections(self.fit) if self.fit else []),
-            *(survival_sections(self.survival, by, least) if self.survival else []),
+            *display.flow_sections(tables.of_flow(self.flow, self.rows_dropped), least),
+            *(display.summary_sections(summary, by, self.rows_used, least) if summary else []),
+            *(display.fit_sections(self.fit) if self.fit else []),
+            *(display.survival_sections(self.survival, by, least) if self.survival else []),
+            *display.variable_sections(tables.of_variables(self.request)),
         ]
 
     def text(self) -> str:
         """Return the result for a terminal, including its warnings."""
         parts = [self.heading(), *(section.lines() for section in self.sections())]
-        parts.append([f"Warning: {each}." for each in self.warnings])
+        parts.append([f"Warning: {each}." for each in self.all_warnings()])
         # Names come from other members, and must not control the terminal.
         return "\n\n".join(
             "\n".join("".join(c if c.isprintable() else "?" for c in line) for line in part)

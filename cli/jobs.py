@@ -102,7 +102,7 @@ def print_result(jobs: "Jobs", name: str, report: Path | None, *, as_json: bool)
     place, is_secure = jobs.site.place(job), job.terms.is_secure
     if as_json:
         facts = {"job": job.name, "directory": str(place), "sites": sites, "notes": notes}
-        content = {"secure_aggregation": is_secure, "warnings": result.warnings}
+        content = {"secure_aggregation": is_secure, "warnings": result.all_warnings()}
         rows = {"rows_used": result.rows_used, "rows_dropped": result.rows_dropped}
         answer({**facts, **content, **rows, "tables": result.tables()}, [], as_json=True)
     else:

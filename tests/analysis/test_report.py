@@ -35,3 +35,18 @@ def test_a_report_shows_names_as_text(tmp_path, request_, headings):
     assert all(f"<h2>{each}</h2>" in page for each in headings)
     images = [ElementTree.fromstring(b64decode(each)) for each in re.findall('base64,(.*?)"', page)]
     assert any(MARKUP in text for image in images for text in image.itertext())
+
+
+@pytest.mark.parametrize("groups", [3, 7])
+def test_every_group_is_plotted_with_its_numbers_at_risk(tmp_path, groups):
+    rows = cohort()
+    rows["arm"] = [f"arm{each % groups}" for each in rows.index]
+    rows.loc[rows.arm == "arm1", "died"] = 0
+    request = Request("survival", "Surv(time, died) ~ arm", where=("age >= 50",))
+    page = html_report(run_in_process(request, write_sites(rows, tmp_path)), {})
+    images = (ElementTree.fromstring(b64decode(it)) for it in re.findall('base64,(.*?)"', page))
+    texts = [text for image in images for text in image.itertext() if text.strip()]
+    kept = rows[rows.age >= 50]
+    for name, count in kept.arm.value_counts().items():
+        assert texts[texts.index(f"arm = {name}, at risk:") + 1] == str(count)
+    assert f'<p class="excluded">{len(rows) - len(kept)} excluded</p>' in page
