@@ -1,7 +1,8 @@
 """The times at which all sites compare their rows: exact ones, or steps with enough events."""
 
+import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from fractions import Fraction
 
 import numpy as np
@@ -15,7 +16,7 @@ from shoal.analysis.overlap import remember
 from shoal.analysis.profile import Profiles
 from shoal.analysis.quantiles import Distribution, Grid, Ranks, search
 from shoal.analysis.query import Steps, ask, both, integers, together
-from shoal.analysis.rough import Source, measure_roughly
+from shoal.analysis.rough import Source, content_key, measure_roughly, sorted_values
 from shoal.analysis.site_data import TIME, Rows, SiteData
 from shoal.analysis.sparse_counts import encode_counts, summed_counts
 from shoal.analysis.study import Study
@@ -24,6 +25,8 @@ from shoal.analysis.threshold import anywhere, few
 from shoal.tables.table import Floats, Integers, Mask
 
 TIMES_MAX, STEPS = 20_000, 200
+# The resolution of a time's place within its step.
+_PLACES = 1000
 
 
 @dataclass(frozen=True)
@@ -107,6 +110,35 @@ def find_steps(study: Study, distributions: Sequence[Distribution]) -> Steps[Non
         distributions,
         lambda each: lambda it: it.count * STEPS > sum(it.count for it in each.bins),
     )
+    yield from together(map(_centre_spans, distributions))
+
+
+def _centre_spans(distribution: Distribution) -> Steps[None]:
+    """Narrow each bin's span around the rough mean of its times, which matters in long bins."""
+    wide = [each for each in distribution.counted if each.upper - each.lower > 1]
+    ends = [
+        (max(0, it.lower), it.upper if it.upper < math.inf else 3 * it.core[1] - 2 * it.core[0])
+        for it in wide
+    ]
+    bounds = [(it.lower, it.upper, *own) for it, own in zip(wide, ends, strict=True)]
+    cuts = distribution.grid.cuts(it for each in bounds for it in each).reshape(-1, 4)
+    sums = yield from ask(rough_places, len(wide), source=distribution.source, cuts=cuts)
+    spans = {}
+    for each, (lower, upper), total in zip(wide, ends, sums.tolist(), strict=True):
+        middle = 2 * min(max(total / _PLACES / each.count, 0.001), 0.999)
+        start, end = (lower + (upper - lower) * it for it in (max(middle - 1, 0), min(middle, 1)))
+        spans[each] = float(math.floor(start)), float(max(math.ceil(end), math.floor(start) + 1))
+    distribution.bins = [replace(it, span=spans.get(it, it.span)) for it in distribution.bins]
+
+
+def rough_places(data: SiteData, source: Source, cuts: Floats) -> Integers:
+    """Answer with the total of each bin's times on a scale from 0 to 1, blurred by one person's."""
+    values, totals = sorted_values(data, source)[0], []
+    for lower, upper, start, end in cuts:
+        own = values[np.searchsorted(values, lower) : np.searchsorted(values, upper)]
+        noise = content_key(data, np.append(own, (start, end))).uniform(1)[0] - 0.5
+        totals.append(np.clip((own - start) / (end - start), 0, 1).sum() + noise * bool(len(own)))
+    return integers(np.rint(_PLACES * np.array(totals)))
 
 
 def stepped_event_times(study: Study, profiles: Profiles, design: Design) -> Steps[EventTimes]:

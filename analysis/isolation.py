@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from itertools import combinations_with_replacement, compress
 
 import numpy as np
 
@@ -63,27 +64,36 @@ def sparse_pair(study: Study, crossings: Sequence[Crossing]) -> Steps[str]:
 
     Raises AnalysisError if a term itself has such a cell, or if two cells differ by few people.
     """
-    owners = np.repeat(np.arange(len(crossings)), [size_of(each.axes) for each in crossings])
-    rows, columns = np.triu_indices(len(owners))
-    tables = [each.axes for each in crossings]
-    found = yield from few(study, pair_people, 2 * len(rows), tables=tables)
-    common, differing = found.reshape(2, -1)
-
-    def named(flags: Mask) -> list[str]:
-        return [crossings[owners[each[flags.argmax()]]].name for each in (rows, columns)]
-
-    if (own := common & (rows == columns)).any():
+    common, differing = yield from small_pairs(study, [each.axes for each in crossings])
+    for one, other in common:
+        if one == other:
+            raise AnalysisError(
+                f'a category of "{crossings[one[0]].name}" has fewer than {study.least} people, '
+                "the minimum cell count; merge categories with --derive, or leave it out"
+            )
+    names = [
+        " and ".join(f'"{crossings[table].name}"' for table, _ in each[0]) if each else ""
+        for each in (common, differing)
+    ]
+    if differing:
         raise AnalysisError(
-            f'a category of "{named(own)[0]}" has fewer than {study.least} people, the minimum '
-            "cell count; merge categories with --derive, or leave it out"
+            f"{names[1]} have categories that differ in fewer than {study.least} people, whom the "
+            "model would single out; leave one of them out"
         )
-    if differing.any():
-        first, second = named(differing)
-        raise AnalysisError(
-            f'"{first}" and "{second}" differ in fewer than {study.least} people, whom the model '
-            "would single out; leave one of them out"
-        )
-    return '"{}" and "{}"'.format(*named(common)) if common.any() else ""
+    return names[0]
+
+
+# Two cells, each as the index of its table and its index there.
+Pair = tuple[tuple[int, int], tuple[int, int]]
+
+
+def small_pairs(study: Study, tables: Sequence[Axes]) -> Steps[tuple[list[Pair], list[Pair]]]:
+    """Return the cells that have few people in common, and those that differ by few."""
+    cells = [(table, at) for table, axes in enumerate(tables) for at in range(size_of(axes))]
+    pairs = [*combinations_with_replacement(cells, 2)]
+    found = yield from few(study, pair_people, 2 * len(pairs), tables=tables)
+    common, differing = ([*compress(pairs, each)] for each in found.reshape(2, -1))
+    return common, differing
 
 
 def pair_people(data: SiteData, tables: Sequence[Axes]) -> Integers:
@@ -161,6 +171,10 @@ def _samples(size: int) -> int:
     return 2 * size + 32
 
 
+def _sizes(products: Floats) -> Floats:
+    return np.sqrt(np.where(products.diagonal() > 0, products.diagonal(), 1))
+
+
 def _products(data: SiteData, scaled: Scaled) -> Floats:
     def compute() -> Floats:
         return np.asarray(sum(it @ it.T for _, it in scaled.blocks(data.used, data.place)))
@@ -171,7 +185,7 @@ def _products(data: SiteData, scaled: Scaled) -> Floats:
 def blurred_products(data: SiteData, scaled: Scaled) -> Integers:
     """Answer with the cross-products of random combinations of the rows."""
     products = _products(data, scaled)
-    sizes = np.sqrt(products.diagonal()) + 1e-300
+    sizes = _sizes(products)
     values, vectors = np.linalg.eigh(products / np.outer(sizes, sizes))
     root = sizes[:, None] * vectors * np.sqrt(np.where(values > 1e-14, values, 0))
     combined = root @ content_key(data, products).normal(len(root), _samples(len(root)))
@@ -185,7 +199,7 @@ def isolating_columns(data: SiteData, scaled: Scaled, products: Floats) -> Mask:
     shrinkage = 1 - size / _samples(size) / len(data.study.sites)
     if not data.study.is_pooled:
         products, shrinkage = _products(data, scaled), 1
-    sizes = np.sqrt(products.diagonal()) + 1e-300
+    sizes = _sizes(products)
     outer = np.outer(sizes, sizes)
     inverse = np.linalg.inv(products / outer + 1e-11 * np.eye(size)) / outer * shrinkage
     leverages, flags = np.zeros(len(rows)), np.zeros(size, bool)

@@ -26,7 +26,7 @@ def life_table(rows: Rows, outcome: Factor, groups: Axes, times: Floats) -> tupl
 
 
 def pooled_log_rank(at_risk: Floats, events: Floats) -> float | None:
-    """Return the statistic of a life table, or None if a group is never at risk."""
+    """Return the statistic of an exact life table, or None if a group is never at risk."""
     return _statistic(_scores(at_risk, events))
 
 

@@ -9,6 +9,7 @@ from shoal.analysis.cells import OTHER, Axis, people_in
 from shoal.analysis.design import PARAMETERS_MAX, Design, Factor
 from shoal.analysis.errors import AnalysisError
 from shoal.analysis.formula import Term, Variable
+from shoal.analysis.isolation import small_pairs
 from shoal.analysis.knots import additive_knots, natural_knots
 from shoal.analysis.levels import Levels, levels_of
 from shoal.analysis.profile import Profiles
@@ -31,6 +32,8 @@ def plan(study: Study, profiles: Profiles) -> Steps[Design]:
         plan_outcome(study, profiles),
         together(plan_factor(study, profiles, each) for each in variables),
     )
+    if study.request.is_penalised:
+        found = yield from _without_twins(study, found, len(formula.predictors))
     factors = dict(zip(variables, found, strict=True))
     # A column of 0 and 1 is a number in R, unless the formula declares otherwise.
     numbers = [
@@ -102,13 +105,32 @@ def plan_factor(study: Study, profiles: Profiles, variable: Variable) -> Steps[F
 
 def _safe_levels(study: Study, levels: Levels) -> Steps[Axis]:
     """Merge small levels for a model that only predicts. Any other model is refused later."""
-    if not (study.request.ridge or study.request.additive) or levels.is_binary:
+    if not study.request.is_penalised or levels.is_binary:
         return levels.axis
 
     def are_small(axis: Axis) -> Steps[Mask]:
         return few(study, people_in, axis.size, axes=(axis,))
 
     return (yield from hide_cells(levels.axis, levels.sizes, are_small)).axis
+
+
+def _without_twins(study: Study, factors: list[Factor], count: int) -> Steps[list[Factor]]:
+    """Drop the indicator of a level that nearly equals another's, which then stands for both."""
+    places = [at for at, each in enumerate(factors[:count]) if each.levels]
+    tables = [(each.levels,) for each in factors[:count] if each.levels]
+    twins: dict[int, set[int]] = {}
+    for (first, _), (table, level) in (yield from small_pairs(study, tables))[1]:
+        if first != table and tables[table][0].size > 2:
+            twins.setdefault(table, set()).add(level or 1)
+    for table, levels in twins.items():
+        is_kept = ~np.isin(np.arange(tables[table][0].size), [*levels])
+        axis = tables[table][0].moved(((is_kept.cumsum() - 1) * is_kept).tolist())
+        factors[places[table]] = Factor(axis.value, axis, tuple(axis.labels))
+        study.warn(
+            f'a category of "{axis.value.name}" nearly equals that of another column, so it is '
+            f'part of the reference "{axis.labels[0]:.200}"'
+        )
+    return factors
 
 
 def _coded(

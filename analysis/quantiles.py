@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from decimal import Decimal
 from fractions import Fraction
-from itertools import pairwise
+from itertools import compress, pairwise
 
 import numpy as np
 
@@ -192,23 +192,23 @@ class Distribution:
             for each in (each for each, flag in zip(unsure, are_few, strict=True) if flag):
                 if not dropped & {each.lower, each.upper} - old:
                     dropped.add(each.lower if each.upper in old else each.upper)
-            merged = _joined(bins, dropped - old, tails)
+            merged = _joined(bins, dropped - old, [*tails, *compress(unsure, are_few)])
             unsure = [each for each in merged if each.is_lone and each not in bins]
             unsure = [each for each in unsure if not {each.lower, each.upper} <= {*old, -math.inf}]
             bins, must_compare = merged, False
         return bins
 
 
-def _joined(bins: Sequence[Bin], dropped: set[float], tails: Sequence[Bin]) -> list[Bin]:
-    """Merge bins across these thresholds. A tail adds nothing to the core."""
+def _joined(bins: Sequence[Bin], dropped: set[float], small: Sequence[Bin]) -> list[Bin]:
+    """Merge bins across these thresholds. A small one adds nothing to the core."""
     merged = [bins[0]]
     for each in bins[1:]:
         if each.lower not in dropped:
             merged.append(each)
             continue
         last = merged.pop()
-        if last in tails or each in tails:
-            kept = each if last in tails else last
+        if (last in small) != (each in small):
+            kept = each if last in small else last
             merged.append(replace(kept, lower=last.lower, upper=each.upper))
         else:
             core = last.core[0], each.core[1]
@@ -221,7 +221,7 @@ def _joined(bins: Sequence[Bin], dropped: set[float], tails: Sequence[Bin]) -> l
 def _with_count(bin_: Bin, count: int, least: int) -> Bin:
     lower, upper = bin_.core
     # A frequent value hardly changes if a few others share its bin.
-    if upper - lower > 1 or count < 2 * least:
+    if upper - lower > 1 or count < 2 * least * min(bin_.upper - bin_.lower, 10):
         reach = upper - lower
         lower, upper = max(bin_.lower, lower - reach), min(bin_.upper, upper + reach)
         lower = lower if math.isfinite(bin_.lower) else bin_.core[0]

@@ -65,7 +65,7 @@ def fit(study: Study, profiles: Profiles, rows: int) -> Steps[Fit]:
         yield from ask(weigh_by_propensity, 1, model=propensity.model)
     found = yield from _Fitting(study, profiles, rows).run()
     validation = (yield from validate(study, found.model)) if request.validation else None
-    if request.ridge or request.additive:
+    if request.is_penalised:
         study.warn(
             "the estimates are penalised, so their standard errors, intervals and p-values are "
             "approximate"
@@ -73,15 +73,12 @@ def fit(study: Study, profiles: Profiles, rows: int) -> Steps[Fit]:
     statistics = found.statistics
     if statistics.get("r_squared") == 1:
         study.warn("the fit is exact, so its standard errors are meaningless")
-    if not request.is_robust:
-        if (
-            request.family == POISSON
-            and statistics["deviance"] > 2 * statistics["residual_degrees"]
-        ):
-            study.warn(
-                "the counts vary more than a Poisson model assumes, so the intervals are too "
-                "narrow; --robust allows for that"
-            )
+    is_poisson = request.family == POISSON and not request.is_robust
+    if is_poisson and statistics["deviance"] > 2 * statistics["residual_degrees"]:
+        study.warn(
+            "the counts vary more than a Poisson model assumes, so the intervals are too narrow; "
+            "--robust allows for that"
+        )
     return replace(found, validation=validation, propensity=propensity)
 
 

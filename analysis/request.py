@@ -143,6 +143,11 @@ class Request(JsonForm):
         return self.robust or self.is_weighted
 
     @property
+    def is_penalised(self) -> bool:
+        """Whether the model is meant to predict, so that its categories may be merged."""
+        return bool(self.ridge or self.additive)
+
+    @property
     def is_weighted(self) -> bool:
         """Whether the rows have weights."""
         return bool(self.weights or self.propensity)

@@ -22,7 +22,7 @@ from shoal.analysis.log_rank import life_table, pooled_log_rank, stratified_log_
 from shoal.analysis.overlap import COUNTS, SUMS, Wanted, check_sites, near, refusal, remember
 from shoal.analysis.planning import plan_factor, plan_outcome
 from shoal.analysis.profile import Profiles
-from shoal.analysis.quantiles import Distribution, Ranks, find_extreme, round_step
+from shoal.analysis.quantiles import Distribution, Grid, Ranks, find_extreme, round_step
 from shoal.analysis.query import Steps, ask, both, integers, three, together
 from shoal.analysis.rough import Source
 from shoal.analysis.site_data import TIME, SiteData
@@ -65,7 +65,7 @@ class Survival(JsonForm):
     marks: tuple[float, ...] = ()
     # Whether the curves have exact times. If not, the numbers at risk are interpolated too.
     is_exact: bool = False
-    # What the test is stratified by. A test with strata is always exact.
+    # What the test is stratified by. It is always exact, and has no strata only with exact times.
     strata: tuple[str, ...] = ()
 
 
@@ -85,31 +85,28 @@ def estimate_survival(study: Study, profiles: Profiles, rows: int) -> Steps[Surv
     times = Wanted(SUMS, times.subjects, groups.axes)
     if (yield from near(study, times)).any():
         raise AnalysisError(f"these curves are refused: {(yield from refusal(study, [times]))}")
-    estimate = _exact_curves if study.least == 1 else _stepped_curves
-    curves, marks, table = yield from estimate(study, profiles, outcome, groups)
+    statistic, names = None, tuple[str, ...]()
+    if study.least == 1:
+        curves, marks, table = yield from _exact_curves(study, profiles, outcome, groups)
+    else:
+        curves, marks = yield from _stepped_curves(study, profiles, outcome, groups)
     yield from remember(times)
-    statistic = None
-    if groups.size > 1 and formula.strata is not None:
+    if groups.size > 1 and study.least == 1 and formula.strata is None:
+        statistic = pooled_log_rank(*table)
+    elif groups.size > 1:
+        # The groups' steps differ, which a test of the curves would take for a real difference.
         axes = tuple(each.levels for each in strata if each.levels)
         statistic = yield from stratified_log_rank(outcome, groups.axes, axes)
-    elif groups.size > 1 and all(each.is_complete for each in curves):
-        statistic = pooled_log_rank(*table)
+        names = ("site", *(each.name for each in strata))
     if groups.size > 1 and statistic is None:
-        study.warn(
-            "there is no log-rank test, because a group is never at risk or partly hidden; a test "
-            "with strata(site) needs no curves"
-        )
-    names = ("site", *(each.name for each in strata)) * (formula.strata is not None)
+        study.warn("there is no log-rank test, because a group is never at risk beside another")
     event = f"{outcome.name} = {outcome.names[1]}"
     return Survival(tuple(curves), statistic, event, tuple(marks), study.least == 1, names)
 
 
-_Curves = tuple[list[Curve], list[float], tuple[Floats, Floats]]
-
-
 def _exact_curves(
     study: Study, profiles: Profiles, outcome: Factor, groups: Groups
-) -> Steps[_Curves]:
+) -> Steps[tuple[list[Curve], list[float], tuple[Floats, Floats]]]:
     common, grid = yield from both(exact_event_times(study, outcome), time_grid(study, profiles))
     sources = (Source(TIME, single_cell(groups.axes, each)) for each in range(groups.size))
     ends = yield from together(find_extreme(study, each, grid, 1) for each in sources)
@@ -150,7 +147,7 @@ def life_sums(data: SiteData, outcome: Factor, groups: Axes, times: Floats) -> I
 
 def _stepped_curves(
     study: Study, profiles: Profiles, outcome: Factor, groups: Groups
-) -> Steps[_Curves]:
+) -> Steps[tuple[list[Curve], list[float]]]:
     """Combine the bins of each group's event times with those of its censoring times."""
     assert outcome.levels
     status = (outcome.levels,)
@@ -184,64 +181,79 @@ def _stepped_curves(
     )
     totals = [Wanted(kind, cells.subjects, (*shown, *status)) for kind in (COUNTS, SUMS)]
     yield from remember(*(each.wanted for each in found.values()), *totals * (not hidden.all()))
-    ranks = {key: Ranks(each.bins) for key, each in found.items()}
-    breaks = np.array(sorted({0.0, *(it for each in ranks.values() for it in each.breaks)}))
-    leaving = np.zeros((groups.size, 2, len(breaks)))
-    for key, each in ranks.items():
-        leaving[key] = [*map(each.below, breaks)]
-    censored, events = np.diff(leaving).transpose(1, 0, 2)
-    widths = np.diff(breaks)
-    # Those censored within an interval are at risk for about half of it.
-    at_risk = (
-        np.array(groups.rows)[:, None]
-        - leaving.sum(1)[:, :-1]
-        - censored * (widths - 1) / (2 * widths)
-    )
-    ends = [
-        _known_end([found.get((group, each)) for each in (0, 1)], bool(are_few[2 * group + 1]))
-        for group in range(groups.size)
+    tables = [
+        _Steps.of(study, rows, found.get((group, 0)), found.get((group, 1)), are_few[2 * group + 1])
+        for group, rows in enumerate(groups.rows)
     ]
-    marks, curves = _marks(grid.value(max(ends) - 1)), []
-    for group, (name, rows, end) in enumerate(zip(groups.names, groups.rows, ends, strict=True)):
-        own = [ranks[group, each] for each in (0, 1) if (group, each) in ranks]
-        steps = (
-            [it for it in ranks[group, 1].bins if it.span[1] <= end] if (group, 1) in ranks else []
-        )
-        places = np.searchsorted(breaks, [each.span[1] for each in steps]) - 1
-        survival, variances = (
-            it[places].tolist() for it in _product_limit(at_risk[group], events[group])
-        )
-        units = [float(Fraction(repr(each)) / grid.unit) for each in marks]
-        curves.append(
-            Curve(
-                name,
-                rows,
-                None if hidden[group] else sum(each.count for each in steps),
-                tuple(grid.value(max(0, each.span[0])) for each in steps),
-                tuple(grid.value(each.span[1] - 1) for each in steps),
-                (*survival,),
-                (*variances,),
-                grid.value(max(0, end - 1)),
-                not hidden[group],
-                tuple(
-                    None
-                    if hidden[group] and at > max(0, end)
-                    else round(rows - sum(it.below(at) for it in own))
-                    for at in units
-                ),
-            )
-        )
-    return curves, marks, (at_risk, events)
+    marks = _marks(grid.value(max(each.end for each in tables) - 1))
+    pairs = zip(tables, groups.names, hidden, strict=True)
+    return [each.curve(name, grid, marks, is_hidden=flag) for each, name, flag in pairs], marks
 
 
-def _known_end(distributions: Sequence[Distribution | None], has_few_events: bool) -> float:
-    """Return the threshold up to which a group's events and censored rows are both counted."""
-    found = [each for each in distributions if each]
-    if has_few_events or not found:
-        return 0.0
-    if found[0].hides_total:
-        return max(0.0, min(each.bins[-1].core[0] for each in found))
-    return max(each.counted[-1].span[1] for each in found)
+@dataclass(frozen=True)
+class _Steps:
+    """One group's censoring and event times, which are known below the threshold `end`."""
+
+    rows: int
+    censored: Ranks
+    events: Ranks
+    end: float
+    is_complete: bool
+
+    @classmethod
+    def of(
+        cls,
+        study: Study,
+        rows: int,
+        censored: Distribution | None,
+        events: Distribution | None,
+        has_few_events: bool,
+    ) -> "_Steps":
+        found = [*filter(None, (censored, events))]
+        lost, died = (Ranks(each.bins if each else ()) for each in (censored, events))
+        if has_few_events or not found:
+            return cls(rows, lost, died, 0.0, False)
+        if found[0].hides_total:
+            return cls(rows, lost, died, max(0, min(it.bins[-1].core[0] for it in found)), False)
+        if died.count and lost.count:
+            last = died.bins[-1]
+            overlap = lost.count - (lost.exactly_below(last.lower) or 0) > 0
+            is_wide = last.span[1] - last.span[0] > 1
+            # The order in which the last few people leave decides that step, and is unknown.
+            if is_wide and overlap and lost.count - lost.below(last.span[1] - 1) < study.least:
+                return cls(rows, lost, died, max(0, last.span[0]), False)
+        return cls(rows, lost, died, max(lost.breaks + died.breaks), True)
+
+    def at_risk(self, threshold: float) -> float:
+        return self.rows - self.censored.below(threshold) - self.events.below(threshold)
+
+    def curve(self, name: str, grid: Grid, marks: Sequence[float], *, is_hidden: bool) -> Curve:
+        breaks = np.array(sorted({0.0, *self.censored.breaks, *self.events.breaks}))
+        censored, events = (
+            np.diff([*map(each.below, breaks)]) for each in (self.censored, self.events)
+        )
+        widths = np.diff(breaks)
+        # Those censored within an interval are at risk for about half of it.
+        at_risk = [*map(self.at_risk, breaks[:-1])] - censored * (widths - 1) / (2 * widths)
+        spans = [each.span for each in self.events.bins if each.span[1] <= self.end]
+        places = np.searchsorted(breaks, [end for _, end in spans]) - 1
+        survival, variances = (each[places].tolist() for each in _product_limit(at_risk, events))
+        units = (float(Fraction(repr(each)) / grid.unit) for each in marks)
+        return Curve(
+            name,
+            self.rows,
+            None if is_hidden else self.events.count,
+            tuple(grid.value(max(0, start)) for start, _ in spans),
+            tuple(grid.value(end - 1) for _, end in spans),
+            tuple(survival),
+            tuple(variances),
+            grid.value(max(0, self.end - 1)),
+            self.is_complete,
+            tuple(
+                round(self.at_risk(each)) if self.is_complete or each <= self.end else None
+                for each in units
+            ),
+        )
 
 
 def _product_limit(at_risk: Floats, events: Floats) -> tuple[Floats, Floats]:

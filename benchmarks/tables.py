@@ -9,14 +9,15 @@ DATA is a directory with these public datasets:
     lung/lung.csv                       the table `lung` of the R package survival
     adult/adult-{train,test}.csv        UCI Adult
 
-The command runs the sites in one process. Each comparison takes the function that runs an analysis,
-so real nodes can take its place.
+The command runs the sites in one process, under the default limits and with one memory. Each comparison
+takes the function that runs an analysis, so real nodes can take its place.
 """
 
 import argparse
 import json
 import tempfile
 from collections.abc import Callable, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -24,7 +25,7 @@ import numpy as np
 import pandas as pd
 import statsmodels.api as sm
 import statsmodels.formula.api as smf
-from lifelines.statistics import multivariate_logrank_test
+from lifelines import KaplanMeierFitter
 from sklearn.ensemble import HistGradientBoostingClassifier
 from sklearn.metrics import roc_auc_score
 from sklearn.model_selection import GridSearchCV
@@ -137,9 +138,16 @@ def compare_lung(data: Path, folder: Path, run: Run) -> Figures:
     found = result.frames()["coefficients"].set_index("term")[["estimate", "std_error"]]
     difference = np.abs(found.loc[[*LUNG_IN_R]].to_numpy() - [*LUNG_IN_R.values()]).max()
     figures["lung, common baseline"]["difference from R's six decimals"] = float(difference)
-    test = run(Request("survival", "Surv(time, status) ~ sex"), sites).tables()["log_rank"][0]
-    expected = multivariate_logrank_test(rows.time, rows.sex, rows.died).test_statistic
-    figures["lung, log-rank"] = {"difference": float(abs(test["chi_squared"] - expected))}
+    curves = {
+        it: run(Request("survival", f"Surv(time, status) ~ {it}"), sites) for it in ("sex", "1")
+    }
+    expected = sm.duration.survdiff(rows.time, rows.died, rows.sex, strata=rows.site)[0]
+    statistic = curves["sex"].tables()["log_rank"][0]["chi_squared"]
+    figures["lung, log-rank by site"] = {"difference": float(abs(statistic - expected))}
+    for group in (each for result in curves.values() for each in result.tables()["groups"]):
+        own = rows if group["group"] == "all" else rows[rows.sex == int(group["group"])]
+        exact = KaplanMeierFitter().fit(own.time, own.died).median_survival_time_
+        figures[f"lung, median of {group['group']}"] = {"days": group["median"], "pooled": exact}
     return figures
 
 
@@ -226,7 +234,8 @@ def main() -> None:
     arguments = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder:
         for name in arguments.only:
-            figures = COMPARISONS[name](arguments.data, Path(folder, name), run_in_process)
+            run = partial(run_in_process, memories=Path(folder, name, "memories"))
+            figures = COMPARISONS[name](arguments.data, Path(folder, name), run)
             for label, each in figures.items():
                 print(json.dumps({"comparison": label, **each}), flush=True)
 
