@@ -1,7 +1,8 @@
 """Parse a model formula. Its values are those of expression.py.
 
 formula   = response "~" summand {("+" | "-") summand}
-response  = value | "Surv(" sum "," value ")"
+response  = outcome | "Surv(" sum "," outcome ")"
+outcome   = value | variable
 summand   = "1" | "offset(" atom ")" | "strata(" NAME {"," NAME} ")" | crossed
 crossed   = term {("*" | "/") term}
 term      = factor {":" factor}
@@ -87,7 +88,8 @@ class _FormulaParser(Parser):
         if self.call("Surv"):
             time = Variable(self.sum())
             self.expect(",")
-        response = Variable(self.value())
+        is_wrapped = self.tokens[-2] == "(" and self.tokens[-1] in ("I", "C", "factor")
+        response = self._variable() if is_wrapped else Variable(self.value())
         if time:
             self.expect(")")
         self.expect("~")

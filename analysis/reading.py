@@ -110,7 +110,7 @@ def select_rows(
     for each in values:
         rows.column(each)
     if request.kind != STATS:
-        _add_roles(rows, request, place)
+        add_roles(rows, request, place)
     if not request.validation:
         return {WHOLE: whole, USED: rows, HELD_OUT: rows.take(np.zeros(len(rows), bool))}, passed
     people = np.arange(len(rows)) if rows.people is None else rows.people
@@ -121,7 +121,7 @@ def select_rows(
     return {WHOLE: whole, USED: rows.take(~is_held_out), HELD_OUT: rows.take(is_held_out)}, passed
 
 
-def _add_roles(rows: Rows, request: Request, place: int) -> None:
+def add_roles(rows: Rows, request: Request, place: int) -> None:
     """Check the columns that cannot be negative, and add the time, the weight and the site."""
     formula = request.parsed
     counts = formula.response if request.family == POISSON else None

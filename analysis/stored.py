@@ -4,6 +4,7 @@ import json
 from pathlib import Path
 
 from shoal.analysis.errors import AnalysisError
+from shoal.analysis.older_results import is_older, upgraded
 from shoal.analysis.regression import Fit
 from shoal.analysis.request import Request
 from shoal.analysis.result import Result
@@ -17,7 +18,8 @@ def read_result(path: Path) -> Result:
     path = path / RESULT_FILE if path.is_dir() else path
     try:
         with path.open("rb") as file:
-            return Result.from_json(json.loads(file.read(_BYTES_MAX)))
+            content = json.loads(file.read(_BYTES_MAX))
+        return Result.from_json(upgraded(content) if is_older(content) else content)
     except OSError as error:
         raise AnalysisError(f"{path}: {error.strerror}") from None
     except (ValueError, RecursionError) as error:

@@ -80,7 +80,7 @@ def evaluate(
 
 def _evaluate_fit(path: Path, data: str, *, as_json: bool) -> None:
     from shoal.analysis.display import validation_section
-    from shoal.analysis.evaluation import evaluate_model
+    from shoal.analysis.evaluation import REASONS, evaluate_model
     from shoal.node.common.terminal import printable
     from shoal.node.storage.results import open_fit
 
@@ -90,9 +90,9 @@ def _evaluate_fit(path: Path, data: str, *, as_json: bool) -> None:
         f"Evaluated {request.describe()}",
         *validation_section(found, f"rows of {data}").lines(),
     ]
-    if skipped:
-        lines.append(f"Rows not scored, for a missing value or an unknown category: {skipped:,}")
-    facts = {"model": str(path), "data": data, **found.to_json(), "rows_skipped": skipped}
+    lines += [f"Rows not scored, {REASONS[name]}: {count:,}" for name, count in skipped.items()]
+    facts = {"model": str(path), "data": data, **found.to_json()}
+    facts |= {"rows_skipped": sum(skipped.values()), "skipped": skipped}
     answer(facts, [*map(printable, lines)], as_json=as_json)
 
 

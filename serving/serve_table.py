@@ -1,7 +1,8 @@
 """`shoal serve` for a regression model.
 
 POST /predict takes {"inputs": ROW} or {"inputs": [ROW, ...]}, where a row maps column names to
-values. For a model with a term for the site, the optional field "site" names the site.
+values. For a model with a term for the site, the optional field "site" names the site. For a
+Cox model with horizons, "horizon" chooses one.
 """
 
 import asyncio
@@ -49,7 +50,8 @@ def make_app(model: Model, *, key: str, hosts: Collection[str], requests_max: in
 
     async def about(request: Request) -> Response:
         facts = {"family": model.family, "columns": model.columns, "output": model.output}
-        return JSONResponse({"status": "ok", "post": ["/predict"], **facts})
+        horizons = {"horizons": model.horizons} if model.horizons else {}
+        return JSONResponse({"status": "ok", "post": ["/predict"], **facts, **horizons})
 
     return Starlette(
         routes=[
@@ -65,6 +67,9 @@ def make_app(model: Model, *, key: str, hosts: Collection[str], requests_max: in
 def _predictions(model: Model, body: bytes) -> Any:
     content = read_object(body)
     inputs, site = content.pop("inputs", None), content.pop("site", None)
+    horizon = content.pop("horizon", None)
+    if horizon is not None and type(horizon) not in (int, float):
+        raise RequestError("horizon must be a number", parameter="horizon")
     for name in content:
         raise unsupported(name)
     rows = inputs if isinstance(inputs, list) else [inputs]
@@ -75,7 +80,8 @@ def _predictions(model: Model, body: bytes) -> Any:
             parameter="inputs",
         )
     try:
-        values = model.predict(rows, site=None if site is None else str(site)).tolist()
+        site = None if site is None else str(site)
+        values = model.predict(rows, site=site, horizon=horizon).tolist()
     except AnalysisError as error:
         # JSON can hold lone surrogates, which a response cannot.
         raise RequestError(str(error).encode(errors="replace").decode()) from None

@@ -112,17 +112,22 @@ def finished(site: Site, job: Job) -> Finished:
 
 def verified_result(directory: Path, trust: bytes | None) -> tuple[dict[str, Any], list[str]]:
     """Verify an analysis, and return the proof as JSON and as text; raises Refused."""
+    from shoal.analysis.older_results import is_older
+
     agreement, digest = verify_result(directory, trust)
-    has_sums = (directory / "sums").is_dir()
+    is_stored = (directory / "sums").is_dir()
     try:
+        has_sums = is_stored and not is_older(json.loads((directory / RESULT_FILE).read_bytes()))
         what = Request.from_json(agreement.proposal["body"]["analysis"]).describe()
         is_same = not has_sums or _recomputed(directory) == (directory / RESULT_FILE).read_bytes()
-    except (AnalysisError, PeerError, OSError) as error:
+    except (AnalysisError, PeerError, OSError, ValueError) as error:
         raise Refused("result-sums", f"the result cannot be computed again: {error}") from None
     if not is_same:
         raise Refused("result-sums", "the sites' signed sums give another result")
     facts = {"proved": True, "result": digest, "analysis": what, "recomputed": has_sums}
     sums = "signed by each site; they give this result" if has_sums else "not stored here"
+    if is_stored and not has_sums:
+        sums = "not checked: they belong to the protocol of an earlier version of Shoal"
     return facts | {"job": agreement.to_json(), "not_proved": [NOT_PROVED]}, [
         f"proved     every site of the analysis computed and signed {directory / RESULT_FILE}",
         f"analysis   {what}",

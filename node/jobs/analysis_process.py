@@ -106,6 +106,8 @@ def _take_part(order: Mapping[str, Any], tell: Callable[[object], None]) -> str:
     memory = Memory(shelf_of(Path(order["node"])), release, plan.parties)
     (place / "sums").mkdir(exist_ok=True)
     if not (place / SEED_FILE).exists():
+        if (place / file_name(0, own)).exists():
+            raise AnalysisError("an earlier version of Shoal began it; propose the analysis again")
         write_durably(place / SEED_FILE, os.urandom(KEY_BYTES), private=True)
     # Whatever could change an answer also changes the key, so no mask ever hides two answers.
     state = json.dumps([before, [each.job for each in memory.earlier]]).encode()

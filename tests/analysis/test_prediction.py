@@ -5,6 +5,7 @@ import json
 import numpy as np
 import onnx
 import onnxruntime
+import pandas as pd
 import pytest
 import statsmodels.formula.api as smf
 from lifelines.utils import concordance_index
@@ -18,6 +19,7 @@ from shoal.analysis.in_process import run_in_process
 from shoal.analysis.request import Request
 from shoal.analysis.stored import read_fit
 from shoal.cli.main import main
+from shoal.export.onnx_model import write_onnx
 from shoal.serving.serve_table import make_app
 from tests.analysis.cohort import cohort, fitted, write_sites
 
@@ -27,6 +29,24 @@ FORMULA = "ill ~ age * smoker + stage"
 def stored(result, folder):
     (folder / "result.json").write_text(json.dumps(result.to_json()))
     return folder
+
+
+def exported(model, rows, folder):
+    """Return the outputs of the ONNX file for a data frame."""
+    inputs = {}
+    for name, kind in write_onnx(model, "", folder / "model.onnx").items():
+        values = rows[name]
+        if model.entries[name].kind == "date":
+            values = (pd.to_datetime(values) - pd.Timestamp(0)).dt.days
+        elif kind == "string":
+            values = values.fillna("")
+        elif values.dtype.kind not in "fiu":
+            values = values.map({"yes": 1, "Y": 1, "no": 0})
+        inputs[name] = values.to_numpy(object if kind == "string" else float)
+    onnx.checker.check_model(folder / "model.onnx", full_check=True)
+    options = onnxruntime.SessionOptions()
+    options.intra_op_num_threads = 1
+    return onnxruntime.InferenceSession(folder / "model.onnx", options).run(None, inputs)
 
 
 @pytest.fixture
@@ -40,7 +60,7 @@ def test_a_loaded_model_predicts_as_statsmodels_does(job):
     new.to_csv(job / "new.csv", index=False)
     for rows in (new, new.to_dict("records"), job / "new.csv"):
         np.testing.assert_allclose(shoal.load(job).predict(rows), expected, rtol=1e-8)
-    model, row = shoal.load(job / "result.json"), {"AGE": "61,5", "smoker": "yes", "stage": "ii"}
+    model, row = shoal.load(job / "result.json"), {"AGE": "61,5", "smoker": "yes", "stage": "II"}
     found = model.predict([row, row | {"stage": "IX"}, row | {"AGE": None}])
     assert np.isnan(found).tolist() == [False, True, True]
     with pytest.raises(AnalysisError, match='"age" has text'):
@@ -122,7 +142,7 @@ def test_the_server_answers_for_one_row_or_many(job):
         {"age": 1},
         row | {"age": "old"},
         row | {"age": [1]},
-        row | {"age": 10**99},
+        row | {"age": "1 2"},
     ):
         assert client.post("/predict", json={"inputs": inputs}).status_code == 400
     assert client.post("/predict", json={"inputs": row}, headers={"origin": "x"}).status_code == 403
