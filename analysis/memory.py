@@ -60,6 +60,8 @@ class Release(JsonForm):
     parts: tuple[Part, ...] = ()
     # The jobs that it was compared with.
     earlier: tuple[str, ...] = ()
+    # When the operator ended the comparisons with it. Only the log shows it from then on.
+    forgotten: str = ""
 
 
 class Shelf:
@@ -74,6 +76,10 @@ class Shelf:
         self.directory, self._write, self._lock = directory, write, lock
 
     def releases(self) -> list[Release]:
+        """Return the releases that new analyses are compared with; raises TableError."""
+        return [each for each in self.log() if not each.forgotten]
+
+    def log(self) -> list[Release]:
         """Return all releases, oldest first; raises TableError."""
         found = []
         for path in self.directory.glob("*.json"):
@@ -103,10 +109,10 @@ class Shelf:
         except (OSError, zstandard.ZstdError) as error:
             raise _damaged(path, error) from None
 
-    def forget(self, job: str) -> None:
-        """Delete a release, and the arrays that no other one needs."""
+    def forget(self, release: Release, time: str) -> None:
+        """Mark a release as forgotten, and delete the arrays that no other one needs."""
         with self.locked():
-            (self.directory / f"{job}.json").unlink()
+            self.keep(replace(release, forgotten=time), {})
             needed = {name for each in self.releases() for name in _arrays_of(each)}
             for path in (self.directory / ARRAYS).iterdir():
                 if path.name not in needed:

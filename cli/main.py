@@ -33,6 +33,7 @@ from shoal.cli import (
     membership,
     peers,
     proofs,
+    releases,
     run,
     runs,
     serve,
@@ -286,6 +287,7 @@ export.register(app)
 follow.register(app)
 compress.register(app)
 jobs.register(app)
+releases.register(jobs.dataset_commands)
 analyses.register(app)
 dictionary.register(app)
 add_job_option(app)

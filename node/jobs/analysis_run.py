@@ -2,9 +2,9 @@
 
 import asyncio
 import json
+import time
 from collections import Counter
 from collections.abc import Sequence
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +18,7 @@ from shoal.node.jobs.job import Job
 from shoal.node.jobs.parties import parties_of
 from shoal.node.jobs.processes import running
 from shoal.node.jobs.records import REASON_MAX, End
+from shoal.node.jobs.releases import timestamp
 from shoal.node.jobs.site import DataCheck
 from shoal.node.jobs.summands import BYTES_MAX, SEED_FILE, file_name
 from shoal.node.verify.agreement import CERTIFICATE
@@ -68,7 +69,7 @@ async def run(board: Board, job: Job, checked: DataCheck) -> str:
             "job": job.id,
             "name": job.terms.name,
             "dataset": job.terms.dataset,
-            "time": f"{datetime.now(UTC):%Y-%m-%d %H:%M:%S} UTC",
+            "time": timestamp(time.time()),
         },
         "source": checked.dataset.source,
     }

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Literal
 from shoal.gossip.masking.groups import MEMBERS_MIN
 from shoal.node.common.errors import UserError
 from shoal.node.common.grpc_environment import configure_grpc
-from shoal.node.jobs import analyses, consent
+from shoal.node.jobs import analyses, consent, release_log
 from shoal.node.jobs.activity import Condition
 from shoal.node.jobs.datasets import add_dataset, new_dataset, read_datasets, remove_dataset
 from shoal.node.jobs.description import described, listing
@@ -103,6 +103,18 @@ class Jobs:
                 | {"unit": it.unit}
                 for name, it in read_datasets(site.directory).items()
             ]
+
+    def dataset_log(self, name: str = "") -> Listing:
+        """Return what jobs have released of all datasets, or of one under any of its names."""
+        return release_log.entries(self.site, name)
+
+    def forget_release(self, job: str) -> Facts:
+        """Stop comparing new analyses with a job's sums, and return its entry in the log.
+
+        A member that has those sums can then subtract them from later ones, and so learn the values
+        of single people. This cannot be undone.
+        """
+        return release_log.forget(self.site, job)
 
     def list(self) -> Listing:
         """Return the jobs, oldest first."""

@@ -1,0 +1,79 @@
+"""`shoal dataset log` and `shoal dataset forget`: what a site has released of its data."""
+
+from collections.abc import Iterator, Mapping
+from typing import Annotated, Any
+
+import typer
+
+from shoal.cli.jobs import Directory, JobName, jobs_of
+from shoal.cli.options import AsJson, answer
+from shoal.node.common.errors import UserError
+from shoal.node.common.terminal import printable
+
+
+def _lines(entry: Mapping[str, Any]) -> Iterator[str]:
+    protection = f"{'with' if entry['secure_aggregation'] else 'without'} secure aggregation"
+    details = [
+        ("what", entry["description"]),
+        ("proposer", entry["proposer"]),
+        ("sites", f"{', '.join(entry['sites'])}, {protection}"),
+        ("epsilon", entry["epsilon"] and f"{entry['epsilon']:g}"),
+        ("outcome", entry["outcome"]),
+        *(("released", each) for each in entry["released"]),
+        ("forgotten", entry["forgotten"]),
+    ]
+    lines = [f"{entry['time']}  job {entry['job']} on dataset {entry['dataset']}"]
+    lines += [f"  {name:<10} {text}" for name, text in details if text]
+    # Other members chose these texts, which must not forge a line of the log.
+    return (" ".join(printable(each).splitlines()) for each in lines)
+
+
+def log(
+    directory: Directory,
+    name: Annotated[
+        str, typer.Argument(help="A dataset, under any of its names. Default: all.")
+    ] = "",
+    as_json: AsJson = False,
+) -> None:
+    """List what analyses and training jobs have released of this site's data, oldest first.
+
+    Example: shoal dataset log runs/study/node0 patients
+    """
+    entries = jobs_of(directory).dataset_log(name)
+    lines = [line for each in entries for line in _lines(each)]
+    answer({"releases": entries}, lines or ["Nothing has been released."], as_json=as_json)
+
+
+def forget(
+    directory: Directory,
+    job: JobName,
+    yes: Annotated[
+        bool, typer.Option("--yes", help="Do it. Without this, only say what it gives up.")
+    ] = False,
+    as_json: AsJson = False,
+) -> None:
+    """Stop comparing new analyses with an earlier one. It stays in the log.
+
+    Example: shoal dataset forget runs/study/node0 stats-1 --yes
+    """
+    from shoal.node.jobs.release_log import remembered
+
+    jobs = jobs_of(directory)
+    if not yes:
+        entry = remembered(jobs.site, job)
+        raise UserError(
+            printable(
+                f"{', '.join(entry['sites'])} have the sums of job {entry['job']}, "
+                f"{entry['description']}. If this site forgets it, they can subtract those from "
+                "later sums, and so learn the values of single people at this site. That cannot "
+                "be undone; to do it, add --yes"
+            )
+        )
+    entry = jobs.forget_release(job)
+    answer(entry, [*_lines(entry)], as_json=as_json)
+
+
+def register(dataset_commands: typer.Typer) -> None:
+    """Add these commands to `shoal dataset`."""
+    dataset_commands.command()(log)
+    dataset_commands.command()(forget)
