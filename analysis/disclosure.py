@@ -12,6 +12,13 @@ def protection(study: Study) -> str:
         if study.is_secure
         else "without secure aggregation, every site sees each site's own sums"
     )
+    if epsilon := study.request.epsilon:
+        against = (
+            "against any one party, even if it subtracts its own noise"
+            if study.is_pooled
+            else "even if all other sites collude, since each site adds the full noise"
+        )
+        return f"differential privacy with epsilon {epsilon:g} and delta 0 holds {against}; {masks}"
     if least == 1:
         return f"{masks}; all sites have set min_cell_count = 1, so a sum may be one person's"
     if study.is_pooled:
@@ -23,6 +30,15 @@ def protection(study: Study) -> str:
 def disclosures(study: Study) -> list[str]:
     """Return what the sites of an analysis, and anyone who obtains its sums, can learn."""
     request, least, is_limited = study.request, study.least, study.least > 1
+    if request.epsilon:
+        return [
+            "Only sums with noise leave a site. Ranges and categories come from the dictionary, "
+            "and a value outside them counts as missing, which only its own site is told.",
+            "The guarantee is for adding or removing one record at one site: all rows of a person "
+            "if the dataset names a record column, and otherwise one row. A person counts once, "
+            "with their first row in the cohort.",
+            "Each site reveals whether its file is a table with the columns that are needed.",
+        ]
     has_bins = request.kind == STATS or request.additive or "ns(" in request.formula
     has_times = request.kind == SURVIVAL or request.common_baseline
     applies = {

@@ -241,7 +241,9 @@ def validation_section(validation: Validation, rows: str) -> Section:
     return Section("Validation", header + groups, [note])
 
 
-def survival_sections(survival: Survival, by: str, least: int) -> list[Section]:
+def survival_sections(
+    survival: Survival, by: str, least: int, *, has_noise: bool = False
+) -> list[Section]:
     """Return each group's median survival, the log-rank test, and the numbers at risk."""
     found, about = tables.of_survival(survival), "~" * (not survival.is_exact)
     rows = [[by, "rows", "events", "median survival", "95% interval"]]
@@ -264,9 +266,14 @@ def survival_sections(survival: Survival, by: str, least: int) -> list[Section]:
             f"{number(test['chi_squared'])}, degrees of freedom {test['degrees']}, p-value "
             f"{_p_value(test['p_value'])}."
         )
-    if about:
-        notes.append(f"~ is approximate, because each step of a curve has at least {least} events.")
-    sections = [Section("Survival", rows, notes + _hidden_note(rows, least))]
+    if has_noise:
+        notes.append("All values have noise. Intervals include it and the sampling error.")
+        if not all(each.is_complete for each in survival.curves):
+            notes.append(f"{HIDDEN} is unknown, because the noise outweighs those still at risk.")
+    else:
+        why = f"~ is approximate, because each step of a curve has at least {least} events."
+        notes += [why] * bool(about) + _hidden_note(rows, least)
+    sections = [Section("Survival", rows, notes)]
     if survival.marks:
         rows = [["at risk at time", *map(number, survival.marks)]]
         rows += [[each.group, *map(number, each.at_risk)] for each in survival.curves]

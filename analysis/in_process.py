@@ -1,8 +1,8 @@
 """Run an analysis over tables on this machine, without nodes."""
 
+import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from os import PathLike
 from pathlib import Path
 
 import numpy as np
@@ -24,7 +24,7 @@ from shoal.tables.table import Integers
 
 def run_in_process(
     request: Request,
-    sources: Mapping[str, str | PathLike[str]],
+    sources: Mapping[str, str | os.PathLike[str]],
     limits: Limits | None = None,
     observe: Callable[[Query, Integers, Sequence[SiteData]], object] = lambda *_: None,
     *,
@@ -40,8 +40,10 @@ def run_in_process(
         memories: A directory in which the sites remember their releases.
         parties: As in `Study`. By default each site is a party.
         is_secure: Whether to assume secure aggregation. By default, with three or more sites.
-        seed: The source of all secrets, which are therefore repeatable.
+        seed: The source of all secrets, which are therefore repeatable. Without one, the noise of
+            a private analysis is unpredictable.
     """
+    seed = seed or os.urandom(32) * bool(request.epsilon)
     names = [*sources]
     is_secure = len(names) >= PARTIES_MIN if is_secure is None else is_secure
     study = Study(request, names, limits or Limits(), parties or range(len(names)), is_secure)

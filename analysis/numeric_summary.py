@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from fractions import Fraction
 from itertools import pairwise
 
@@ -52,6 +52,10 @@ class Statistics(JsonForm):
     quantile_error: float | None = None
     # The count of each category.
     counts: tuple[int | None, ...] = ()
+    # In a private summary, 95% intervals for the values without noise: by the name of a field or
+    # of a quantile, and for each category's share of `count`.
+    intervals: dict[str, tuple[float, ...]] = field(default_factory=dict)
+    share_intervals: tuple[tuple[float, ...], ...] = ()
 
 
 @dataclass(frozen=True)

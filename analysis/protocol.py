@@ -11,6 +11,8 @@ from shoal.analysis.disclosure import disclosures, protection
 from shoal.analysis.errors import AnalysisError
 from shoal.analysis.levels import check_literals
 from shoal.analysis.overlap import has_history
+from shoal.analysis.private_summary import summarise_privately
+from shoal.analysis.private_survival import estimate_privately
 from shoal.analysis.profile import agree_on_columns, common_columns
 from shoal.analysis.query import SITES_MAX, Steps, both, three
 from shoal.analysis.regression import fit
@@ -30,12 +32,27 @@ def analyse(study: Study) -> Steps[Result]:
     if not 0 < len(study.sites) <= SITES_MAX:
         raise AnalysisError(f"an analysis needs between 1 and {SITES_MAX} sites")
     try:
-        return (yield from _analyse(study))
+        result = yield from (_analyse_privately if study.request.epsilon else _analyse)(study)
     except AnalysisError:
         raise
     except (ArithmeticError, LookupError, RecursionError, TypeError, ValueError) as error:
         # The sums are untrusted input, and no true data has, for example, a negative variance.
         raise AnalysisError("the sums are inconsistent; a site has sent wrong values") from error
+    return replace(
+        result,
+        warnings=tuple(study.warnings),
+        disclosures=(f"{protection(study).capitalize()}.", *disclosures(study)),
+    )
+
+
+def _analyse_privately(study: Study) -> Steps[Result]:
+    """Ask nothing but tables with noise. The limits need exact counts, so none applies."""
+    frame = study.request, tuple(study.sites), study.limits
+    if study.request.kind == STATS:
+        people, summary = yield from summarise_privately(study)
+        return Result(*frame, people, 0, summary=summary)
+    people, survival = yield from estimate_privately(study)
+    return Result(*frame, people, 0, survival=survival)
 
 
 def _analyse(study: Study) -> Steps[Result]:
@@ -58,8 +75,4 @@ def _analyse(study: Study) -> Steps[Result]:
         result = replace(
             result, survival=(yield from estimate_survival(study, profiles, cohort.used))
         )
-    return replace(
-        result,
-        warnings=tuple(study.warnings),
-        disclosures=(f"{protection(study).capitalize()}.", *disclosures(study)),
-    )
+    return result

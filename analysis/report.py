@@ -120,20 +120,25 @@ _CAPTIONS = {
     "Survival curves": "Bands are 95% intervals. A tick ends a group's follow-up. After a cross, "
     "its curve is hidden, like the numbers marked *.",
 }
+_PRIVATE_CAPTIONS = {
+    **dict.fromkeys(("Histograms", "Categories"), "Each bar has noise, so a low one may be empty."),
+    "Survival curves": "Bands are 95% intervals that include the noise. After a cross, the noise "
+    "outweighs those still at risk.",
+}
 
 
 def html_report(result: Result, provenance: Mapping[str, str]) -> str:
     """Return the page. `provenance` lists facts such as the mesh and the certificate."""
     title, rows = result.heading()
     images = [(name, [*own]) for name, own in groupby(figures(result), lambda it: it.heading)]
-    facts = {
-        "Sites": ", ".join(result.sites),
-        "Minimum cell count": str(result.limits.min_cell_count),
-        **provenance,
-    }
+    limit, captions = {"Minimum cell count": str(result.limits.min_cell_count)}, _CAPTIONS
+    if epsilon := result.request.epsilon:
+        limit = {"Differential privacy": f"epsilon {epsilon:g}, delta 0"}
+        captions = _PRIVATE_CAPTIONS
+    facts = {"Sites": ", ".join(result.sites), **limit, **provenance}
     environment = Environment(autoescape=True, undefined=StrictUndefined, trim_blocks=True)
     page = environment.from_string(
-        _PAGE, {"number": number, "address": _address, "captions": _CAPTIONS}
+        _PAGE, {"number": number, "address": _address, "captions": captions}
     )
     flow = of_flow(result.flow, result.rows_dropped)
     return page.render(result=result, title=title, rows=rows, flow=flow, images=images, facts=facts)

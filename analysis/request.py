@@ -37,16 +37,17 @@ COLUMNS_MAX = 200
 NAME_CHARACTERS_MAX = 200
 RIDGE_MAX = 1e12
 VALIDATION_MAX = 0.5
+EPSILON_MIN, EPSILON_MAX = 0.01, 100
 CONDITIONS_MAX, DERIVED_MAX, HORIZONS_MAX = 20, 50, 10
 _COMMON = ("dictionary", "derive", "where")
 _OPTIONS = {
-    STATS: (*_COMMON, "by", "columns"),
+    STATS: (*_COMMON, "by", "columns", "epsilon"),
     FIT: (
         *_COMMON,
         *("formula", "family", "ridge", "site_term", "common_baseline", "additive"),
         *("validation", "time_step", "weights", "propensity", "robust", "horizons"),
     ),
-    SURVIVAL: (*_COMMON, "formula", "time_step"),
+    SURVIVAL: (*_COMMON, "formula", "time_step", "epsilon"),
 }
 
 
@@ -81,6 +82,8 @@ class Request(JsonForm):
     robust: bool = False
     # The times by which a Cox model predicts absolute risks.
     horizons: tuple[float, ...] = ()
+    # If positive, the analysis is differentially private, with a delta of 0.
+    epsilon: float = 0.0
 
     def __post_init__(self) -> None:
         if self.kind not in _OPTIONS:
@@ -98,6 +101,8 @@ class Request(JsonForm):
             self._check_columns()
         else:
             self._check_model()
+        if self.epsilon:
+            self._check_privacy()
 
     @cached_property
     def entries(self) -> dict[str, Entry]:
@@ -206,6 +211,7 @@ class Request(JsonForm):
             f"times rounded up to multiples of {self.time_step:g}": self.time_step,
             f"{100 * self.validation:g}% of the rows held out": self.validation,
             f"where {' & '.join(self.where)}": self.where,
+            f"differentially private with epsilon {self.epsilon:g}": self.epsilon,
         }
         chosen = ", ".join(text for text, is_set in options.items() if is_set)
         what = f"{MODELS.get(self.family, 'Kaplan-Meier curves')}: {self.formula}"
@@ -222,6 +228,16 @@ class Request(JsonForm):
                 raise AnalysisError(
                     f"a column name must have 1 to {NAME_CHARACTERS_MAX} printable characters"
                 )
+
+    def _check_privacy(self) -> None:
+        if not EPSILON_MIN <= self.epsilon <= EPSILON_MAX:
+            raise AnalysisError(f"epsilon must be between {EPSILON_MIN} and {EPSILON_MAX}")
+        if not self.dictionary:
+            raise AnalysisError(
+                "with epsilon, ranges and categories cannot come from the data; pass --dictionary"
+            )
+        if self.kind == SURVIVAL and self.parsed.strata is not None:
+            raise AnalysisError("private curves have no log-rank test, so remove strata()")
 
     def _check_model(self) -> None:
         formula, is_cox = self.parsed, self.family == COX

@@ -1,11 +1,13 @@
 """The result of an analysis, which all sites compute and certify."""
 
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING
 
 from shoal.analysis import display, tables
 from shoal.analysis.cohort import FlowStep
 from shoal.analysis.json_form import JsonForm
+from shoal.analysis.private_display import private_summary_sections
 from shoal.analysis.regression import Fit
 from shoal.analysis.request import Limits, Request
 from shoal.analysis.summary import Summary
@@ -59,11 +61,10 @@ class Result(JsonForm):
         title, count = self.request.describe(), len(self.sites)
         validation = self.fit and self.fit.validation
         held_out = f", {validation.rows:,} held out" if validation else ""
-        return [
-            title[0].upper() + title[1:],
-            f"{count} site{'s' * (count > 1)}, {self.rows_used:,} rows used{held_out}, "
-            f"{self.rows_dropped:,} dropped",
-        ]
+        used = f"{self.rows_used:,} rows used{held_out}, {self.rows_dropped:,} dropped"
+        if self.request.epsilon:
+            used = f"about {self.rows_used:,} records. {self.disclosures[0]}"
+        return [title[0].upper() + title[1:], f"{count} site{'s' * (count > 1)}, {used}"]
 
     def all_warnings(self) -> list[str]:
         """Return `warnings`, and those that follow from a p-value."""
@@ -73,11 +74,21 @@ class Result(JsonForm):
         """Return the tables as they are shown to a reader."""
         grouping, least = self.request.grouping, self.limits.min_cell_count
         by, summary = grouping.name if grouping else "", self.summary
+        has_noise, survival = bool(self.request.epsilon), self.survival
+        describe = (
+            private_summary_sections
+            if has_noise
+            else partial(display.summary_sections, least=least)
+        )
         return [
             *display.flow_sections(tables.of_flow(self.flow, self.rows_dropped), least),
-            *(display.summary_sections(summary, by, self.rows_used, least) if summary else []),
+            *(describe(summary, by, self.rows_used) if summary else []),
             *(display.fit_sections(self.fit) if self.fit else []),
-            *(display.survival_sections(self.survival, by, least) if self.survival else []),
+            *(
+                display.survival_sections(survival, by, least, has_noise=has_noise)
+                if survival
+                else []
+            ),
             *display.variable_sections(tables.of_variables(self.request)),
         ]
 

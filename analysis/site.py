@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 
+from shoal.analysis.private_reading import private_rows
 from shoal.analysis.query import Query, integers
 from shoal.analysis.reading import read_rows, select_rows
 from shoal.analysis.request import COX, FIT, STATS, Limits, Request
@@ -14,6 +15,8 @@ def usable_rows(
     source: str, request: Request, limits: Limits, place: int = 0
 ) -> tuple[Mapping[str, Rows], Integers]:
     """Return the `rows` and `passed` of a `SiteData`; raises TableError unless they fit."""
+    if request.epsilon:
+        return {USED: private_rows(source, request)}, integers()
     if request.kind != STATS:
         _refuse_outcome_as_predictor(request)
     rows, passed = select_rows(read_rows(source, request), request, place)

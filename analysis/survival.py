@@ -53,6 +53,8 @@ class Curve(JsonForm):
     is_complete: bool = False
     # The rows at risk at each of the marks; None beyond the end of an incomplete curve.
     at_risk: tuple[int | None, ...] = ()
+    # For a private curve, in place of the variances: 95% intervals that include the noise.
+    intervals: tuple[tuple[float, ...], ...] = ()
 
 
 @dataclass(frozen=True)
@@ -110,7 +112,7 @@ def _exact_curves(
     common, grid = yield from both(exact_event_times(study, outcome), time_grid(study, profiles))
     sources = (Source(TIME, single_cell(groups.axes, each)) for each in range(groups.size))
     ends = yield from together(find_extreme(study, each, grid, 1) for each in sources)
-    marks = _marks(max(ends))
+    marks = round_times(max(ends))
     times = np.union1d(common.times, marks)
     sums = yield from ask(
         life_sums, 2 * groups.size * len(times), outcome=outcome, groups=groups.axes, times=times
@@ -185,7 +187,7 @@ def _stepped_curves(
         _Steps.of(study, rows, found.get((group, 0)), found.get((group, 1)), are_few[2 * group + 1])
         for group, rows in enumerate(groups.rows)
     ]
-    marks = _marks(grid.value(max(each.end for each in tables) - 1))
+    marks = round_times(grid.value(max(each.end for each in tables) - 1))
     pairs = zip(tables, groups.names, hidden, strict=True)
     return [each.curve(name, grid, marks, is_hidden=flag) for each, name, flag in pairs], marks
 
@@ -263,7 +265,7 @@ def _product_limit(at_risk: Floats, events: Floats) -> tuple[Floats, Floats]:
     return np.cumprod(left / risk), np.cumsum(events / (risk * np.maximum(left, 1)))
 
 
-def _marks(end: float) -> list[float]:
+def round_times(end: float) -> list[float]:
     """Return round times from 0 to the end."""
     step = round_step(Fraction(max(end, 0)) / _MARKS)
     return [float(step * each) for each in range(int(Fraction(max(end, 0)) / step) + 1)]

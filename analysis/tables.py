@@ -59,10 +59,14 @@ def of_summary(summary: Summary) -> dict[str, list[Row]]:
             row |= {name: (each.quantiles or {}).get(name) for name in QUANTILES if name in used}
             existing = [*row] if column.is_numeric and each.count != 0 else ["count", "missing"]
             rest = {"quantile_error": each.quantile_error, "unit": column.unit or None}
+            for name, ends in each.intervals.items():
+                rest |= _bounds(name, ends)
             columns.append(_marked(place | row | rest, existing))
-            for name, count in zip(column.categories, each.counts, strict=True):
+            for at, (name, count) in enumerate(zip(column.categories, each.counts, strict=True)):
                 percent = 100 * count / each.count if count is not None and each.count else None
                 cell = place | {"category": name, "count": count, "percent": percent}
+                if each.share_intervals:
+                    cell |= _bounds("percent", [100 * it for it in each.share_intervals[at]])
                 categories.append(_marked(cell, ("count", "percent") * (count is None)))
         histograms += [{"column": column.name, **each.to_json()} for each in column.histogram]
     sizes = zip(summary.groups, summary.group_rows, strict=True)
@@ -76,12 +80,16 @@ def of_summary(summary: Summary) -> dict[str, list[Row]]:
     }
 
 
+def _bounds(name: str, ends: Sequence[float]) -> Row:
+    return {f"{name}_lower": ends[0], f"{name}_upper": ends[1]}
+
+
 def _differences(summary: Summary) -> list[Row]:
-    """Compare the groups, apart from the rows that belong to none."""
+    """Compare the groups, apart from the rows that belong to none. Noise would inflate that."""
     places = [at for at, name in enumerate(summary.groups, start=1) if name != MISSING]
     rows = []
     for column in summary.columns if len(places) > 1 else ():
-        if column.is_numeric or column.categories:
+        if (column.is_numeric or column.categories) and not column.statistics[0].intervals:
             groups = [column.statistics[at] for at in places]
             is_hidden = any(
                 None in (it.count, *((it.mean, it.sd) if column.is_numeric else it.counts))
@@ -207,15 +215,21 @@ def of_survival(survival: Survival) -> dict[str, list[Row]]:
 
 
 def steps_of(curve: Curve) -> list[Row]:
-    """Return a curve with intervals on the log-log scale, which stay between 0 and 1."""
-    steps = []
-    columns = (curve.starts, curve.times, curve.survival, curve.log_variances)
-    for start, time, value, variance in zip(*columns, strict=True):
-        reach = _Z * math.sqrt(variance) / -math.log(value) if 0 < value < 1 else 0.0
-        power = math.exp(min(reach, 700))
-        bounds = {"lower": value**power, "upper": value ** (1 / power), "start": start}
-        steps.append({"group": curve.group, "time": time, "survival": value} | bounds)
-    return steps
+    """Return a curve with its intervals."""
+    intervals = curve.intervals or map(_log_log_interval, curve.survival, curve.log_variances)
+    columns = (curve.starts, curve.times, curve.survival, intervals)
+    return [
+        {"group": curve.group, "time": time, "survival": value}
+        | {"lower": lower, "upper": upper, "start": start}
+        for start, time, value, (lower, upper) in zip(*columns, strict=True)
+    ]
+
+
+def _log_log_interval(value: float, variance: float) -> tuple[float, ...]:
+    """Return an interval that stays between 0 and 1."""
+    reach = _Z * math.sqrt(variance) / -math.log(value) if 0 < value < 1 else 0.0
+    power = math.exp(min(reach, 700))
+    return value**power, value ** (1 / power)
 
 
 def _median(steps: Sequence[Row], key: str) -> float | None:

@@ -54,6 +54,15 @@ Derive = Annotated[
         metavar="NAME=VALUE", help='Define a variable, as in "bmi = kg / m^2". Repeatable.'
     ),
 ]
+Epsilon = Annotated[
+    float,
+    typer.Option(
+        min=0,
+        help="Add noise for differential privacy, and spend this much of the dataset's budget. "
+        "Needs --dictionary.",
+        show_default=False,
+    ),
+]
 
 
 class Family(StrEnum):
@@ -102,6 +111,7 @@ def stats(
     dictionary: Dictionary = None,
     where: Where = None,
     derive: Derive = None,
+    epsilon: Epsilon = 0.0,
     report: Report = None,
     job: Name = None,
     sites: Sites = "",
@@ -125,6 +135,7 @@ def stats(
         dictionary=dictionary,
         where=where,
         derive=derive,
+        epsilon=epsilon,
         job=job,
         sites=sites,
         min_sites=min_sites,
@@ -242,6 +253,7 @@ def survival(
     dictionary: Dictionary = None,
     where: Where = None,
     derive: Derive = None,
+    epsilon: Epsilon = 0.0,
     report: Report = None,
     job: Name = None,
     sites: Sites = "",
@@ -265,6 +277,7 @@ def survival(
         dictionary=dictionary,
         where=where,
         derive=derive,
+        epsilon=epsilon,
         job=job,
         sites=sites,
         min_sites=min_sites,

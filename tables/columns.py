@@ -61,7 +61,7 @@ class _Words:
 
     def refuse(self, is_wrong: Callable[[str], object], fault: str, advice: str) -> None:
         """Raise TableError for the first cell whose text is wrong, if there is one."""
-        if wrong := {*filter(is_wrong, self.used)}:
+        if not self.rule.is_forgiving and (wrong := {*filter(is_wrong, self.used)}):
             row = int(self.values(wrong.__contains__).argmax())
             raise self.rule.error(fault, advice, row, self.texts[self.places[row]])
 

@@ -34,6 +34,8 @@ class Reading:
     expected: frozenset[str] = frozenset()
     # The names of the columns, if the files have no header.
     names: tuple[str, ...] = ()
+    # Whether a row that looks like totals or a note is data.
+    is_forgiving: bool = False
     # Receives what is left out, for the site's operator.
     notes: list[str] = field(default_factory=list)
 
@@ -104,7 +106,7 @@ def kept_rows(
         keep[-mapping.skip_last :] = False
     if skipped := len(keep) - int(keep.sum()):
         reading.notes.append(f"{name}: skipped {_rows(skipped)}, as the mapping says")
-    if mapping.skip_last != 0:
+    if mapping.skip_last != 0 and not reading.is_forgiving:
         first = len(lines) - len(tail)
         sample = {**dict(enumerate(head)), **dict(enumerate(tail, first))}
         _refuse_remarks(

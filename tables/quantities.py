@@ -125,6 +125,9 @@ def _settled(
         return np.array([each is style for each in styles], np.bool_)
 
     def refuse(style: Style, fault: str) -> None:
+        if rule.is_forgiving:
+            numbers[having(style)] = np.nan
+            return
         row = int(having(style)[places].argmax())
         advice = f'{rule.map(decimal=",")}, or "." if that is the decimal mark'
         raise rule.error(fault, advice, start + row, texts[places[row]])

@@ -38,6 +38,7 @@ def read_table(
     categorical: Collection[str] = (),
     with_others: bool = False,
     strict: bool = True,
+    is_forgiving: bool = False,
 ) -> Table:
     """Read the named columns of a file or directory; raises TableError.
 
@@ -49,9 +50,13 @@ def read_table(
         with_others: Also read the dictionary's other variables, or without one all other columns.
             An ambiguous column among the latter goes to `faults`.
         strict: If false, an unknown category and a value out of range become missing.
+        is_forgiving: Read each cell of the dictionary's variables on its own, and as missing if it
+            does not fit. The decimal mark is the mapping's, or else a point.
     """
     with explained_to_others():
-        stored = read_cells(source, names, dictionary, with_others=with_others)
+        stored = read_cells(
+            source, names, dictionary, with_others=with_others, is_forgiving=is_forgiving
+        )
     columns, faults = dict[str, Column](), dict(stored.faults)
     for name in faults:
         if name in names or dictionary:
@@ -59,12 +64,19 @@ def read_table(
     for name, rule in stored.rules.items():
         try:
             rule = replace(rule, is_categorical=name in categorical, is_strict=strict)
-            columns[name] = read_column(stored.cells.pop(name), rule)
+            read = _read_forgivingly if is_forgiving else read_column
+            columns[name] = read(stored.cells.pop(name), rule)
         except TableError as error:
             faults[name] = error
         if name in faults and (name in names or rule.entry):
             raise faults[name]
     return Table(columns, stored.lines, faults, stored.notes)
+
+
+def _read_forgivingly(parts: Sequence[Cells], rule: Rule) -> Column:
+    own = replace(rule.own, decimal=rule.own.decimal or ".")
+    rule = replace(rule, own=own, is_strict=False, is_cellwise=True, is_forgiving=True)
+    return read_column([replace(each, mark=own.decimal) for each in parts], rule)
 
 
 def table_of(rows: Any, dictionary: Mapping[str, Entry], *, strict: bool = False) -> Table:
@@ -119,7 +131,12 @@ class Stored:
 
 
 def read_cells(
-    source: str, names: Sequence[str], dictionary: Mapping[str, Entry], *, with_others: bool
+    source: str,
+    names: Sequence[str],
+    dictionary: Mapping[str, Entry],
+    *,
+    with_others: bool,
+    is_forgiving: bool = False,
 ) -> Stored:
     """Return the columns that `read_table` interprets; raises TableError or InputError."""
     mapping, record = mapping_of(source), record_column(source)
@@ -129,7 +146,7 @@ def read_cells(
         names, with_others = [*names, *(each for each in dictionary if each not in named)], False
     known = [_own(name, mapping).column for name in (*names, *dictionary, *mapping.columns)]
     given = tuple(map(tidy, listed(options_of(source).get(NAMES, ""))))
-    reading = Reading(mapping, frozenset(map(name_key, known)), given)
+    reading = Reading(mapping, frozenset(map(name_key, known)), given, is_forgiving)
     stored = Stored(np.zeros(0, np.int64), notes=reading.notes)
     files = list[tuple[str, Integers]]()
     for part in parts_of(source, reading):
@@ -151,7 +168,7 @@ def read_cells(
         for name, cells in zip(places, columns, strict=True):
             stored.cells.setdefault(name, []).append(cells)
     stored.lines = np.concatenate([stored.lines, *(lines for _, lines in files)])
-    if not len(stored.lines):
+    if not len(stored.lines) and not is_forgiving:
         raise fault_in(source, "the table has no rows")
     for name in names:
         own, entry = _own(name, mapping), dictionary.get(_key_in(name, dictionary))

@@ -27,6 +27,8 @@ class Rule:
     is_strict: bool = True
     # Whether each cell is read without regard to the others.
     is_cellwise: bool = False
+    # Whether a cell that cannot be read is missing, instead of a fault.
+    is_forgiving: bool = False
     # The name and the lines of each file, for messages.
     files: Sequence[tuple[str, Integers]] = ()
 

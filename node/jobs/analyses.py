@@ -58,7 +58,9 @@ def request_with(kind: str, **options: Any) -> Request:
         options["family"] = COX
     if options.get("validation") is None:
         options["validation"] = VALIDATION if options.get("additive") else 0.0
-    numbers = {it: float(options.get(it, 0)) for it in ("ridge", "validation", "time_step")}
+    numbers = {
+        it: float(options.get(it) or 0) for it in ("ridge", "validation", "time_step", "epsilon")
+    }
     lists = {it: _listed(options.get(it)) for it in ("columns", "derive", "where")}
     lists["horizons"] = tuple(map(float, _listed(options.get("horizons"))))
     dictionary = options.get("dictionary") or {}

@@ -42,6 +42,12 @@ WITHDRAWN = "the site has withdrawn its dataset"
 AGAINST_POLICY = "the job is against the site's policy"
 OVER_BUDGET = "the job would exceed the dataset's privacy budget"
 DOES_NOT_FIT = "the site's data or machine does not fit the job"
+# A private analysis is exempt from the limits on cells, so little noise needs the site's consent.
+UNBUDGETED_EPSILON = 1.0
+_WITH_NOISE = (
+    "`shoal stats` and `shoal survival` work with --epsilon and --dictionary, and a model can be "
+    "trained with privacy.epsilon, but `shoal fit` is always exact"
+)
 
 
 class Unacceptable(UserError):
@@ -118,7 +124,14 @@ def require_permitted(site: Site, terms: Propose, genesis: Genesis | None) -> Da
     if dataset.epsilon and not terms.epsilon:
         raise Unacceptable(
             f"dataset {terms.dataset} has a privacy budget, but this job has no differential "
-            "privacy",
+            f"privacy; {_WITH_NOISE if genesis is None else 'pass --set privacy.epsilon=E'}",
+            AGAINST_POLICY,
+        )
+    budget = policy_for(site.settings.policy, dataset).max_epsilon
+    if genesis is None and not budget and terms.epsilon > UNBUDGETED_EPSILON:
+        raise Unacceptable(
+            f"dataset {terms.dataset} has no privacy budget, so an analysis may have an epsilon of "
+            f"at most {UNBUDGETED_EPSILON:g}; `shoal dataset add --epsilon` sets a budget",
             AGAINST_POLICY,
         )
     if dataset.epsilon and genesis and genesis.origin:
@@ -135,7 +148,7 @@ def require_permitted(site: Site, terms: Propose, genesis: Genesis | None) -> Da
 def _protection(terms: Propose) -> Privacy:
     """Return what an analysis promises, in the terms of a model's privacy."""
     mode, aggregation = EXAMPLES if terms.epsilon else NONE, MASKED if terms.is_secure else CLEAR
-    return Privacy(mode=mode, aggregation=aggregation, epsilon=terms.epsilon)
+    return Privacy(mode=mode, aggregation=aggregation, epsilon=terms.epsilon, delta=0.0)
 
 
 def _is_policy_stricter(site: Site, job: Job) -> bool:
@@ -246,9 +259,12 @@ def _check_model(
 
 def check_table(site: Site, request: Request, dataset: Dataset) -> DataCheck:
     """Read a site's table as an analysis would."""
+    from shoal.analysis.private_reading import notes_for_operator
     from shoal.analysis.site import usable_rows
 
     try:
+        if request.epsilon:
+            return DataCheck(dataset, notes_for_operator(dataset.source, request))
         usable_rows(dataset.source, request, limits_of(site.settings.policy))
     except TableError as error:
         raise Unacceptable(error.local, error.shared) from None

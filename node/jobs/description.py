@@ -114,12 +114,11 @@ def _analysis(site: Site, job: Job) -> Iterator[Line]:
     limits = Limits.strictest([*accepted] or [own])
     study = Study(request, parties, limits, [*map(parties.index, parties)], job.terms.is_secure)
     yield "privacy", protection(study)
-    if not job.start:
-        yield "privacy", "fewer sites, or another site's limits, can only make that stricter"
-    yield (
-        "privacy",
-        f"no differential privacy; this site's limits are {_assignments(own.to_json())}",
-    )
+    if not request.epsilon:
+        if not job.start:
+            yield "privacy", "fewer sites, or another site's limits, can only make that stricter"
+        stated = _assignments(own.to_json())
+        yield "privacy", f"no differential privacy; this site's limits are {stated}"
     yield from ((TO_SITES, each) for each in disclosures(study))
     yield from (("overlaps", each) for each in overlapping(site.directory, job.id, request))
     yield from (("all members see", each) for each in JOB_DISCLOSURES)

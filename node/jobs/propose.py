@@ -217,7 +217,9 @@ def propose_model(
 
 def propose_analysis(site: Site, ask: Asking, request: Request, *, is_secure: bool) -> Job:
     """Propose an analysis of a table, after checking this site's own."""
-    terms = ask.terms(kind="analysis", is_secure=is_secure, analysis=request.to_json())
+    terms = ask.terms(
+        kind="analysis", is_secure=is_secure, epsilon=request.epsilon, analysis=request.to_json()
+    )
     dataset = require_permitted(site, terms, None)
     checked = check_table(site, request, dataset)
     with staging(site) as directory:

@@ -30,7 +30,8 @@ def jobs(tmp_path, table):
 
 
 def analysis(jobs, name="trial", **changes):
-    request = {"kind": "stats"} | {key: changes[key] for key in changes.keys() & {"epsilon"}}
+    request = {"kind": "stats", "epsilon": changes.get("epsilon", 0.0)}
+    request |= {"dictionary": {"sex": {"type": "yes_no"}}} if request["epsilon"] else {}
     terms = {"name": name, "kind": "analysis", "draft": None, "analysis": request}
     with jobs.site.store(writes=True) as store:
         store.add(proposal(**terms | changes, sites={IDS[0]: "", jobs.site.id: ""}))
@@ -126,6 +127,17 @@ def test_an_analysis_cannot_state_another_epsilon_than_it_has(jobs, table, state
     job = analysis(jobs, epsilon=stated, analysis={"kind": "stats", "epsilon": real})
     assert "states another epsilon" in consent.decide(jobs.site, job)
     assert jobs.site.job("trial").reason(jobs.site.id) == consent.AGAINST_POLICY
+
+
+def test_little_noise_needs_a_budget_and_a_budget_says_what_works(jobs, table):
+    weak, exact = analysis(jobs, "weak", epsilon=2.0), analysis(jobs, "exact")
+    with pytest.raises(consent.Unacceptable, match="an epsilon of at most 1;"):
+        consent.review(jobs.site, weak)
+    jobs.add_dataset("table", table, epsilon=2)
+    assert consent.review(with_policy(jobs, max_delta=1e-12), weak)
+    assert "epsilon 2 and delta 0" in " ".join(jobs.show("weak")["description"])
+    with pytest.raises(consent.Unacceptable, match="work with --epsilon and --dictionary"):
+        consent.review(jobs.site, exact)
 
 
 def test_an_analysis_stops_once_the_operator_no_longer_vouches_for_a_site(jobs):
