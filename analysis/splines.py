@@ -29,6 +29,8 @@ def truncated_powers(knots: tuple[float, ...]) -> tuple[Floats, Floats]:
     solved = np.linalg.lstsq(powers, _b_splines(points, padded)[:, 1:], rcond=None)[0]
     # R keeps the combinations that have no curvature at the two ends, and so no square.
     curvatures = np.array([solved[0], solved[0] + 3 * (1 - places[:-1]) @ solved[2:]])
+    # The sign of a rounding error in place of these zeros would select another basis.
+    curvatures[0, 2:] = curvatures[1, :-3] = 0.0
     basis = np.linalg.qr(curvatures.T, mode="complete").Q[:, 2:]
     return places[:-1], solved[1:] @ basis
 
