@@ -178,6 +178,7 @@ def _baseline_risks(model: Model) -> list[Row]:
     return [
         {"stratum": ", ".join(stratum) or ALL, "horizon": horizon, "cumulative_hazard": hazard}
         | {"risk": None if hazard is None else -math.expm1(-hazard)}
+        | {"sum_of_terms": -model.intercept - model.average_site}
         for stratum, hazards in zip(product(*levels), model.baselines, strict=False)
         for horizon, hazard in zip(model.horizons, hazards, strict=True)
     ]
@@ -192,6 +193,9 @@ def of_survival(survival: Survival) -> dict[str, list[Row]]:
         row = {"group": curve.group, "rows": curve.rows, "events": curve.events}
         row |= {name: _median(steps, key) for name, key in keys.items()}
         row |= {"end": curve.end, "is_complete": curve.is_complete, "is_exact": survival.is_exact}
+        # The last of approximate steps also holds the few events after it, whenever they happen.
+        known = curve.end if survival.is_exact or not steps else curve.starts[-1]
+        row["not_reached_by"] = known if curve.is_complete and row["median"] is None else None
         # Only a complete curve shows that a median is not reached.
         groups.append(_marked(row, ["events", *[*keys] * (not curve.is_complete)]))
         at_risk += [
