@@ -10,6 +10,7 @@ import numpy as np
 from shoal.analysis import coding
 from shoal.analysis.categories import CATEGORIES_MAX, Categories, find_categories
 from shoal.analysis.errors import AnalysisError
+from shoal.analysis.expression import MERGE, Expression, column
 from shoal.analysis.query import Steps, ask, both, known, together
 from shoal.analysis.reading import entry_of
 from shoal.analysis.request import STATS
@@ -18,7 +19,7 @@ from shoal.analysis.study import Study
 from shoal.analysis.threshold import announce, anywhere
 from shoal.analysis.variables import BINARY, has_numbers, is_binary
 from shoal.tables.dictionary import Entry, Kind, plain_dictionary, toml_line
-from shoal.tables.spelling import find_name, name_key
+from shoal.tables.spelling import find_name, name_key, tidy
 from shoal.tables.table import Integers, Mask
 
 DECIMALS_MAX = 6
@@ -62,13 +63,20 @@ class Profile:
 Profiles = Mapping[str, Profile]
 
 
-def input_entries(profiles: Profiles, names: Sequence[str]) -> dict[str, Any]:
-    """Return the dictionary by which a model reads these columns, in its plain form."""
+def input_entries(profiles: Profiles, values: Sequence[Expression]) -> dict[str, Any]:
+    """Return the dictionary by which a model reads these values' columns, in its plain form."""
     entries = {}
-    for found in (profiles[each] for each in names):
+    merges = [part for each in values for part in each.parts() if part.operator == MERGE]
+    for found in (profiles[name] for each in values for name in each.columns):
         entry = found.entry or Entry(Kind.YES_NO if found.is_binary else found.kind)
         if entry.kind is Kind.CATEGORY and found.categories and not entry.categories:
-            entry = replace(entry, categories=found.categories.names)
+            # A rare category is known too if merge() names it.
+            own = (each for each in merges if each.operands[0].definition == column(found.name))
+            named = [
+                it.text for each in own for group in each.operands[1:] for it in group.operands
+            ]
+            names = (*found.categories.names, *(it for it in named if it not in entry.missing))
+            entry = replace(entry, categories=tuple(dict.fromkeys(map(tidy, names))))
         entries[found.name] = entry
     return plain_dictionary(entries)
 

@@ -219,13 +219,12 @@ class _Fitting:
             scaled.outcome_deviation if request.is_robust else statistics.get("residual_sd", 1.0)
         )
         of_sites = estimates.slopes[design.width - len(design.sites[1:]) :]
-        columns = [name for each in request.parsed.variables for name in each.value.columns]
         model = Model(
             self._family,
             design,
             estimates.intercept,
             tuple(estimates.slopes.tolist()),
-            input_entries(self._profiles, columns),
+            input_entries(self._profiles, [each.value for each in request.parsed.variables]),
             total(of_sites * site_rows[1:]) / self._rows,
             request.horizons,
             baselines,

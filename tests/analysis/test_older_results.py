@@ -1,10 +1,11 @@
 """Results of format 1 open with the numbers that the version which wrote them gave.
 
-Each line of older_results.jsonl was written by commit 0bcafc76 for `patients()`: the result, the
+Each line of results.jsonl was written by commit 0bcafc76 for `patients()`: the result, the
 first row of each of its tables, and its predictions and metrics for `patients(60, 1)`.
 """
 
 import json
+import shutil
 from pathlib import Path
 
 import numpy as np
@@ -15,10 +16,12 @@ from shoal.analysis.errors import AnalysisError
 from shoal.analysis.evaluation import evaluate_model
 from shoal.analysis.report import html_report
 from shoal.analysis.stored import read_result
+from shoal.cli.main import main
 from tests.analysis.cohort import cohort
 from tests.analysis.test_prediction import exported
 
-LINES = Path(__file__).with_name("older_results.jsonl").read_text().splitlines()
+RELEASED = Path(__file__).parents[1] / "data" / "released"
+LINES = (RELEASED / "results.jsonl").read_text().splitlines()
 CASES = {each["name"]: each for each in map(json.loads, LINES)}
 
 
@@ -74,3 +77,16 @@ def test_a_damaged_older_result_is_refused(tmp_path):
         (tmp_path / "result.json").write_text(json.dumps(content | {"fit": fit}))
         with pytest.raises(AnalysisError, match="is not the result of an analysis"):
             read_result(tmp_path)
+
+
+def test_an_older_result_is_verified_without_its_sums(tmp_path, capsys):
+    copy = shutil.copytree(RELEASED / "analysis", tmp_path / "copy")
+    (copy / "sums").mkdir()
+    assert main(["verify", str(copy), "--json"]) == 0
+    found = json.loads(capsys.readouterr().out)
+    assert (found["proved"], found["recomputed"]) == (True, False)
+    assert main(["verify", str(copy)]) == 0
+    assert "not checked" in capsys.readouterr().out
+    assert shoal.load(copy).columns == ["age", "sex"]
+    (copy / "result.json").write_bytes((copy / "result.json").read_bytes() + b" ")
+    assert main(["verify", str(copy)]) == 4
