@@ -7,12 +7,12 @@ from typing import Self
 
 import numpy as np
 
-from shoal.analysis.expression import Expression
+from shoal.analysis.expression import COLUMN, MERGE, Expression
 from shoal.analysis.json_form import JsonForm
 from shoal.analysis.query import integers
 from shoal.analysis.site_data import USED, Rows, SiteData
 from shoal.analysis.variables import codes_of
-from shoal.tables.table import Column, Integers
+from shoal.tables.table import Column, Integers, Mask
 
 OTHER, MISSING = "(other)", "(missing)"
 
@@ -51,6 +51,17 @@ class Axis(JsonForm):
         pairs = [*zip(self.names, self.places, strict=True), (OTHER, self.rest)]
         pairs.append((MISSING, self.missing))
         return [" or ".join(name for name, at in pairs if at == it) for it in range(self.size)]
+
+    @property
+    def chosen(self) -> list[bool]:
+        """Which cells a request has drawn. They can be aimed at one value, unlike a column's own."""
+        value = self.value.definition
+        if value.operator == COLUMN or not self.is_categorical:
+            return [bool(self.cuts)] * self.size
+        groups = [each.text for each in value.operands[1:]]
+        pairs = zip(self.names, self.places, strict=True)
+        cells = {at for name, at in pairs if value.operator != MERGE or name in groups}
+        return [each in cells for each in range(self.size)]
 
     def moved(self, cells: Sequence[int]) -> Self:
         """Give each cell of categories a new number, to merge, reorder or drop it."""
@@ -95,6 +106,11 @@ def cells_in(rows: Rows, axes: Axes) -> Integers:
 def people_in(data: SiteData, axes: Axes, rows: str = USED) -> Integers:
     """Count the people in each cell, for a threshold test."""
     return data.rows[rows].count_people(cells_in(data.rows[rows], axes), size_of(axes))
+
+
+def people_at(data: SiteData, axes: Axes, cells: Mask) -> Integers:
+    """Count the people in some of the cells."""
+    return people_in(data, axes)[cells]
 
 
 def rows_in(data: SiteData, axes: Axes, rows: str = USED) -> Integers:

@@ -2,11 +2,12 @@
 
 from dataclasses import dataclass
 
-from shoal.analysis.cells import people_in
+from shoal.analysis.cells import Axis, people_in
 from shoal.analysis.design import Design
 from shoal.analysis.errors import AnalysisError
+from shoal.analysis.expression import NUMBER, Expression
 from shoal.analysis.isolation import Crossing, refuse_spikes, sparse_pair
-from shoal.analysis.overlap import MODEL, SUMS, Wanted, check_sites, near, refusal
+from shoal.analysis.overlap import MODEL, SUMS, Wanted, near, refusal
 from shoal.analysis.query import Steps, both, three, together
 from shoal.analysis.request import BINOMIAL, COX, GAUSSIAN, POISSON
 from shoal.analysis.site_data import WEIGHT
@@ -44,18 +45,28 @@ def clear(study: Study, design: Design, family: str) -> Steps[Clearance]:
     status = (outcome.levels,) if outcome.levels else ()
     values = [each.value for each in (*formula.variables, *filter(None, [request.weight]))]
     columns = tuple(dict.fromkeys(name for each in values for name in each.columns))
+    if formula.time and not request.common_baseline:
+        # Within a site, only the order of the times matters, and no sum of them is opened.
+        used = {name for each in values if each != formula.time.value for name in each.columns}
+        columns = tuple(each for each in columns if each in used)
     outcomes = tuple(outcome.value.columns)
     tables = [(), *(each.axes for each in crossings)]
     sums = [Wanted(SUMS, columns, axes) for axes in (*tables, *[status] * bool(status))]
     models = [Wanted(MODEL, outcomes, axes) for axes in tables]
-    (sparse, _, are_few), (_, near_sums, near_models) = yield from both(
+    others = [Crossing(outcome.name, status)] * (family == BINOMIAL)
+    # A number that is nearly always 0 or 1 within a category has sums over few people too.
+    others += [
+        Crossing(each.name, (Axis.of(Expression("!=", (each, usual)), ["1"]),), is_term=False)
+        for each in dict.fromkeys(numbers if crossings else ())
+        for usual in (Expression(NUMBER, text="0"), Expression(NUMBER, text="1"))
+    ]
+    (sparse, _, are_few), (near_sums, near_models) = yield from both(
         three(
-            sparse_pair(study, crossings + [Crossing(outcome.name, status)] * (family == BINOMIAL)),
+            sparse_pair(study, [*crossings, *others]),
             refuse_spikes(study, values, numbers),
             few(study, people_in, 2 * (family == COX), axes=status),
         ),
-        three(
-            check_sites(study, sums[0]),
+        both(
             together(near(study, each) for each in sums),
             together(near(study, each) for each in models),
         ),
@@ -71,8 +82,8 @@ def clear(study: Study, design: Design, family: str) -> Steps[Clearance]:
     if is_near and (shows_sums or not study.is_pooled):
         raise AnalysisError(f"this model is refused: {(yield from refusal(study, sums))}")
     # A site that is alone is the only one to see its sums.
-    if sparse := sparse * (len(study.sites) > 1):
-        fault = f"{sparse} have a combination of categories with fewer than {study.least} people"
+    if sparse := sparse and len(study.sites) > 1:
+        fault = f"a combination of the model's categories and outcome has fewer than {study.least} people"
         advice = "merge categories with --derive, or leave out a term"
         if not study.is_pooled:
             raise AnalysisError(

@@ -14,7 +14,7 @@ from shoal.analysis.query import Steps, ask, integers, three, together
 from shoal.analysis.site_data import HELD_OUT, WHOLE, SiteData
 from shoal.analysis.study import Study
 from shoal.analysis.suppression import join_neighbours
-from shoal.analysis.threshold import few
+from shoal.analysis.threshold import enough, few
 from shoal.tables.table import Integers, Mask
 
 
@@ -52,9 +52,10 @@ def count_cohort(study: Study) -> Steps[Cohort]:
     ]
 
     def are_small(steps: list[int]) -> Steps[Mask]:
-        found = yield from few(study, excluded_people, steps[-1] + 1, steps=steps)
+        # A step that excludes nobody is merged too, or a filter would test for a single value.
+        found = ~(yield from enough(study, excluded_people, steps[-1] + 1, steps=steps))
         selective = [at for at, each in zip(steps, conditions, strict=True) if each in chosen]
-        return found & np.isin(np.arange(len(found)), selective)
+        return found & np.isin(np.arange(len(found)), selective) & (study.least > 1)
 
     is_small, are_near, steps = yield from three(
         few(study, people_in, study.limits.min_rows < study.least, axes=()),

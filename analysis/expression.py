@@ -1,7 +1,7 @@
 """Expressions over the columns of a table. They come from another member and are never executed.
 
 derived    = merge | cut | condition | sum
-condition  = sum COMPARISON (sum | TEXT) | sum "%in%" literals | "complete(" sum {"," sum} ")"
+condition  = sum COMPARISON (sum | TEXT) | sum "%in%" literals | "complete(" NAME {"," NAME} ")"
 merge      = "merge(" NAME {"," literal "=" literals} ["," literal] ")"
 cut        = "cut(" sum "," literals ")"
 sum        = product {("+" | "-") product}
@@ -171,11 +171,13 @@ class Parser:
     def value(self) -> Expression:
         """Parse a number or a condition."""
         if self.call(COMPLETE):
-            operands = [self.sum()]
+            names = self.variable().columns
             while self.accept(","):
-                operands.append(self.sum())
+                names += self.variable().columns
             self.expect(")")
-            return Expression(COMPLETE, tuple(operands))
+            if not names:
+                self.fail("a column")
+            return Expression(COMPLETE, tuple(map(column, dict.fromkeys(names))))
         left = self.sum()
         if self.accept(AMONG):
             return self._checked(Expression(AMONG, (left, *self.literals())))
@@ -293,7 +295,28 @@ class Parser:
                     f"{self._what} computes with a condition or with categories; write an "
                     "interaction or a filter instead"
                 )
-            # Such functions can be steps or spikes, which single out a few people.
-            if part.operator in (POWER, "sqrt") and inner & {POWER, "sqrt"}:
-                raise AnalysisError(f"{self._what} has a power or root within another")
+            if _can_single_out(part, found):
+                raise AnalysisError(
+                    f'{self._what} has a curve that could single out a person, in "{part.name:.60}"; '
+                    "a divisor, root or logarithm takes either a product or a sum of columns"
+                )
         return found
+
+
+def _can_single_out(part: Expression, whole: Expression) -> bool:
+    """Whether an operation can make a kink, a step or a spike at a value of the author's choice."""
+    operand = part.operands[-1 if part.operator == "/" else 0]
+    inner = [each for each in operand.parts() if each.columns]
+    operators = {each.operator for each in inner}
+    if part.operator == POWER:
+        return POWER in operators
+    if part.operator not in ("/", *FUNCTIONS) or not operators & {"+", "-"}:
+        return False
+    is_curved = operators & {POWER, "/", *FUNCTIONS} or any(
+        each.operator == "*" and all(it.columns for it in each.operands) for each in inner
+    )
+    # A pole that nearly cancels against the numerator leaves a spike.
+    is_shifted = "-" in operators or any(each.operator == NUMBER for each in operand.parts())
+    uses = [each.text for each in whole.parts() if each.operator == COLUMN]
+    is_repeated = any(uses.count(each) > 1 for each in operand.columns)
+    return bool(is_curved) or (part.operator == "/" and is_shifted and is_repeated)

@@ -5,7 +5,7 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
-from shoal.analysis.cells import Axes, people_in, rows_in
+from shoal.analysis.cells import Axes, people_at, rows_in
 from shoal.analysis.errors import AnalysisError
 from shoal.analysis.levels import levels_of
 from shoal.analysis.overlap import COUNTS, Wanted, near, open_sums, refusal
@@ -13,7 +13,7 @@ from shoal.analysis.profile import Profiles
 from shoal.analysis.query import Steps, ask, both
 from shoal.analysis.study import Study
 from shoal.analysis.suppression import hide_cells
-from shoal.analysis.threshold import few
+from shoal.analysis.threshold import enough, few
 from shoal.tables.table import Mask
 
 GROUPS_MAX = 20
@@ -67,11 +67,26 @@ def find_groups(study: Study, profiles: Profiles, *, has_missing: bool) -> Steps
     return Groups((axis,), levels.labels(axis), rows[rows > 0].tolist())
 
 
+def small_cells(study: Study, axes: Axes) -> Steps[Mask]:
+    """Return which cells have few people. One that the request has drawn must not be empty either.
+
+    Otherwise a narrow cell would test whether anybody has a value.
+    """
+    is_chosen = np.zeros(1, bool)
+    for axis in axes:
+        is_chosen = np.logical_or.outer(is_chosen, axis.chosen).ravel()
+    flags = np.zeros(len(is_chosen), bool)
+    flags[~is_chosen], are_large = yield from both(
+        few(study, people_at, (~is_chosen).sum(), axes=axes, cells=~is_chosen),
+        enough(study, people_at, is_chosen.sum() * (study.least > 1), axes=axes, cells=is_chosen),
+    )
+    flags[is_chosen] = ~are_large if study.least > 1 else False
+    return flags
+
+
 def unsafe_cells(study: Study, wanted: Wanted) -> Steps[Mask]:
     """Return for each cell of the first axis whether it has few people, or differs by few."""
-    are_few, are_near = yield from both(
-        few(study, people_in, wanted.size, axes=wanted.axes), near(study, wanted)
-    )
+    are_few, are_near = yield from both(small_cells(study, wanted.axes), near(study, wanted))
     flags = are_few | are_near[:, : wanted.size].any(0)
     size = wanted.axes[0].size
     if size == wanted.size > 1:

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from itertools import combinations_with_replacement, compress
+from itertools import compress
 
 import numpy as np
 
@@ -26,7 +26,7 @@ from shoal.analysis.site import check_parameters
 from shoal.analysis.site_data import SiteData
 from shoal.analysis.study import Study
 from shoal.analysis.system import packed, unpacked
-from shoal.analysis.threshold import anywhere, few
+from shoal.analysis.threshold import any_few, anywhere
 from shoal.analysis.variables import VALUE_MAX
 from shoal.tables.errors import TableError
 from shoal.tables.table import Floats, Integers, Mask
@@ -41,7 +41,8 @@ def refuse_spikes(
 ) -> Steps[None]:
     """Raise AnalysisError if few people dominate a step of these values, or one of `whole`."""
     steps = (it for each in values for it in each.parts() if it.operator in ARITHMETIC)
-    tested = [*dict.fromkeys(each for each in (*whole, *steps) if each.columns)]
+    parts = (it for each in steps for it in (*each.operands, each))
+    tested = [*dict.fromkeys(each for each in (*whole, *parts) if each.columns)]
     found = yield from together(is_dominated(study, Source(each)) for each in tested)
     if any(found):
         name = tested[found.index(True)].name.lstrip("`")
@@ -57,43 +58,50 @@ class Crossing:
 
     name: str
     axes: Axes
+    # If not, the cell only stands for the rows that contribute to the sums of a number.
+    is_term: bool = True
 
 
-def sparse_pair(study: Study, crossings: Sequence[Crossing]) -> Steps[str]:
-    """Return two terms with few people in a common cell, or "".
+def small_category(study: Study, name: str) -> AnalysisError:
+    """Return the error for a coefficient that would describe few people."""
+    return AnalysisError(
+        f'a category of "{name}" has fewer than {study.least} people, the minimum cell count; '
+        "merge categories with --derive, or leave it out"
+    )
+
+
+def sparse_pair(study: Study, crossings: Sequence[Crossing]) -> Steps[bool]:
+    """Return whether two terms have few people in a common cell.
 
     Raises AnalysisError if a term itself has such a cell, or if two cells differ by few people.
     """
-    common, differing = yield from small_pairs(study, [each.axes for each in crossings])
-    for one, other in common:
-        if one == other:
-            raise AnalysisError(
-                f'a category of "{crossings[one[0]].name}" has fewer than {study.least} people, '
-                "the minimum cell count; merge categories with --derive, or leave it out"
-            )
-    names = [
-        " and ".join(f'"{crossings[table].name}"' for table, _ in each[0]) if each else ""
-        for each in (common, differing)
-    ]
-    if differing:
+    tables, count = [each.axes for each in crossings], len(crossings)
+    owners = np.repeat(np.arange(count), [*map(size_of, tables)])
+    first, second = np.triu_indices(len(owners))
+    is_term = np.array([each.is_term for each in crossings], bool)[owners]
+    are_terms, is_own = is_term[first] & is_term[second], first == second
+    common = np.where(is_own & are_terms, 1 + owners[first], np.where(is_own, -1, 0))
+    differing = np.where(are_terms & ~is_own, 1 + count + owners[second], -1)
+    found = yield from any_few(study, pair_people, np.append(common, differing), tables=tables)
+    flags = np.zeros(1 + 2 * count, bool)
+    flags[: len(found)] = found
+    small, twins = ([*compress(crossings, each)] for each in flags[1:].reshape(2, -1))
+    if small:
+        raise small_category(study, small[0].name)
+    if twins:
         raise AnalysisError(
-            f"{names[1]} have categories that differ in fewer than {study.least} people, whom the "
-            "model would single out; leave one of them out"
+            f'a category of "{twins[0].name}" differs from that of an earlier term in fewer than '
+            f"{study.least} people, whom the model would single out; leave one of them out"
         )
-    return names[0]
+    return bool(flags[0])
 
 
-# Two cells, each as the index of its table and its index there.
-Pair = tuple[tuple[int, int], tuple[int, int]]
-
-
-def small_pairs(study: Study, tables: Sequence[Axes]) -> Steps[tuple[list[Pair], list[Pair]]]:
-    """Return the cells that have few people in common, and those that differ by few."""
+def twin_cells(study: Study, tables: Sequence[Axes]) -> Steps[list[tuple[int, int]]]:
+    """Return the table and the index of each cell that differs from an earlier one by few people."""
     cells = [(table, at) for table, axes in enumerate(tables) for at in range(size_of(axes))]
-    pairs = [*combinations_with_replacement(cells, 2)]
-    found = yield from few(study, pair_people, 2 * len(pairs), tables=tables)
-    common, differing = ([*compress(pairs, each)] for each in found.reshape(2, -1))
-    return common, differing
+    _, second = np.triu_indices(len(cells))
+    blocks = np.append(np.full(len(second), -1), second)
+    return [*compress(cells, (yield from any_few(study, pair_people, blocks, tables=tables)))]
 
 
 def pair_people(data: SiteData, tables: Sequence[Axes]) -> Integers:

@@ -4,6 +4,9 @@ import math
 from collections.abc import Callable
 from fractions import Fraction
 
+import numpy as np
+
+from shoal.analysis.cells import Axis, people_in
 from shoal.analysis.errors import AnalysisError
 from shoal.analysis.expression import Expression
 from shoal.analysis.formula import Variable
@@ -14,6 +17,7 @@ from shoal.analysis.quantiles import Bin, Distribution, Grid, Ranks, search
 from shoal.analysis.query import Steps
 from shoal.analysis.rough import Source, measure_roughly
 from shoal.analysis.study import Study
+from shoal.analysis.threshold import any_few
 
 # The extremes are not released, so the outer knots are at this quantile and its complement.
 _BOUNDARY = Fraction(1, 20)
@@ -47,11 +51,19 @@ def natural_knots(study: Study, profiles: Profiles, variable: Variable) -> Steps
 
         fractions = (Fraction(each, variable.degrees) for each in range(1, variable.degrees))
         inner = inner or tuple(map(quantile, fractions))
-        outer = outer or (quantile(_BOUNDARY), quantile(1 - _BOUNDARY))
+        edge = max(_BOUNDARY, Fraction(2 * study.least, max(ranks.count, 4 * study.least)))
+        outer = outer or (quantile(edge), quantile(1 - edge))
     if [*(knots := (outer[0], *inner, outer[1]))] != sorted({*knots}):
         raise AnalysisError(
             f"the knots of ns({variable.name}) do not ascend: {', '.join(f'{it:g}' for it in knots)}"
             "; use a lower df, or give knots and Boundary.knots"
+        )
+    # Two splines can differ only beyond a knot, or between two.
+    axes = (Axis(variable.value, cuts=(*knots[:-1], math.nextafter(knots[-1], math.inf))),)
+    if (yield from any_few(study, people_in, np.zeros(axes[0].size, np.int64), axes=axes)).any():
+        raise AnalysisError(
+            f"fewer than {study.least} people lie between two knots of ns({variable.name}), or "
+            "beyond the last; move the knots, or use a lower df"
         )
     return knots
 

@@ -34,8 +34,8 @@ class Part(JsonForm):
     subjects: tuple[str, ...]
     # The columns that decide a row's cell.
     context: tuple[str, ...]
-    # Whether a filter or a derived variable is among them.
-    is_selective: bool
+    # A checksum of the filters and the derived variables among them.
+    selection: int
     cells: str
     # For the operator.
     text: str

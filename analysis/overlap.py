@@ -8,6 +8,7 @@ sites test their distances like any other count, so a set is *near* if few peopl
 import zlib
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
+from functools import partial
 
 import numpy as np
 
@@ -18,7 +19,7 @@ from shoal.analysis.memory import ROWS, Part, Release
 from shoal.analysis.query import Steps, ask, both, integers
 from shoal.analysis.site_data import USED, WHOLE, Rows, SiteData
 from shoal.analysis.study import PARTIES_MIN, Study
-from shoal.analysis.threshold import announce, anywhere, enough, few
+from shoal.analysis.threshold import announce, few
 from shoal.analysis.variables import lookup
 from shoal.tables.table import Column, Integers, Mask
 
@@ -78,28 +79,44 @@ def refusal(study: Study, wanted: Iterable[Wanted], kinds: tuple[str, ...] = ())
     return (
         f"its rows or groups differ by fewer than {study.least} people from those of "
         f"{earlier or 'another of its results'}, so the difference would describe those people. "
-        f"Use the same rows, or a cohort that differs by at least {study.least} people. To give "
-        "two models one cohort, pass --where 'complete(A, B)' with the columns of both"
+        f"Use that job's rows, or a cohort that differs by at least {study.least} people. To give "
+        "several analyses one cohort, pass --where 'complete(A, B)' with the columns of all of them, "
+        "from the first one on"
     )
 
 
-def check_sites(study: Study, wanted: Wanted) -> Steps[None]:
+def check_sites(study: Study) -> Steps[None]:
     """Raise AnalysisError if the difference from an earlier job would be some site's own sums."""
-    if not study.overlaps or study.least == 1:
-        return
-    length = len(wanted.subjects)
-    applies, is_far = yield from both(
-        anywhere(study, has_other_sites, length, wanted=wanted),
-        enough(study, distances_to_other_sites, length, wanted=wanted),
-    )
-    if (applies & ~is_far).any():
-        found = yield from announce(study, jobs_with_other_sites, wanted=wanted)
-        name, sites = next(each for own in found for each in own or ())
-        raise AnalysisError(
-            f"job {name} analysed the same people with other sites ({sites:.300}), so the "
-            "difference would be the sums of single sites. Ask the same sites; or add sites and "
-            "pass --no-secure-aggregation, with which each agrees to show its own sums"
-        )
+    if study.overlaps and study.least > 1:
+        for name, sites in filter(None, (yield from announce(study, job_with_other_sites))):
+            raise AnalysisError(
+                f"job {name} analysed the same people with other sites ({sites:.300}), so the "
+                "difference would be the sums of single sites. Ask the same sites; or add sites and "
+                "pass --no-secure-aggregation, with which each agrees to show its own sums"
+            )
+
+
+def job_with_other_sites(data: SiteData) -> tuple[str, str] | None:
+    """Return the name and the sites of a release that lacks or adds too few parties."""
+    own, parties = data.memory.own, data.memory.parties
+    columns = {*map(str.lower, data.rows[WHOLE].table.columns)}
+    for release in data.memory.earlier:
+        added = {parties.get(each, each) for each in own.sites.keys() - release.sites.keys()}
+        shows_added = own.is_secure and 0 < len(added) < PARTIES_MIN
+        shows_absent = release.is_secure and release.sites.keys() - own.sites.keys()
+        is_related = any(columns.intersection(each.subjects) for each in release.parts)
+        if (shows_added or shows_absent) and is_related and _has_same_people(data, release):
+            return release.name, ", ".join(release.sites.values())
+    return None
+
+
+def _has_same_people(data: SiteData, release: Release) -> bool:
+    if (matches := _matches(data, release)) is None:
+        return False
+    # Rows of unrelated tables also agree in a few columns, but not nearly all of them.
+    stored = len(data.memory.get(release.parts[0].cells))
+    is_same = np.count_nonzero(matches >= 0) > 0.9 * max(stored, len(matches))
+    return is_same or bool(release.dataset and release.dataset == data.memory.own.dataset)
 
 
 def record(data: SiteData, wanted: tuple[Wanted, ...]) -> Integers:
@@ -120,12 +137,14 @@ def record(data: SiteData, wanted: tuple[Wanted, ...]) -> Integers:
 def _part(data: SiteData, wanted: Wanted) -> Part:
     conditions = data.study.request.conditions
     values = [*conditions, *(each.value for each in wanted.axes)]
+    definitions = (each.definition for each in values)
+    drawn = {repr(each) for each in definitions if each.operator not in (COLUMN, COMPLETE)}
     by = " and ".join(each.value.name for each in wanted.axes if each.size > 1)
     return Part(
         wanted.kind,
         tuple(each.lower() for each in wanted.subjects),
         tuple(sorted({name.lower() for each in values for name in each.columns if name[0] != "`"})),
-        any(each.definition.operator not in (COLUMN, COMPLETE) for each in values),
+        zlib.crc32(repr(sorted(drawn)).encode()),
         "",
         f"{wanted.kind} of {', '.join(wanted.subjects)} ({wanted.rows} rows)"
         + (f" in {wanted.size} cells by {by}" if by else ""),
@@ -169,7 +188,7 @@ def _related(
             is_harmless = (
                 COUNTS in (new.kind, part.kind)
                 and (is_same_table or subject == ROWS)
-                and not (new.is_selective or part.is_selective)
+                and new.selection == part.selection
                 and (wanted.size > 1 or new.kind == COUNTS)
             )
             if (
@@ -201,35 +220,6 @@ def nearest_jobs(data: SiteData, wanted: tuple[Wanted, ...], kinds: tuple[str, .
     )
 
 
-def _of_other_sites(data: SiteData, wanted: Wanted, subject: str) -> Iterator[tuple[Release, int]]:
-    own, parties = data.memory.own, data.memory.parties
-    for release, found in _distances(
-        data, wanted, subject, (SUMS, MODEL), only=data.memory.earlier
-    ):
-        added = {parties.get(each, each) for each in own.sites.keys() - release.sites.keys()}
-        shows_added = own.is_secure and 0 < len(added) < PARTIES_MIN
-        if shows_added or (release.is_secure and release.sites.keys() - own.sites.keys()):
-            yield release, int(min(found[-2], found[-1]))
-
-
-def has_other_sites(data: SiteData, wanted: Wanted) -> list[bool]:
-    """Return for each subject whether it was released with sites that would stand out."""
-    return [any(_of_other_sites(data, wanted, each)) for each in wanted.subjects]
-
-
-def distances_to_other_sites(data: SiteData, wanted: Wanted) -> list[int]:
-    """Count the people by which the rows differ from those of such a release."""
-    found = ([it for _, it in _of_other_sites(data, wanted, each)] for each in wanted.subjects)
-    # Under its own limits, every site must pass the test, also one that is new.
-    return [min(each, default=0 if data.study.is_pooled else data.study.least) for each in found]
-
-
-def jobs_with_other_sites(data: SiteData, wanted: Wanted) -> object:
-    """Return the name and the sites of such a release."""
-    found = (it for each in wanted.subjects for it, _ in _of_other_sites(data, wanted, each))
-    return sorted({(each.name, ", ".join(each.sites.values())) for each in found})[:1]
-
-
 def _from_nothing(data: SiteData, wanted: Wanted) -> Integers:
     rows = data.rows[wanted.rows]
     people = rows.count_people(cells_in(rows, wanted.axes), wanted.size)
@@ -237,22 +227,16 @@ def _from_nothing(data: SiteData, wanted: Wanted) -> Integers:
 
 
 def _distances(
-    data: SiteData,
-    wanted: Wanted,
-    subject: str,
-    kinds: Iterable[str],
-    only: Iterable[Release] | None = None,
+    data: SiteData, wanted: Wanted, subject: str, kinds: Iterable[str]
 ) -> Iterator[tuple[Release, Integers]]:
-    whole, jobs = data.rows[WHOLE], only and {each.job for each in only}
+    whole = data.rows[WHOLE]
     column = whole.table.columns.get(subject)
     is_absent = np.zeros(len(whole), bool) if column is None else np.isnan(column.values)
-    absent = zlib.crc32(np.packbits(is_absent))
+    new = wanted.kind, wanted.axes, wanted.rows, zlib.crc32(np.packbits(is_absent).data)
     for release, part in _related(data, wanted, subject, kinds):
-        if only is None or release.job in (jobs or ()):
-            compute = lambda r=release, p=part: _compare(data, wanted, is_absent, r, p)  # noqa: E731
-            key = wanted.kind == MODEL, wanted.axes, wanted.rows, absent, part.cells
-            if (found := whole.cached((key, release.fingerprint), compute)) is not None:
-                yield release, found
+        compare = partial(_compare, data, wanted, is_absent, release, part)
+        if (found := whole.cached((new, part.cells, release.fingerprint), compare)) is not None:
+            yield release, found
 
 
 def _compare(
@@ -264,7 +248,9 @@ def _compare(
         return None
     stored = data.memory.get(part.cells)
     is_gone = np.bincount(matches + 1, minlength=len(stored) + 1)[1:] == 0
-    old = np.append(np.where(is_absent, -1, np.append(stored, -1)[matches]), stored[is_gone])
+    # A value that was summed then still counts if this job's dictionary calls it missing.
+    is_ignored = is_absent & (wanted.kind != SUMS)
+    old = np.append(np.where(is_ignored, -1, np.append(stored, -1)[matches]), stored[is_gone])
     new = np.append(np.where(is_absent, -1, _cells(data, wanted)), np.full(is_gone.sum(), -1))
     # Models of clearly different rows differ in all their estimates, and not by one group's people.
     if wanted.kind == MODEL and wanted.size > 1 and ((old < 0) != (new < 0)).any():

@@ -9,7 +9,8 @@ from shoal.analysis.cells import OTHER, Axis, people_in
 from shoal.analysis.design import PARAMETERS_MAX, Design, Factor
 from shoal.analysis.errors import AnalysisError
 from shoal.analysis.formula import Term, Variable
-from shoal.analysis.isolation import small_pairs
+from shoal.analysis.groups import small_cells
+from shoal.analysis.isolation import small_category, twin_cells
 from shoal.analysis.knots import additive_knots, natural_knots
 from shoal.analysis.levels import Levels, levels_of
 from shoal.analysis.profile import Profiles
@@ -18,8 +19,7 @@ from shoal.analysis.request import BINOMIAL
 from shoal.analysis.site_data import SiteData
 from shoal.analysis.study import Study
 from shoal.analysis.suppression import hide_cells
-from shoal.analysis.threshold import anywhere, few
-from shoal.tables.table import Mask
+from shoal.analysis.threshold import anywhere
 
 PIECES_MAX = 64
 
@@ -104,14 +104,15 @@ def plan_factor(study: Study, profiles: Profiles, variable: Variable) -> Steps[F
 
 
 def _safe_levels(study: Study, levels: Levels) -> Steps[Axis]:
-    """Merge small levels for a model that only predicts. Any other model is refused later."""
-    if not study.request.is_penalised or levels.is_binary:
-        return levels.axis
-
-    def are_small(axis: Axis) -> Steps[Mask]:
-        return few(study, people_in, axis.size, axes=(axis,))
-
-    return (yield from hide_cells(levels.axis, levels.sizes, are_small)).axis
+    """Refuse a small level, or merge it if the model only predicts."""
+    if study.request.is_penalised and not levels.is_binary:
+        merged = yield from hide_cells(
+            levels.axis, levels.sizes, lambda it: small_cells(study, (it,))
+        )
+        return merged.axis
+    if (yield from small_cells(study, (levels.axis,))).any():
+        raise small_category(study, levels.axis.value.name)
+    return levels.axis
 
 
 def _without_twins(study: Study, factors: list[Factor], count: int) -> Steps[list[Factor]]:
@@ -119,8 +120,8 @@ def _without_twins(study: Study, factors: list[Factor], count: int) -> Steps[lis
     places = [at for at, each in enumerate(factors[:count]) if each.levels]
     tables = [(each.levels,) for each in factors[:count] if each.levels]
     twins: dict[int, set[int]] = {}
-    for (first, _), (table, level) in (yield from small_pairs(study, tables))[1]:
-        if first != table and tables[table][0].size > 2:
+    for table, level in (yield from twin_cells(study, tables)):
+        if tables[table][0].size > 2:
             twins.setdefault(table, set()).add(level or 1)
     for table, levels in twins.items():
         is_kept = ~np.isin(np.arange(tables[table][0].size), [*levels])

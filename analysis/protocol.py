@@ -10,11 +10,11 @@ from shoal.analysis.cohort import count_cohort
 from shoal.analysis.disclosure import disclosures, protection
 from shoal.analysis.errors import AnalysisError
 from shoal.analysis.levels import check_literals
-from shoal.analysis.overlap import has_history
+from shoal.analysis.overlap import check_sites, has_history
 from shoal.analysis.private_summary import summarise_privately
 from shoal.analysis.private_survival import estimate_privately
 from shoal.analysis.profile import agree_on_columns, common_columns
-from shoal.analysis.query import SITES_MAX, Steps, both, three
+from shoal.analysis.query import SITES_MAX, Steps, three
 from shoal.analysis.regression import fit
 from shoal.analysis.request import FIT, STATS
 from shoal.analysis.result import Result
@@ -61,7 +61,9 @@ def _analyse(study: Study) -> Steps[Result]:
         share_keys(study), anywhere(study, has_history, 1), common_columns(study)
     )
     study.overlaps = bool(history)
-    _, profiles = yield from both(receive_keys(sealed), agree_on_columns(study, names))
+    _, _, profiles = yield from three(
+        receive_keys(sealed), check_sites(study), agree_on_columns(study, names)
+    )
     check_literals(study, profiles)
     cohort = yield from count_cohort(study)
     result = Result(

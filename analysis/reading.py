@@ -8,8 +8,8 @@ import numpy as np
 from shoal.analysis.expression import POWER, Expression
 from shoal.analysis.identifiers import is_identifier
 from shoal.analysis.request import COLUMNS_MAX, POISSON, STATS, Request
-from shoal.analysis.site_data import HELD_OUT, PLACE, TIME, USED, WEIGHT, WHOLE, Rows
-from shoal.analysis.variables import codes_of, is_binary, refuse_rows, renamed
+from shoal.analysis.site_data import HELD_OUT, PLACE, TIME, USABLE, USED, WEIGHT, WHOLE, Rows
+from shoal.analysis.variables import codes_of, is_binary, number_in, refuse_rows, renamed
 from shoal.tables.dictionary import Entry, Kind, toml_line
 from shoal.tables.errors import TableError
 from shoal.tables.read import read_table, record_column
@@ -39,12 +39,26 @@ def read_rows(source: str, request: Request) -> Rows:
             faults[name] = _identifies(name, column)
             if name in request.sources:
                 raise faults[name]
+        elif entry := entry_of(request, name):
+            _refuse_ordinary_codes(name, column, entry)
     if len(columns) > COLUMNS_MAX:
         raise TableError(f"the table has more than {COLUMNS_MAX} columns; choose some of them")
     if taken := sorted(columns.keys() & request.derived.keys()):
         raise TableError(f'the table has a column "{taken[0]}"; rename the derived variable')
     table = replace(table, columns=columns, faults=faults)
     return Rows(table, np.arange(len(table)), people, is_strict=False)
+
+
+def _refuse_ordinary_codes(name: str, column: Column, entry: Entry) -> None:
+    """A job that calls an ordinary value missing would learn who has it."""
+    if column.kind is Kind.NUMBER and entry.missing:
+        lowest, highest = (each.reduce(column.values) for each in (np.fmin, np.fmax))
+        margin = (highest - lowest) / 20
+        if any(lowest - margin < number_in(each) < highest + margin for each in entry.missing):
+            raise TableError(
+                f'the dictionary has a missing code for "{name}" among its ordinary values; only a '
+                "site's own mapping can list such a code"
+            )
 
 
 def _identifies(name: str, column: Column) -> TableError:
@@ -118,7 +132,8 @@ def select_rows(
     # The seed is fixed, so that models of the same rows are validated on the same rows.
     order = np.random.RandomState(place).permutation(len(distinct))
     is_held_out = order[own] < round(request.validation * len(distinct))
-    return {WHOLE: whole, USED: rows.take(~is_held_out), HELD_OUT: rows.take(is_held_out)}, passed
+    parts = {USED: rows.take(~is_held_out), HELD_OUT: rows.take(is_held_out)}
+    return {WHOLE: whole, USABLE: rows, **parts}, passed
 
 
 def add_roles(rows: Rows, request: Request, place: int) -> None:

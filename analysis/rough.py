@@ -85,10 +85,14 @@ def own_rough_moments(data: SiteData, source: Source) -> Integers:
     return encode_moments([rough_moments(data, sorted_values(data, source)[0])])
 
 
-def is_dominated(study: Study, source: Source, rough: Moments | None = None) -> Steps[bool]:
+def is_dominated(
+    study: Study, source: Source, rough: Moments | None = None, *, if_unknown: bool = False
+) -> Steps[bool]:
     """Return whether few people make up most of the variance, so that moments would show them."""
-    if study.least == 1 or not (rough := rough or (yield from measure_roughly(source))).count:
+    if study.least == 1:
         return False
+    if not (rough := rough or (yield from measure_roughly(source))).count:
+        return if_unknown
     reach = rough.deviation() * math.sqrt(_DOMINANCE * rough.count) + abs(rough.mean) * 1e-15
     ranges = [(rough.mean - reach, rough.mean + reach)]
     return bool((yield from few(study, people_outside, 1, source=source, ranges=ranges))[0])

@@ -16,8 +16,8 @@ from shoal.analysis.variables import as_categories, evaluate, numbers_of
 from shoal.tables.dictionary import Kind
 from shoal.tables.table import Column, Floats, Integers, Mask, Table
 
-# All rows of the table, those that the analysis uses, and those that it holds out.
-WHOLE, USED, HELD_OUT = "whole", "used", "held out"
+# All rows of the table, those that the analysis uses, those that it holds out, and these two.
+WHOLE, USED, HELD_OUT, USABLE = "whole", "used", "held out", "usable"
 # Columns that a site adds to its rows. No name in a request can contain a backtick.
 TIME, WEIGHT, SCORE, PLACE = map(column, ("`time", "`weight", "`score", "`site"))
 

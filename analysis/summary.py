@@ -11,10 +11,10 @@ from shoal.analysis.isolation import refuse_spikes
 from shoal.analysis.json_form import JsonForm
 from shoal.analysis.levels import Levels, decimals_of, levels_of
 from shoal.analysis.numeric_summary import HistogramBin, Statistics, describe_numbers
-from shoal.analysis.overlap import COUNTS, SUMS, Wanted, check_sites, near, open_sums, refusal
+from shoal.analysis.overlap import COUNTS, SUMS, Wanted, near, open_sums, refusal
 from shoal.analysis.profile import Profiles
 from shoal.analysis.quantiles import PARTS_MAX
-from shoal.analysis.query import LENGTH_MAX, Steps, ask, both, three, together
+from shoal.analysis.query import LENGTH_MAX, Steps, ask, three, together
 from shoal.analysis.study import Study
 from shoal.analysis.suppression import Shown, hide_cells
 from shoal.analysis.threshold import few
@@ -50,11 +50,7 @@ def summarise(study: Study, profiles: Profiles, rows: int) -> Steps[Summary]:
         request.variable(name) for name in (*profiles, *request.derived) if name != request.by
     ]
     variables = [v for v in variables if not any(profiles[it].fault for it in v.value.columns)]
-    subjects = tuple(name for name, each in profiles.items() if not each.fault)
-    yield from both(
-        check_sites(study, Wanted(SUMS, subjects)),
-        refuse_spikes(study, [each.value for each in request.variables]),
-    )
+    yield from refuse_spikes(study, [each.value for each in request.variables])
     groups = yield from find_groups(study, profiles, has_missing=True)
     # Variables of one column could be subtracted from each other, so they take turns.
     turns: list[list[Variable]] = []

@@ -19,7 +19,7 @@ from shoal.analysis.groups import Groups, find_groups, single_cell
 from shoal.analysis.isolation import refuse_spikes
 from shoal.analysis.json_form import JsonForm
 from shoal.analysis.log_rank import life_table, pooled_log_rank, stratified_log_rank
-from shoal.analysis.overlap import COUNTS, SUMS, Wanted, check_sites, near, refusal, remember
+from shoal.analysis.overlap import COUNTS, SUMS, Wanted, near, refusal, remember
 from shoal.analysis.planning import plan_factor, plan_outcome
 from shoal.analysis.profile import Profiles
 from shoal.analysis.quantiles import Distribution, Grid, Ranks, find_extreme, round_step
@@ -76,15 +76,14 @@ def estimate_survival(study: Study, profiles: Profiles, rows: int) -> Steps[Surv
     formula = study.request.parsed
     assert formula.time
     values = [each.value for each in formula.variables]
-    times = Wanted(SUMS, tuple(formula.time.value.columns))
     outcome, strata, _ = yield from three(
         plan_outcome(study, profiles),
         together(plan_factor(study, profiles, each) for each in formula.strata or ()),
-        both(check_sites(study, times), refuse_spikes(study, values)),
+        refuse_spikes(study, values),
     )
     groups = yield from find_groups(study, profiles, has_missing=False)
     groups = groups if groups.axes else Groups((), ["all"], [rows])
-    times = Wanted(SUMS, times.subjects, groups.axes)
+    times = Wanted(SUMS, tuple(formula.time.value.columns), groups.axes)
     if (yield from near(study, times)).any():
         raise AnalysisError(f"these curves are refused: {(yield from refusal(study, [times]))}")
     statistic, names = None, tuple[str, ...]()

@@ -86,11 +86,22 @@ def few(study: Study, people: Count, length: int, /, **arguments: Any) -> Steps[
     return (yield from _below(study, _Test(people, arguments, int(length), 1, next(study.nonces))))
 
 
+def any_few(study: Study, people: Count, blocks: Integers, /, **arguments: Any) -> Steps[Mask]:
+    """Return which blocks have a cell with few people, but not which cell that is.
+
+    `blocks` has the block of each cell, numbered from 0, or -1 for a cell that is not tested.
+    """
+    if study.least == 1 or not (length := int(np.count_nonzero(blocks >= 0))):
+        return np.zeros(blocks.max(initial=-1) + 1, bool)
+    test = _Test(people, arguments, length, 1, next(study.nonces), blocks)
+    return (yield from _below(study, test))
+
+
 def enough(study: Study, people: Count, length: int, /, **arguments: Any) -> Steps[Mask]:
     """Return which cells have `least` people for every party. It does not tell none from few."""
     if study.least == 1:
         return (yield from anywhere(study, people, length, **arguments))
-    return ~(yield from _below(study, _Test(people, arguments, length, 0, next(study.nonces))))
+    return ~(yield from _below(study, _Test(people, arguments, int(length), 0, next(study.nonces))))
 
 
 @dataclass(frozen=True)
@@ -102,9 +113,28 @@ class _Test:
     length: int
     lowest: int
     nonce: int
+    blocks: Integers | None = None
 
     def own(self, data: SiteData) -> Integers:
-        return np.minimum(integers(self.people(data, **self.arguments)), data.study.least)
+        own = np.minimum(integers(self.people(data, **self.arguments)), data.study.least)
+        return own if self.blocks is None else own[self.blocks >= 0]
+
+    def shuffled(self, own: Integers, key: Key) -> Integers:
+        """Put the cells of each block into a secret order."""
+        if self.blocks is None:
+            return own
+        blocks, shuffled = self.blocks[self.blocks >= 0], own.copy()
+        shuffled[np.argsort(blocks, kind="stable")] = own[np.lexsort((key.words(len(own)), blocks))]
+        return shuffled
+
+    @property
+    def flags(self) -> int:
+        return self.length if self.blocks is None else int(self.blocks.max()) + 1
+
+    def by_block(self, is_small: Mask) -> Mask:
+        if self.blocks is None:
+            return is_small
+        return np.bincount(self.blocks[self.blocks >= 0][is_small], minlength=self.flags) > 0
 
     def shape(self, study: Study) -> tuple[int, int]:
         return self.length, study.least - self.lowest
@@ -117,7 +147,7 @@ def _below(study: Study, test: _Test) -> Steps[Mask]:
     sums = None
     if study.is_pooled:
         sums = yield from ask(blinded_counts, len(study.leaders) * test.words(study), test=test)
-    return (yield from anywhere(study, is_below, test.length, test=test, sums=sums))
+    return (yield from anywhere(study, is_below, test.flags, test=test, sums=sums))
 
 
 def blinded_counts(data: SiteData, test: _Test) -> Integers:
@@ -130,7 +160,7 @@ def blinded_counts(data: SiteData, test: _Test) -> Integers:
             answer.append(data.secret.of(test.nonce).words(words) * (party == data.place))
             continue
         key, others = data.outside[party].of(test.nonce), _outside(study, party)
-        rank, values = others.index(data.place), own[:, None]
+        rank, values = others.index(data.place), test.shuffled(own, key.of("cells"))[:, None]
         if not rank:
             order = np.arange(shape[1]) + key.of("order").below(shape[1], test.length, 1)
             values = values - (test.lowest + order % shape[1])
@@ -150,7 +180,7 @@ def is_below(data: SiteData, test: _Test, sums: Integers | None) -> Mask:
     own = test.own(data) if sums is None else data.kept.pop(test.nonce)
     is_small = (own >= test.lowest) & (own < study.least)
     if sums is None:
-        return np.asarray(is_small)
+        return test.by_block(is_small)
     # Within a party, the inviter could subtract all other sites from an independent one.
     is_small &= (own > 0) & (study.parties.count(party) > 1)
     if party == data.place:
@@ -160,7 +190,7 @@ def is_below(data: SiteData, test: _Test, sums: Integers | None) -> Mask:
         )
         values = lanes[: math.prod(test.shape(study))].reshape(test.shape(study))
         is_small |= (values % _prime(study) == 0).any(axis=1)
-    return np.asarray(is_small)
+    return test.by_block(is_small)
 
 
 def _prime(study: Study) -> int:

@@ -1,7 +1,7 @@
 """Measure a model on the rows that the sites have held out."""
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 
@@ -14,10 +14,10 @@ from shoal.analysis.json_form import JsonForm
 from shoal.analysis.model import Model
 from shoal.analysis.overlap import SUMS, Wanted, near, open_sums
 from shoal.analysis.quantiles import Distribution, Grid, Ranks, search
-from shoal.analysis.query import Steps, ask, both, integers, three
+from shoal.analysis.query import Steps, ask, both, integers, three, together
 from shoal.analysis.request import BINOMIAL, COX, GAUSSIAN
 from shoal.analysis.rough import Source, measure_roughly
-from shoal.analysis.site_data import HELD_OUT, SCORE, SiteData
+from shoal.analysis.site_data import HELD_OUT, SCORE, USABLE, SiteData
 from shoal.analysis.study import Study
 from shoal.analysis.suppression import join_neighbours
 from shoal.analysis.threshold import anywhere, few
@@ -52,15 +52,17 @@ def validate(study: Study, model: Model) -> Steps[Validation | None]:
     outcome = model.design.outcome
     classes = (outcome.levels,) if outcome.levels else ()
     wanted, size = Wanted(SUMS, tuple(outcome.value.columns), rows=HELD_OUT), size_of(classes)
+    # The totals of the fit and of the held-out rows add up.
+    joined = replace(wanted, rows=USABLE if study.request.validation else HELD_OUT)
     _, (are_few, are_filled), are_near = yield from three(
         ask(score_rows, 1, model=model),
         both(
             few(study, people_in, size, axes=classes, rows=HELD_OUT),
             anywhere(study, people_in, size, axes=classes, rows=HELD_OUT),
         ),
-        near(study, wanted),
+        together(near(study, each) for each in (wanted, joined)),
     )
-    if (are_few | ~are_filled)[int(model.family == COX) :].any() or are_near.any():
+    if (are_few | ~are_filled)[int(model.family == COX) :].any() or np.any(are_near):
         study.warn(
             "there are no validation metrics, because too few rows or events are held out, or too "
             "few differ from those of an earlier job"
@@ -73,7 +75,8 @@ def validate(study: Study, model: Model) -> Steps[Validation | None]:
             int(rows), {"concordance": float(concordant / comparable)} if comparable else {}
         )
     sums, (ranks, grid) = yield from both(
-        open_sums(ask(error_moments, 3 * MOMENTS_LENGTH, model=model), wanted), _rank_scores(study)
+        open_sums(ask(error_moments, 3 * MOMENTS_LENGTH, model=model), wanted, joined),
+        _rank_scores(study),
     )
     observed, errors, deviance = Moments.decode(sums)
     squared_error = float(errors.squares / observed.count)

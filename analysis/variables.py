@@ -68,7 +68,11 @@ def evaluate(value: Expression, table: Table, *, strict: bool = True) -> Column:
         result = np.where(is_missing, np.nan, _OPERATIONS[kind](*numbers))
     is_undefined = ~is_missing & ~(np.abs(result) <= VALUE_MAX)
     if strict:
-        refuse_rows(table, is_undefined, f'"{value.name}" is undefined or too large for some rows')
+        # Which of many expressions fails first would tell the others an extreme value.
+        fault = (
+            f'a value that is computed from "{", ".join(value.columns)}" is undefined or too large'
+        )
+        refuse_rows(table, is_undefined, fault, f": {value.name}")
     result[is_undefined] = np.nan
     return Column(Kind.YES_NO if kind in COMPARISONS else _kind_of(value, columns), result)
 
@@ -177,7 +181,7 @@ def numbers_of(column: Column, name: str) -> Floats:
     return column.values
 
 
-def refuse_rows(table: Table, rows: Mask, fault: str) -> None:
+def refuse_rows(table: Table, rows: Mask, fault: str, detail: str = "") -> None:
     """Raise TableError if any of the rows is marked. Only its local message has the line."""
     if rows.any():
-        raise TableError(fault, f"{fault}, as on line {table.lines[rows.argmax()]}")
+        raise TableError(fault, f"{fault}{detail}, as on line {table.lines[rows.argmax()]}")

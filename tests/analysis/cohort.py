@@ -6,9 +6,11 @@ import numpy as np
 import pandas as pd
 
 from shoal.analysis.in_process import run_in_process
-from shoal.analysis.request import Request
+from shoal.analysis.request import Limits, Request
 
 SITES = ("east", "north", "west")
+# What sites set to allow exact times and any small cell.
+UNLIMITED = Limits(min_cell_count=1)
 
 
 def cohort(rows: int = 600, seed: int = 0) -> pd.DataFrame:
@@ -42,9 +44,9 @@ def write_sites(rows: pd.DataFrame, folder: Path) -> dict[str, Path]:
     return {name: folder / f"{name}.csv" for name in sorted({*rows.site})}
 
 
-def fitted(rows, folder, formula, family, **options):
+def fitted(rows, folder, formula, family, limits=None, **options):
     request = Request("fit", formula, family=family, **options)
-    return run_in_process(request, write_sites(rows, folder))
+    return run_in_process(request, write_sites(rows, folder), limits)
 
 
 def coefficients(result) -> pd.DataFrame:

@@ -13,11 +13,12 @@ import pytest
 
 from shoal.analysis import fixed_point, protocol
 from shoal.analysis.errors import AnalysisError
-from shoal.analysis.in_process import drive, run_in_process
-from shoal.analysis.query import MAGNITUDE_LIMIT, Query
+from shoal.analysis.in_process import run_in_process
+from shoal.analysis.query import SITES_MAX, drive
 from shoal.analysis.request import Limits, Request
 from shoal.analysis.result import Result
 from shoal.analysis.sparse_counts import encode_counts, summed_counts
+from shoal.analysis.study import Study
 from tests.analysis.cohort import SITES, cohort, write_sites
 
 REQUESTS = (
@@ -25,43 +26,53 @@ REQUESTS = (
     Request("fit", "ill ~ age + stage", family="binomial", additive=True, validation=0.3),
     Request("fit", "pressure ~ age * stage", family="gaussian", validation=0.3),
     Request("fit", "Surv(time, died) ~ age", family="cox", common_baseline=True, validation=0.3),
-    Request("survival", "Surv(time, died) ~ stage"),
+    Request("survival", "Surv(time, died) ~ stage", where=("age > 45",)),
+    Request(
+        "fit",
+        "visits ~ ns(age, 3) + smoker",
+        family="poisson",
+        site_term=True,
+        propensity="smoker ~ dose",
+    ),
+    Request("fit", "Surv(time, died) ~ age + strata(stage)", family="cox", horizons=(30.0,)),
 )
 REPLAY = """
 import json, sys, numpy
-from shoal.analysis.in_process import drive
 from shoal.analysis.protocol import analyse
+from shoal.analysis.query import drive
 from shoal.analysis.result import Result
+from shoal.analysis.study import Study
 for result, record in json.load(sys.stdin):
     def total(query):
-        recorded, sums = record.pop(0)
-        assert query.to_json() == recorded
+        digest, sums = record.pop(0)
+        assert query.digest().hex() == digest
         return numpy.array(sums)
     given = Result.from_json(result)
-    assert drive(analyse(given.request, given.sites, given.limits), total).to_json() == result
+    study = Study(given.request, given.sites, given.limits, range(3), True)
+    assert drive(analyse(study), total).to_json() == result
 """
 
 
 @pytest.fixture(scope="module")
 def recorded(tmp_path_factory):
-    sites, records = write_sites(cohort(), tmp_path_factory.mktemp("sites")), [[] for _ in REQUESTS]
-    return [
-        (run_in_process(request, sites, record=record), record)
-        for request, record in zip(REQUESTS, records, strict=True)
-    ]
+    sites = write_sites(cohort(), tmp_path_factory.mktemp("sites"))
+
+    def run(request):
+        record = []
+        return run_in_process(request, sites, None, lambda *seen: record.append(seen[:2])), record
+
+    return [*map(run, REQUESTS)]
 
 
-def test_queries_and_results_survive_json(recorded):
-    for result, record in recorded:
+def test_results_survive_json(recorded):
+    for result, _ in recorded:
         assert Result.from_json(json.loads(json.dumps(result.to_json(), allow_nan=False))) == result
         json.dumps(result.tables(), allow_nan=False)
-        for query, _ in record:
-            assert Query.from_json(json.loads(json.dumps(query.to_json()))) == query
 
 
 def test_other_kernels_and_hashes_replay_the_same_bits(recorded):
     content = [
-        (result.to_json(), [(query.to_json(), sums.tolist()) for query, sums in record])
+        (result.to_json(), [(query.digest().hex(), sums.tolist()) for query, sums in record])
         for result, record in recorded
     ]
     features = " ".join(np.show_config("dicts")["SIMD Extensions"].get("found", []))
@@ -72,7 +83,8 @@ def test_other_kernels_and_hashes_replay_the_same_bits(recorded):
 
 
 @pytest.mark.parametrize(
-    "name", ["newton", "regression", "linear_algebra", "survival", "quantiles"]
+    "name",
+    ["newton", "regression", "linear_algebra", "survival", "quantiles", "estimates", "system"],
 )
 def test_the_shared_arithmetic_avoids_blas_and_the_c_library(name):
     for node in ast.walk(ast.parse(Path(protocol.__file__).with_stem(name).read_text())):
@@ -94,10 +106,12 @@ def test_false_sums_end_in_a_result_or_a_message(recorded):
                 sums[random.integers(len(sums), size=3)] += random.choice([-1, 7, -(2**50), 2**50])
             return sums
 
-        found = drive(protocol.analyse(result.request, SITES, Limits()), total)
+        found = drive(
+            protocol.analyse(Study(result.request, SITES, Limits(), range(3), True)), total
+        )
         json.dumps(found.to_json(), allow_nan=False)
 
-    for result, record in recorded * 20:
+    for result, record in recorded * 12:
         with contextlib.suppress(AnalysisError):
             replay(result, record)
 
@@ -106,7 +120,7 @@ def test_reals_add_up_within_the_range_of_an_answer():
     random = np.random.default_rng(0)
     parts = random.normal(size=(8, 500)) * 10.0 ** random.integers(-6, 20, 500)
     answers = np.array([*map(fixed_point.encode_reals, parts)])
-    assert np.abs(answers).max() < MAGNITUDE_LIMIT
+    assert np.abs(answers).max() < 2**63 / SITES_MAX
     found = fixed_point.decode_reals(answers.sum(0))
     assert (np.abs(found - parts.sum(0)) <= 1e-14 * np.abs(parts).max(0)).all()
 

@@ -11,7 +11,7 @@ from sklearn.linear_model import LogisticRegression, Ridge
 from shoal.analysis.errors import AnalysisError
 from shoal.analysis.in_process import run_in_process
 from shoal.analysis.request import Request
-from tests.analysis.cohort import coefficients, cohort, fitted, write_sites
+from tests.analysis.cohort import UNLIMITED, coefficients, cohort, fitted, write_sites
 
 TERMS = "age * smoker + stage * log(dose)"
 POOLED_TERMS = TERMS.replace("log", "np.log")
@@ -55,7 +55,8 @@ def test_poisson_regression_with_an_offset_and_a_nested_slope(tmp_path):
 def test_cox_regression_with_ties_and_a_site_without_events(tmp_path, is_common):
     rows = cohort()
     rows.loc[rows.site == "west", "died"] = 0
-    result = fitted(rows, tmp_path, f"Surv(time, died) ~ {TERMS}", "cox", common_baseline=is_common)
+    formula, limits = f"Surv(time, died) ~ {TERMS}", UNLIMITED if is_common else None
+    result = fitted(rows, tmp_path, formula, "cox", limits, common_baseline=is_common)
     strata = None if is_common else rows.site.to_numpy()
     model = smf.phreg(f"time ~ {POOLED_TERMS}", rows, status=rows.died, strata=strata, ties="efron")
     assert_equal(result, model.fit())
@@ -83,7 +84,7 @@ def test_rows_in_several_blocks_give_the_same_fit(tmp_path, monkeypatch):
     arguments = cohort(), tmp_path, f"Surv(time, died) ~ {TERMS}", "cox"
     whole = coefficients(fitted(*arguments))
     monkeypatch.setattr("shoal.analysis.design._BLOCK_VALUES", 500)
-    monkeypatch.setattr("shoal.analysis.reading._BATCH_ROWS", 50)
+    monkeypatch.setattr("shoal.analysis.scaling._KEPT_VALUES", 0)
     np.testing.assert_allclose(coefficients(fitted(*arguments)), whole, rtol=1e-9)
 
 
@@ -104,8 +105,8 @@ def test_outcomes_and_references_can_be_named(tmp_path):
     rows = cohort()
     rows = rows.assign(status=rows.died + 1, fate=rows.died.map({1: "Dead", 0: "Living"}))
     first, *others = (
-        coefficients(fitted(rows, tmp_path, f"Surv(time, {event}) ~ C(stage, ref='iii')", "cox"))
-        for event in ("died", "status", "status == 2", "fate == 'dead'")
+        coefficients(fitted(rows, tmp_path, f"Surv(time, {event}) ~ C(stage, ref='III')", "cox"))
+        for event in ("died", "status", "status == 2", "fate == 'Dead'")
     )
     assert [*first.index] == ["stage[I]", "stage[II]"] and all(map(first.equals, others))
     with pytest.raises(AnalysisError, match="say what the event is"):
@@ -119,11 +120,16 @@ def test_outcomes_and_references_can_be_named(tmp_path):
         ("ill ~ age + constant", "binomial", {}, 'collinearity: "constant" has the same value'),
         ("Surv(time, died) ~ age + beds", "cox", {}, 'collinearity: "beds" does not vary'),
         ("ill ~ age + marker", "binomial", {}, 'separation: .*"marker"'),
-        ("ill ~ age + sign", "binomial", {}, 'separation: .* of "sign" are'),
+        ("ill ~ age + sign", "binomial", {}, 'separation: (every|no) row with "sign" = 1 has'),
         ("ill ~ age + sign", "binomial", {"additive": True}, 'separation: .*"sign"'),
         ("ill ~ age + sign", "poisson", {}, None),
-        ("healthy ~ age + sign", "poisson", {}, 'separation: .* of "sign" are'),
-        ("Surv(time, healthy) ~ age + sign", "cox", {}, 'separation: .* of "sign" are'),
+        ("healthy ~ age + sign", "poisson", {}, 'separation: (every|no) row with "sign" = 1 has'),
+        (
+            "Surv(time, healthy) ~ age + sign",
+            "cox",
+            {},
+            'separation: (every|no) row with "sign" = 1 has',
+        ),
     ],
 )
 def test_a_model_without_a_solution_names_the_cause(tmp_path, formula, family, options, message):
@@ -166,17 +172,18 @@ def test_an_additive_model_finds_a_curved_effect(tmp_path):
 def test_survival_curves_and_the_log_rank_test(tmp_path):
     rows = cohort()
     result = run_in_process(
-        Request("survival", "Surv(time, died) ~ stage"), write_sites(rows, tmp_path)
+        Request("survival", "Surv(time, died) ~ stage"), write_sites(rows, tmp_path), UNLIMITED
     )
     frames, test = result.frames(), multivariate_logrank_test(rows.time, rows.stage, rows.died)
-    assert [*frames["log_rank"].iloc[0]] == pytest.approx([test.test_statistic, 2, test.p_value])
+    assert [*frames["log_rank"].loc[0, ["chi_squared", "degrees", "p_value"]]] == pytest.approx(
+        [test.test_statistic, 2, test.p_value]
+    )
     for group, curve in frames["curves"].groupby("group"):
         own = rows[rows.stage == group]
         pooled = KaplanMeierFitter().fit(own.time, own.died)
         expected = pooled.survival_function_.join(pooled.confidence_interval_).loc[curve.time]
         np.testing.assert_allclose(curve[["survival", "lower", "upper"]], expected, rtol=1e-9)
         assert frames["groups"].set_index("group")["median"][group] == pooled.median_survival_time_
-        assert (own.time >= curve.time.max()).sum() >= 3
 
 
 def test_a_time_step_hides_the_exact_times(tmp_path):
@@ -189,7 +196,9 @@ def test_a_common_baseline_copes_with_an_outlier(tmp_path):
     rows = cohort()
     rows.loc[0, ["age", "time", "died"]] = 1200, 0.5, 1
     found, expected = (
-        coefficients(fitted(each, tmp_path, "Surv(time, died) ~ age", "cox", common_baseline=True))
+        coefficients(
+            fitted(each, tmp_path, "Surv(time, died) ~ age", "cox", UNLIMITED, common_baseline=True)
+        )
         for each in (rows, rows[1:])
     )
     # The first to die has nearly all of the hazard at that time, and so adds no information.

@@ -5,39 +5,48 @@ import json
 import numpy as np
 import pytest
 
-from shoal.analysis.cells import category_key
-from shoal.analysis.errors import AnalysisError, SiteError
+from shoal.analysis.errors import AnalysisError
 from shoal.analysis.in_process import run_in_process
 from shoal.analysis.request import Limits, Request
-from shoal.analysis.site import Site
-from shoal.analysis.suppression import hidden_cells
-from tests.analysis.cohort import coefficients, cohort, fitted, write_sites
+from shoal.analysis.site import usable_rows
+from shoal.tables.errors import TableError
+from tests.analysis.cohort import UNLIMITED, coefficients, cohort, fitted, write_sites
 
 QUANTILES = {"p5": 0.05, "p25": 0.25, "median": 0.5, "p75": 0.75, "p95": 0.95}
 
 
-def described(rows, folder, limits=None, record=None, **options):
-    return run_in_process(Request("stats", **options), write_sites(rows, folder), limits, record)
+def described(rows, folder, limits=None, observe=lambda *_: None, **options):
+    return run_in_process(Request("stats", **options), write_sites(rows, folder), limits, observe)
 
 
-def test_the_first_table_takes_five_sums(tmp_path):
-    rows, record = cohort(), []
+@pytest.mark.parametrize("limits", [None, UNLIMITED])
+def test_the_first_table_equals_that_of_the_pooled_rows(tmp_path, limits):
+    rows, sums = cohort(3000), []
     rows.loc[::20, "dose"] = None
-    frames = described(rows, tmp_path, record=record, by="stage").frames()
-    assert len(record) == 5
+    frames = described(rows, tmp_path, limits, lambda *it: sums.append(it), by="stage").frames()
+    assert len(sums) <= 40
     found = frames["columns"].set_index(["column", "group"])
     for group, own in [("(all)", rows), *rows.groupby("stage")]:
-        for name in ("age", "dose", "pressure"):
+        for name in ("age", "dose", "pressure", "years"):
             values, row = own[name], found.loc[name, group]
             expected = [values.count(), values.isna().sum(), values.mean(), values.std()]
             assert [*row[["count", "missing", "mean", "sd"]]] == pytest.approx(expected, rel=1e-12)
-            errors = row[[*QUANTILES]].to_numpy() - values.quantile([*QUANTILES.values()])
-            assert errors.abs().max() <= row.quantile_error + 1e-9
-            assert row.quantile_error <= (values.std() / 100 if name == "pressure" else 0)
+            errors = (row[[*QUANTILES]].to_numpy() - values.quantile([*QUANTILES.values()])).abs()
+            assert errors.max() <= min(row.quantile_error + 1e-9, values.std() / 9)
+            assert not row.quantile_error or (name != "years" and not (limits and name == "age"))
     counts = frames["categories"].set_index(["column", "group", "category"])["count"]
     assert counts["smoker", "II", "1"] == ((rows.stage == "II") & (rows.smoker == 1)).sum()
     for each in frames["histograms"].query("column == 'age'").dropna().itertuples():
-        assert each.count == rows.age.between(each.lower, each.upper, inclusive="left").sum() >= 3
+        assert each.count == rows.age.between(each.lower, each.upper, inclusive="left").sum()
+        assert each.count >= (1 if limits else 5)
+
+
+def test_the_tails_of_a_skewed_column_are_as_precise_as_its_middle(tmp_path):
+    rows = cohort(9000)[["site"]]
+    rows["charges"] = np.random.default_rng(0).lognormal(10, 1.3, len(rows)).round(2)
+    (found,) = described(rows, tmp_path).summary.columns[0].statistics
+    for name, fraction in QUANTILES.items():
+        assert found.quantiles[name] == pytest.approx(rows.charges.quantile(fraction), rel=0.01)
 
 
 @pytest.mark.parametrize("seed", range(4))
@@ -49,14 +58,18 @@ def test_quantiles_of_awkward_columns(tmp_path, seed):
         constant=0.1, zeros=np.maximum(normal - 1, 0), tails=random.standard_cauchy(200)
     )
     rows["outlier"] = np.where(rows.index == 0, 999_999, np.round(normal, 1))
-    for column in described(rows, tmp_path).summary.columns:
-        (found,), values = column.statistics, rows[column.name]
-        spread = values.quantile(0.95) - values.quantile(0.05)
-        assert found.sd == pytest.approx((values - values[0]).std(), rel=1e-9, abs=0)
-        for name, fraction in QUANTILES.items():
-            assert abs(found.quantiles[name] - values.quantile(fraction)) <= spread / 50, (
-                column.name
-            )
+    for limits, tolerance in ((UNLIMITED, 50), (None, 5)):
+        columns = described(rows, tmp_path, limits).summary.columns
+        assert len(columns) == 7
+        for column in columns:
+            (found,), values = column.statistics, rows[column.name]
+            spread = values.quantile(0.95) - values.quantile(0.05)
+            if limits or column.name not in ("outlier", "tails"):
+                assert found.sd == pytest.approx((values - values[0]).std(), rel=1e-9, abs=0)
+            assert (found.mean is None) == (not limits) or column.name != "outlier"
+            for name in QUANTILES if limits or column.name != "tails" else ("median",):
+                error = abs(found.quantiles[name] - values.quantile(QUANTILES[name]))
+                assert error <= spread / tolerance, (column.name, name)
 
 
 def test_extremes_are_released_only_if_the_policy_allows(tmp_path):
@@ -70,17 +83,17 @@ def test_extremes_are_released_only_if_the_policy_allows(tmp_path):
 
 
 def test_only_frequent_categories_are_ever_spelled_out(tmp_path):
-    rows, record = cohort(), []
-    rows["name"] = [f"patient {each}" for each in rows.index]
-    rows.loc[rows.groupby("site").head(1).index, "stage"] = "Once at each site"
+    rows, questions = cohort(), []
+    rows["note"] = [f"patient {each}" for each in rows.index]
+    rows.loc[rows.groupby("site").head(3).index, "stage"] = "Three at each site"
     rows.loc[[100, 101], "stage"] = "Secret"
-    result = described(rows, tmp_path, record=record, columns=("stage", "name"))
-    stage, name = result.summary.columns
-    assert stage.categories == ("I", "II", "III", "Once at each site", "(other)")
-    assert stage.statistics[0].counts[3:] == (None, None) and not name.categories
-    questions = [each for query, _ in record for each in query.questions]
-    (spelled,) = (each.arguments["keys"] for each in questions if each.name == "spelled_names")
-    assert sorted(spelled) == sorted(map(category_key, stage.categories[:-1]))
+    result = described(rows, tmp_path, None, lambda query, *_: questions.extend(query.questions))
+    (stage,) = (each for each in result.summary.columns if each.name == "stage")
+    assert stage.categories == ("I", "II", "III", "Three at each site", "(other)")
+    assert stage.statistics[0].counts[-1] is None and stage.statistics[0].counts.count(None) == 2
+    spelled = (it.arguments["keys"] for it in questions if it.function.__name__ == "spelled_names")
+    assert sum(map(len, spelled)) == 4
+    assert any('"note" identifies people' in each for each in result.warnings)
 
 
 def test_a_group_with_too_few_values_is_hidden_together_with_another(tmp_path):
@@ -88,35 +101,56 @@ def test_a_group_with_too_few_values_is_hidden_together_with_another(tmp_path):
     rows.loc[rows[rows.stage == "I"].index[1:], "age"] = None
     (age,) = described(rows, tmp_path, by="stage", columns=("age",)).summary.columns
     assert sum(each.mean is None for each in age.statistics) == 2
+    assert age.statistics[0].mean == pytest.approx(rows.age.mean())
 
 
-def test_no_hidden_count_follows_from_a_total():
-    random = np.random.default_rng(0)
-    for _ in range(200):
-        counts = random.integers(1, 30, random.integers(2, 6, 2))
-        hidden = hidden_cells(counts, 5)
-        assert hidden[counts < 5].all() and 1 not in [*hidden.sum(0), *hidden.sum(1)]
+@pytest.mark.parametrize("seed", range(5))
+def test_no_hidden_count_follows_from_a_total(tmp_path, seed):
+    random, rows = np.random.default_rng(seed), cohort(400)[["site", "stage"]]
+    rows["kind"] = random.choice([*"abcdef"], 400, p=[0.4, 0.3, 0.15, 0.08, 0.05, 0.02])
+    summary = described(rows, tmp_path, by="stage").summary
+    (kind,) = summary.columns
+    shown = np.array([each.counts for each in kind.statistics[1:]], float)
+    true = rows.groupby(["stage", "kind"]).size().unstack(fill_value=0).to_numpy()
+    hidden = np.isnan(shown)[:, : true.shape[1]]
+    assert hidden[(true > 0) & (true < 5)].all() and 1 not in [*hidden.sum(0), *hidden.sum(1)]
+    assert hidden.any() and not hidden.all()
+
+
+def test_rows_without_a_group_stay_in_the_summary(tmp_path):
+    rows = cohort()
+    rows.loc[0, "stage"] = None
+    few = described(rows, tmp_path, by="stage")
+    assert sum("or (missing)" in each for each in few.summary.groups) == 1 and few.warnings
+    rows.loc[:40, "stage"] = None
+    many = described(rows, tmp_path, by="stage").summary
+    assert (many.groups[-1], many.group_rows[-1]) == ("(missing)", 41)
+    assert sum(many.group_rows) == sum(few.summary.group_rows) == 600
 
 
 def test_a_model_has_no_coefficient_for_a_rare_category(tmp_path):
     rows = cohort()
     rows.loc[0, "stage"] = "IV"
-    result = fitted(rows, tmp_path, "ill ~ stage", "binomial")
-    assert (result.rows_used, result.rows_dropped, len(coefficients(result))) == (599, 1, 3)
-    assert "their rows are dropped" in result.warnings[0]
-    rows.loc[[1, 2, 3], "stage"], rows.loc[[1, 2, 3], "smoker"] = "V", [0, 1, 1]
-    assert "stage[V]" in coefficients(fitted(rows, tmp_path, "age ~ stage", "gaussian")).index
-    with pytest.raises(AnalysisError, match='"stage:smoker" has fewer than 3 rows'):
+    with pytest.raises(AnalysisError, match=r'"stage" has fewer than 5 people.*--derive'):
+        fitted(rows, tmp_path, "ill ~ stage", "binomial")
+    merged = ("late = merge(stage, 'early' = 'I', 'late')",)
+    assert fitted(rows, tmp_path, "ill ~ late", "binomial", derive=merged).rows_used == 600
+    result = fitted(rows, tmp_path, "ill ~ stage", "binomial", ridge=1.0)
+    assert "or (other)" in coefficients(result).index[-1] and "combined" in result.warnings[0]
+    scattered = rows.groupby("site").head(3).index
+    rows.loc[scattered, "stage"], rows.loc[scattered, "smoker"] = "IV", [1] + [0] * 8
+    assert "stage[IV]" in coefficients(fitted(rows, tmp_path, "age ~ stage", "gaussian")).index
+    with pytest.raises(AnalysisError, match='"stage:smoker" has fewer than 5 people'):
         fitted(rows, tmp_path, "age ~ stage * smoker", "gaussian")
 
 
 def test_a_site_enforces_its_rows_and_its_parameters_per_row(tmp_path):
     sites = write_sites(cohort(), tmp_path)
     request = Request("fit", "ill ~ age + C(years)", family="binomial")
-    with pytest.raises(SiteError, match="min_rows") as caught:
-        Site(str(sites["west"]), request, Limits(min_rows=200), 0, 1).check()
+    with pytest.raises(TableError, match="min_rows") as caught:
+        usable_rows(str(sites["west"]), request, Limits(min_rows=200))
     assert not any(map(str.isdigit, caught.value.shared)) and "200" in caught.value.local
     limits = Limits(max_parameters_per_row=0.04)
-    Site(str(sites["west"]), request, limits, 0, 1).check()
+    usable_rows(str(sites["west"]), request, limits)
     with pytest.raises(AnalysisError, match=r"west: .* max_parameters_per_row"):
         run_in_process(request, sites, limits)

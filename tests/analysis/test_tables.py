@@ -1,16 +1,18 @@
 """Tables as sites keep them give the same result, or a message with the column and the site."""
 
-import numpy as np
+import re
+from dataclasses import replace
+
 import pandas as pd
 import pytest
 
-from shoal.analysis.errors import AnalysisError, SiteError
+from shoal.analysis.errors import AnalysisError
 from shoal.analysis.in_process import run_in_process
-from shoal.analysis.reading import read_table
 from shoal.analysis.request import Request
 from tests.analysis.cohort import coefficients, cohort, write_sites
 
 FIT = Request("fit", "ill ~ age + dose + smoker + stage", family="binomial")
+CODES = ("250.1", "250.10", "038", "38", "250")
 
 
 def with_notes(rows, path):
@@ -20,7 +22,7 @@ def with_notes(rows, path):
 
 
 def european(rows, path):
-    rows = rows.assign(smoker=rows.smoker.map({0: "Nein", 1: "JA"}), stage=rows.stage.str.lower())
+    rows = rows.assign(smoker=rows.smoker.map({0: "Nein", 1: "JA"}))
     rows = rows[rows.columns[::-1]].rename(columns=str.upper)
     rows.to_csv(path, index=False, sep=";", decimal=",", na_rep="?", encoding="utf-16")
 
@@ -55,37 +57,6 @@ def test_other_forms_of_a_table_give_the_same_result(tmp_path, source):
     assert found.tables()["columns"] == expected.tables()["columns"] and not found.warnings
 
 
-def column_of(tmp_path, *cells):
-    path = tmp_path / "table.tsv"
-    path.write_text("id\tx\n" + "".join(f"1\t{each}\n" for each in cells), "utf-8")
-    return read_table(str(path), ["x"]).columns["x"]
-
-
-@pytest.mark.parametrize(
-    ("cells", "numbers"),
-    [
-        (["1.234", " 2e3 ", "\N{MINUS SIGN}.5", "n/a", "-"], [1.234, 2000, -0.5, np.nan, np.nan]),
-        (["1,234", "0,5"], [1.234, 0.5]),
-        (["1,234", "1,234,567.5"], [1234, 1234567.5]),
-        (["1.234", "1.234,5", "1 234,5", "1'234"], [1234, 1234.5, 1234.5, 1234]),
-    ],
-)
-def test_a_column_shows_its_decimal_mark(tmp_path, cells, numbers):
-    column = column_of(tmp_path, *cells)
-    np.testing.assert_array_equal(column.numbers, numbers)
-    assert not column.is_text.any()
-
-
-def test_an_ambiguous_mark_is_not_guessed(tmp_path):
-    with pytest.raises(SiteError, match="either decimals or thousands") as caught:
-        column_of(tmp_path, "900", "1,234")
-    assert '"1,234" on line 3' in caught.value.local and "234" not in caught.value.shared
-
-
-def test_a_dash_among_grades_is_a_category(tmp_path):
-    assert column_of(tmp_path, "-", "+", "++").is_present.all()
-
-
 @pytest.mark.parametrize(
     ("change", "message"),
     [
@@ -93,8 +64,10 @@ def test_a_dash_among_grades_is_a_category(tmp_path):
         (lambda rows: pd.concat([rows, rows.age], axis=1), 'west: .* more than one column "age"'),
         (lambda rows: rows.assign(age=None), 'west: the column "age" is empty'),
         (lambda rows: rows.assign(age=rows.age.replace(60, "secret")), 'west: .*"age" has text'),
-        (lambda rows: rows.assign(age="secret"), '"age" has text at west but numbers at east'),
-        (lambda rows: rows.assign(ill=rows.ill + 1), 'the outcome "ill" must be 0 or 1'),
+        (
+            lambda rows: rows.assign(age="secret"),
+            '"age" has numbers at east, north but text at west',
+        ),
         (lambda rows: rows.head(0), "west: the table has no rows"),
     ],
 )
@@ -106,16 +79,51 @@ def test_a_fault_names_the_column_and_the_site_but_no_value(tmp_path, change, me
     assert "secret" not in str(caught.value) and str(tmp_path) not in str(caught.value)
 
 
-def test_other_units_and_spellings_get_a_warning(tmp_path):
-    rows = cohort()
-    rows.loc[rows.site == "east", "age"] *= 12
-    rows.loc[rows.site == "west", "stage"] += " stage"
-    for request in (FIT, Request("stats")):
-        spelling, scale = sorted(run_in_process(request, write_sites(rows, tmp_path)).warnings)[
-            ::-1
-        ]
-        assert '"age" is on a very different scale at east;' in scale
-        assert '"stage" has other categories at west ' in spelling
+def at(site, **changes):
+    def changed(rows):
+        own = rows[rows.site == site].assign(**changes)
+        return pd.concat([rows[rows.site != site], own]).sort_index()
+
+    return changed
+
+
+@pytest.mark.parametrize(
+    ("change", "message"),
+    [
+        (at("east", age=lambda it: it.age * 12), '"age" is on a very different scale at east;'),
+        (at("west", age=0), '"age" is on a very different scale at west;'),
+        (at("west", stage=lambda it: it.stage + "."), '"stage" is coded differently at west;'),
+        (at("west", stage=lambda it: it.stage.replace("II", "2")), '"stage" is coded .* at west;'),
+        (at("north", smoker=lambda it: it.smoker + 1), '"smoker" is coded differently at north;'),
+        (at("north", ill=lambda it: it.ill + 1), '"ill" is coded differently at north;'),
+        (at("west", years=lambda it: it.years - 1), '"years" is coded differently at west;'),
+        (at("west", age=lambda it: it.age.mask(it.dose > 2, 999)), '"age" .* far .* at west;'),
+        (at("west", age=lambda it: it.age.mask(it.dose > 2, -9)), '"age" .* far .* at west;'),
+        (at("east", smoker=lambda it: it.smoker.mask(it.dose > 2, 9)), '"smoker" .* at east;'),
+    ],
+)
+def test_another_coding_stops_a_fit_and_leaves_a_summary(tmp_path, change, message):
+    sites = write_sites(change(cohort()), tmp_path)
+    with pytest.raises(AnalysisError, match=message):
+        run_in_process(Request("fit", f"{FIT.formula} + years", family="binomial"), sites)
+    result = run_in_process(Request("stats"), sites)
+    assert any(re.search(f"left out: .*{message}", each) for each in result.warnings)
+    assert len(result.summary.columns) == 9
+
+
+def test_a_dictionary_settles_a_real_difference_and_refuses_what_lies_outside(tmp_path):
+    sites = write_sites(at("east", age=lambda it: it.age * 12)(cohort()), tmp_path)
+    wide, narrow = ({"age": {"type": "number", "range": [0, each]}} for each in (2000, 120))
+    assert run_in_process(replace(FIT, dictionary=wide), sites).rows_used == 600
+    with pytest.raises(AnalysisError, match=r'^east: .*"age"') as caught:
+        run_in_process(replace(FIT, dictionary=narrow), sites)
+    assert "line" in caught.value.__cause__.local and "line" not in str(caught.value)
+
+
+def test_codes_keep_their_spelling(tmp_path):
+    rows = cohort().assign(icd=lambda it: it.years.map(dict(enumerate(CODES, start=1))))
+    result = run_in_process(Request("stats", columns=("C(icd)",)), write_sites(rows, tmp_path))
+    assert sorted(result.summary.columns[0].categories) == sorted(CODES)
 
 
 def test_a_category_of_one_site_counts_and_its_column_does_not(tmp_path):
