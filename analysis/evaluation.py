@@ -82,7 +82,7 @@ def _scorable(request: Request, model: Model, source: str) -> tuple[Rows, dict[s
 
     def lacks(read: Rows, kinds: Collection[Kind]) -> Mask:
         columns = (each for each in read.table.columns.items() if each[1].kind in kinds)
-        return np.any([needs[name] & np.isnan(it.values) for name, it in columns], axis=0)
+        return np.asarray(np.any([needs[name] & np.isnan(it.values) for name, it in columns], 0))
 
     causes = (
         np.any([each == 0 for each in conditions], axis=0),
@@ -97,7 +97,7 @@ def _scorable(request: Request, model: Model, source: str) -> tuple[Rows, dict[s
 
 
 def _any_missing(rows: Rows, values: Sequence[Expression]) -> Mask:
-    return np.isnan([rows.column(each).values for each in values]).any(axis=0)
+    return np.asarray(np.isnan([rows.column(each).values for each in values]).any(axis=0))
 
 
 def _unlimited(entry: Entry) -> Entry:
