@@ -161,7 +161,8 @@ def fit_sections(fit: Fit) -> list[Section]:
             [risks[at]["stratum"], *cells[at : at + width]] for at in range(0, len(risks), width)
         ]
         notes = [
-            "These are the risks of a typical row, whose relative hazard is 1, over all sites."
+            "These are the risks over all sites of a typical row, whose values times the estimates "
+            f"add up to {number(risks[0]['sum_of_terms'])}."
         ]
         notes += [f"{UNDEFINED}: nobody is followed for so long."] * (UNDEFINED in cells)
         sections.append(Section("Absolute risks", rows, notes))
@@ -254,6 +255,8 @@ def survival_sections(
             else about + number(each[name])
             for name in ("median", "median_lower", "median_upper")
         )
+        if about and each["not_reached_by"] is not None:
+            median += f" by {number(each['not_reached_by'])}"
         interval = f"{lower} to {upper}"
         if each["median_lower"] is None:
             interval = HIDDEN * (lower == HIDDEN)
@@ -271,7 +274,7 @@ def survival_sections(
         if not all(each.is_complete for each in survival.curves):
             notes.append(f"{HIDDEN} is unknown, because the noise outweighs those still at risk.")
     else:
-        why = f"~ is approximate, because each step of a curve has at least {least} events."
+        why = f"Curves and medians (~) are approximate: a step has at least {least} events."
         notes += [why] * bool(about) + _hidden_note(rows, least)
     sections = [Section("Survival", rows, notes)]
     if survival.marks:

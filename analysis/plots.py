@@ -218,8 +218,10 @@ def _survival(axes: Any, own: Sequence[Curve], survival: Survival, by: str, axis
 
     for at, (curve, colour) in enumerate(zip(own, _CURVE_COLOURS, strict=False)):
         times, values, *band = _corners(curve)
-        axes.fill_between(times, *band, color=colour, alpha=0.15, linewidth=0)
-        axes.plot(times, values, color=colour)
+        sure = len(times) - 2 * bool(curve.times and curve.is_complete and not survival.is_exact)
+        axes.fill_between(times[:sure], *(it[:sure] for it in band), color=colour, alpha=0.15, lw=0)
+        axes.plot(times[:sure], values[:sure], color=colour)
+        axes.plot(times[sure - 1 :], values[sure - 1 :], ":", color=colour)
         axes.plot(
             times[-1], values[-1], "|" if curve.is_complete else "x", color=colour, clip_on=False
         )

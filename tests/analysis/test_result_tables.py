@@ -2,7 +2,7 @@
 
 import json
 import math
-from itertools import combinations
+from itertools import combinations, product
 
 import numpy as np
 import pytest
@@ -11,6 +11,7 @@ from shoal.analysis.in_process import run_in_process
 from shoal.analysis.numeric_summary import Statistics
 from shoal.analysis.request import Limits, Request
 from shoal.analysis.result import Result
+from shoal.analysis.splines import natural_spline
 from shoal.analysis.summary import ColumnSummary, Summary
 from shoal.analysis.survival import Curve, Survival
 from tests.analysis.cohort import cohort, fitted, write_sites
@@ -92,7 +93,7 @@ def test_a_median_is_interpolated_or_not_reached_or_hidden():
         "hidden": ["at_risk"],
     }
     falls, stays, cut = (each.split()[3:] for each in text.splitlines()[4:7])
-    assert (falls[0], stays, cut) == ("~12.5", ["not", "reached"], ["*", "*"])
+    assert (falls[0], stays, cut) == ("~12.5", ["not", "reached", "by", "10"], ["*", "*"])
     assert "(not stratified, approximate)" in text and "The event is died = 1." in text
 
 
@@ -154,7 +155,17 @@ def test_a_cox_model_shows_its_knots_and_risks_and_warns_of_crossing_hazards(tmp
     assert "Knots of ns(age): 60, with the boundary 45 to 75." in result.text()
     assert [*frames["proportional_hazards"].degrees] == [1, 2, 3]
     assert ('not proportional for "smoker"' in result.text()) == is_crossing
-    risks, model = frames["baseline_risks"].set_index("stratum").risk, result.fit.model
-    low, high = model.predict([{"smoker": 1, "age": 70, "stage": each} for each in ("I", "III")])
-    ratio = math.log1p(-risks["stage = III"]) / math.log1p(-risks["stage = I"])
-    assert math.log1p(-high) / math.log1p(-low) == pytest.approx(ratio)
+    risks, fit = frames["baseline_risks"], result.fit
+    (basis,) = natural_spline(np.array([70.0]), (45.0, 60.0, 75.0))
+    terms = frames["coefficients"].estimate @ np.append(1, basis)
+    rows = [{"smoker": 1, "age": 70, "stage": each} for each in ("I", "II", "III")]
+    expected = 1 - (1 - risks.risk) ** np.exp(terms - risks.sum_of_terms)
+    assert fit.model.predict(rows) == pytest.approx(expected.to_numpy())
+
+
+def test_the_coefficients_of_a_spline_are_those_of_r_whatever_its_knots():
+    # ns(60, knots=c(70, 79), Boundary.knots=c(53, 88)), which a shift or a unit does not change.
+    for shift, unit in product(range(10), (1, 0.1, 7)):
+        value, *knots = (unit * (each + shift) for each in (60, 53, 70, 79, 88))
+        (found,) = natural_spline(np.array([value], float), tuple(knots))
+        assert found == pytest.approx([-0.09079687, 0.3389064, -0.2259376], abs=1e-7)
