@@ -47,7 +47,7 @@ def noisy_table(
     scale = math.ceil(SCALE_PARTS * unit / (share * Fraction(study.request.epsilon)))
     sums = yield from ask(
         noisy_cells,
-        width * (len(groups.labels) + 1 if groups else 1),
+        _length(groups, width),
         scale=scale,
         nonce=next(study.nonces),
         groups=groups,
@@ -90,10 +90,14 @@ def exact_cells(
 ) -> Integers:
     """Return a table without its noise. The last group has the rows without one."""
     cells, amounts = tally(rows, **dict(arguments))
-    table = np.zeros((len(groups.labels) + 1 if groups else 1, width), np.int64)
-    np.add.at(table, (groups.cells(rows) if groups else 0, cells), amounts)
+    table = np.zeros(_length(groups, width), np.int64)
+    np.add.at(table, cells + width * (groups.cells(rows) if groups else 0), amounts)
     assert table.sum() == unit * len(rows)
-    return table.ravel()
+    return table
+
+
+def _length(groups: Domain | None, width: int) -> int:
+    return width * (len(groups.labels) + 1 if groups else 1)
 
 
 def everyone(rows: Rows) -> tuple[Integers, int]:

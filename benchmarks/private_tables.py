@@ -23,7 +23,7 @@ from benchmarks.tables import Sites, adult_sites, stroke_sites
 from shoal.analysis.chance import Key, agreed_keys
 from shoal.analysis.memory import Memory, Release
 from shoal.analysis.protocol import analyse
-from shoal.analysis.query import Query, drive
+from shoal.analysis.query import Query, drive, integers
 from shoal.analysis.request import Limits, Request
 from shoal.analysis.result import Result
 from shoal.analysis.site import answer_query, usable_rows
@@ -31,7 +31,7 @@ from shoal.analysis.site_data import SiteData
 from shoal.analysis.study import Study
 from shoal.tables.table import Integers
 
-# Round limits from the meaning of each variable. Adult's categories are those of its codebook.
+# Round limits from the meaning of each variable. The categories are taken as public.
 ADULT_RANGES = {
     "age": [16, 100],
     "fnlwgt": [0, 1_500_000],
@@ -63,7 +63,7 @@ def results(request: Request, sites: Sites, runs: int) -> Iterator[Result]:
 
 
 def _total(sites: list[SiteData], query: Query) -> Integers:
-    return np.sum([answer_query(each, query) for each in sites], axis=0, dtype=np.int64)
+    return integers(sum(answer_query(each, query) for each in sites))
 
 
 def adult_trials(sites: Sites, epsilon: float, runs: int) -> Iterator[Trial]:

@@ -41,7 +41,9 @@ def split_numbers(cells: Cells, rule: Rule, start: int) -> Split:
         return _split_distinct(cells, rule, start)
     if cells.texts is None and cells.numbers is not None:
         return Split(cells.numbers, [])
-    if cells.numbers is None and (numbers := _plain_numbers(cells, rule)) is not None:
+    # The other cells decide which parser reads a cell, which a private analysis cannot allow.
+    is_plain = cells.numbers is None and not rule.is_forgiving
+    if is_plain and (numbers := _plain_numbers(cells, rule)) is not None:
         return Split(numbers, [])
     return _split_distinct(cells, rule, start)
 

@@ -22,7 +22,7 @@ from shoal.node.verify.agreement import agreement_in
 from shoal.node.verify.formats import Refused
 from shoal.proto.inspect_pb2 import ListJobsRequest
 from shoal.proto.inspect_pb2_grpc import InspectStub
-from testing.consortium import Consortium, say
+from testing.consortium import Consortium, say, write_table
 from tests.training.base_models import write_base
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.xdist_group("jobs")]
@@ -202,6 +202,24 @@ def test_an_analysis_equals_the_pooled_fit_and_can_be_verified_offline(sites, tm
     assert not sites.json("verify", copy / "result.json")["recomputed"]
     (copy / "result.json").write_bytes((copy / "result.json").read_bytes() + b" ")
     assert "result-signatures" in say("verify", copy, code=4)
+
+
+def test_a_private_summary_spends_the_budget_and_hides_a_fault(sites, tmp_path):
+    (dictionary := tmp_path / "study.toml").write_text('a = { type = "number", range = [-5, 5] }')
+    for index in range(4):
+        table = write_table(tmp_path / f"{index}.csv", 10 + index)
+        table.write_text(table.read_text() + "secret,0,f,0\n" * (index == 3))
+        sites.register(index, "budgeted", table, epsilon=3)
+    options = {"dataset": "budgeted", "dictionary": dictionary, "epsilon": 2}
+    name = sites.jobs[0].propose_analysis("stats", **options)["name"]
+    sites.accept(name, 1, 2, 3)
+    (row,) = sites.jobs[0].result(name).tables()["columns"]
+    assert abs(row["count"] - 800) < 40 and row["mean_lower"] < row["mean"] < row["mean_upper"]
+    assert sites.json("verify", sites.jobs[0].directory(name))["recomputed"]
+    own, other = (" ".join(sites.facts(each, name)["description"]) for each in (3, 0))
+    assert "secret" in own and "secret" not in other and "epsilon 2 and delta 0" in other
+    again = "stats", sites.directories[0], "--dataset", "budgeted", "--dictionary", dictionary
+    assert "its budget of 3" in say(*again, "--epsilon", 2, code=2)
 
 
 def test_a_site_learns_that_its_table_does_not_fit_and_a_result_names_absent_sites(sites):
