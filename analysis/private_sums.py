@@ -13,7 +13,6 @@ from typing import Any
 
 import numpy as np
 
-from shoal.analysis.memory import Part
 from shoal.analysis.private_noise import SCALE_PARTS, Noise
 from shoal.analysis.private_plan import Domain, groups_of
 from shoal.analysis.query import Steps, ask
@@ -21,8 +20,6 @@ from shoal.analysis.site_data import Rows, SiteData
 from shoal.analysis.study import Study
 from shoal.tables.table import Floats, Integers
 
-# The kind of a part in a site's memory. No exact sum is compared with it.
-PRIVATE = "private"
 # 95% of a Laplace distribution is within this many standard deviations, and more of a sum of them.
 REACH = 2.12
 # Returns the cells of each row and its amounts in them, which are not negative and add up to
@@ -70,12 +67,7 @@ def shares_of(study: Study, place: int) -> int:
 
 def noisy_cells(data: SiteData, scale: int, nonce: int, **table: Any) -> Integers:
     """Answer `noisy_table`."""
-    if not data.memory.own.parts:
-        request = data.study.request
-        columns = tuple(name.lower() for name in data.used.table.columns)
-        text = f"tables with noise, at epsilon {request.epsilon:g}"
-        data.memory.add(Part(PRIVATE, columns, (), bool(request.where), "", text))
-    noise, shares = Noise(data.secret.of(PRIVATE, nonce)), shares_of(data.study, data.place)
+    noise, shares = Noise(data.secret.of("private", nonce)), shares_of(data.study, data.place)
     exact = exact_cells(data.used, **table)
     return exact + np.array([noise.laplace(scale, shares) for _ in exact], np.int64)
 

@@ -110,7 +110,8 @@ def _take_part(order: Mapping[str, Any], tell: Callable[[object], None]) -> str:
             raise AnalysisError("an earlier version of Shoal began it; propose the analysis again")
         write_durably(place / SEED_FILE, os.urandom(KEY_BYTES), private=True)
     # Whatever could change an answer also changes the key, so no mask ever hides two answers.
-    state = json.dumps([before, [each.job for each in memory.earlier]]).encode()
+    earlier = () if study.request.epsilon else memory.earlier
+    state = json.dumps([before, [each.job for each in earlier]]).encode()
     private = derived_key((place / SEED_FILE).read_bytes(), hashlib.sha256(state).digest())
 
     def send(number: int, part: bytes) -> None:

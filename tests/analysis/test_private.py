@@ -12,7 +12,6 @@ from scipy import stats
 from shoal.analysis.chance import Key
 from shoal.analysis.errors import AnalysisError
 from shoal.analysis.in_process import run_in_process
-from shoal.analysis.memory import Shelf
 from shoal.analysis.private_noise import SCALE_PARTS, Noise
 from shoal.analysis.private_reading import UNFIT, notes_for_operator, private_rows
 from shoal.analysis.private_sums import exact_cells, noisy_cells, shares_of
@@ -143,15 +142,14 @@ def test_only_the_operator_hears_of_a_value_outside_the_dictionary(tmp_path):
         run_in_process(SUMMARY, {"a": source})
 
 
-def test_the_noise_follows_the_secret_and_the_release_is_logged(cohort, tmp_path):
+def test_the_noise_follows_the_secret_and_hinders_no_exact_analysis(cohort, tmp_path):
     _, sources = cohort
     first, again, other = (run_in_process(CURVES, sources, seed=it) for it in (b"1", b"1", b"2"))
     assert first == again != other
     assert run_in_process(SUMMARY, sources) != run_in_process(SUMMARY, sources, memories=tmp_path)
-    (release,) = Shelf(tmp_path / "site0").releases()
-    assert "epsilon 1" in release.analysis and "age" in release.parts[0].subjects
     exact = Request("stats", columns=("age",))
-    assert run_in_process(exact, sources, memories=tmp_path).rows_used == 4500
+    more = sources | {"new": written(tmp_path, [people(50, 9)])["site0"]}
+    assert run_in_process(exact, more, memories=tmp_path).rows_used == 4550
 
 
 @pytest.mark.parametrize("request_", [replace(SUMMARY, columns=("age", "died")), CURVES])

@@ -44,7 +44,7 @@ def ran(jobs, name, outcome="finished", *, column="", **terms):
         release = Release(first.id, name, first.body.dataset, "2026", f"means of {column}")
         memory = Memory(shelf_of(site.directory), replace(release, sites={IDS[0]: "site0"}))
         cells = memory.put(np.arange(ord(column)))
-        memory.add(Part("sums", (column,), (), False, cells, f"sums of {column}"))
+        memory.add(Part("sums", (column,), (), 0, cells, f"sums of {column}"))
         memory.save()
 
 
