@@ -49,7 +49,7 @@ def find_categories(study: Study, name: str) -> Steps[Categories | None]:
         return None
     keys = [*found]
     names, (has_rare,) = yield from both(
-        _spell(study, name, keys), anywhere(study, has_others, 1, name=name, keys=keys)
+        _spell(study, name, keys, study.least), anywhere(study, has_others, 1, name=name, keys=keys)
     )
     if (
         has_rare
@@ -58,7 +58,8 @@ def find_categories(study: Study, name: str) -> Steps[Categories | None]:
         and (more := (yield from _scattered(study, name, keys)))
     ):
         further, (has_rare,) = yield from both(
-            _spell(study, name, more), anywhere(study, has_others, 1, name=name, keys=keys + more)
+            _spell(study, name, more, 1),
+            anywhere(study, has_others, 1, name=name, keys=keys + more),
         )
         names += further
     return Categories(in_order(names), bool(has_rare)) if 0 < len(names) <= CATEGORIES_MAX else None
@@ -85,10 +86,10 @@ def _scattered(study: Study, name: str, known: list[int]) -> Steps[list[int]]:
     return sorted(each for each in found if each & 255)
 
 
-def _spell(study: Study, name: str, keys: list[int]) -> Steps[list[str]]:
+def _spell(study: Study, name: str, keys: list[int], least: int) -> Steps[list[str]]:
     lengths = [1 + (key & 255) for key in keys]
     sums = yield from ask(
-        spelled_names, sum(lengths), name=name, keys=keys, nonce=next(study.nonces)
+        spelled_names, sum(lengths), name=name, keys=keys, least=least, nonce=next(study.nonces)
     )
     rows = (each.tolist() for each in np.split(sums, np.cumsum(lengths))[: len(keys)])
     names = ["".join(chr(each // weight) for each in letters) for weight, *letters in rows]
@@ -157,11 +158,13 @@ def weighted_keys(
     return integers([*totals.values()])
 
 
-def spelled_names(data: SiteData, name: str, keys: list[int], nonce: int) -> Integers:
-    """Answer with 1 and the letters of each name that this site has, times a secret weight."""
+def spelled_names(data: SiteData, name: str, keys: list[int], least: int, nonce: int) -> Integers:
+    """Answer with 1 and the letters of each name of `least` people, times a secret weight."""
     own, weights = _own(data, name), 1 + data.secret.of(nonce).below(1 << 30, len(keys))
     letters = (
-        integers(1, [*map(ord, own[key][0])]) if key in own else np.zeros(1 + (key & 255), np.int64)
+        integers(1, [*map(ord, own[key][0])])
+        if own.get(key, ("", 0))[1] >= least
+        else np.zeros(1 + (key & 255), np.int64)
         for key in keys
     )
     return integers(*(weight * each for weight, each in zip(weights, letters, strict=True)))

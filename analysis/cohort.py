@@ -57,17 +57,22 @@ def count_cohort(study: Study) -> Steps[Cohort]:
         selective = [at for at, each in zip(steps, conditions, strict=True) if each in chosen]
         return found & np.isin(np.arange(len(found)), selective) & (study.least > 1)
 
-    is_small, are_near, steps = yield from three(
+    everyone = Wanted(COUNTS, (ROWS,), rows=WHOLE)
+    is_small, (is_total_near, *are_near), steps = yield from three(
         few(study, people_in, study.limits.min_rows < study.least, axes=()),
-        together(near(study, each) for each in sets),
+        together(near(study, each) for each in (everyone, *sets)),
         join_neighbours(len(conditions), are_small),
     )
     if is_small.any():
         raise AnalysisError(f"the cohort has fewer than {study.least} people at the other sites")
     if any(each[:, 0].any() for each in are_near):
         raise AnalysisError(f"this cohort is refused: {(yield from refusal(study, sets))}")
-    if chosen and steps:
-        sets.append(Wanted(COUNTS, (ROWS,), rows=WHOLE))
+    if chosen and (steps is None or is_total_near[:, 0].any()):
+        steps, sets = None, sets[-1:]
+    elif chosen and steps:
+        # Only the counts at the ends of steps are opened.
+        ends = [at for at, each in zip(steps, conditions, strict=True) if each in chosen]
+        sets = [*dict(zip(ends, sets, strict=True)).values(), everyone]
     count = ask(cohort_counts, 3 + (steps[-1] + 1 if steps else 0), steps=steps or [])
     used, held_out, incomplete, *rest = (yield from open_sums(count, *sets)).tolist()
     remaining = used + held_out + incomplete

@@ -5,18 +5,18 @@ that is stratified by site, the totals are the site's own sums, which never leav
 baseline hazard, each iteration first adds them over all sites.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 
 import numpy as np
 
 from shoal.analysis.cells import Axes, cells_in, size_of
 from shoal.analysis.event_times import EventTimes, follow_up, own_event_times
-from shoal.analysis.fixed_point import decode_reals, encode_reals
+from shoal.analysis.fixed_point import REAL_MAX, decode_reals, encode_reals
 from shoal.analysis.glm import score_products
 from shoal.analysis.query import Steps, ask
 from shoal.analysis.scaling import Scaled, weights_of
-from shoal.analysis.site_data import Rows, SiteData
+from shoal.analysis.site_data import TIME, Rows, SiteData
 from shoal.analysis.system import Derivatives
 from shoal.tables.table import Floats, Integers
 
@@ -39,6 +39,19 @@ class Hazards:
         """Yield each stratum that has rows at this site."""
         for cell, rows in split_rows(data.used, self.scaled.design.strata_axes).items():
             yield cell, RiskSets(rows, data.place, self)
+
+    def terms(self, data: SiteData) -> Iterator[tuple[int, "RiskSets"]]:
+        """Yield the parts of the likelihood with their signs.
+
+        Steps lose the order of the times within them. A site knows that of its own rows, so it
+        adds what the steps take from its own likelihood.
+        """
+        yield from ((1, each) for _, each in self.strata(data))
+        if (steps := self.common) and steps.are_steps:
+            end = np.searchsorted(steps.times, data.used.numbers(TIME).max(), "right")
+            own = EventTimes(steps.times[:end], steps.events[:end], are_steps=True)
+            for sign, times in ((1, None), (-1, own)):
+                yield sign, RiskSets(data.used, data.place, Hazards(self.scaled, self.point, times))
 
 
 def split_rows(rows: Rows, axes: Axes) -> dict[int, Rows]:
@@ -70,24 +83,30 @@ def risk_set_sums(data: SiteData, model: Hazards) -> Integers:
 
 def cox_share(data: SiteData, model: Hazards) -> Derivatives:
     """Return this site's share of the derivatives."""
-    return _summed([each.derivatives() for _, each in model.strata(data)])
+    return _summed([(sign, each.derivatives()) for sign, each in model.terms(data)])
 
 
 def trend_share(data: SiteData, model: Hazards, centre: float, unit: float) -> Derivatives:
     """Return the derivatives with a second parameter for each column's product with time."""
     parts = []
-    for _, each in model.strata(data):
+    for sign, each in model.terms(data):
         plain, linear, square = (
             each.derivatives(((each.times - centre) / unit) ** n) for n in range(3)
         )
         rows = [[plain.information, linear.information], [linear.information, square.information]]
-        parts.append(Derivatives(0.0, np.append(plain.gradient, linear.gradient), np.block(rows)))
+        gradient = np.append(plain.gradient, linear.gradient)
+        parts.append((sign, Derivatives(0.0, gradient, np.block(rows))))
     return _summed(parts)
 
 
 def cox_scores(data: SiteData, model: Hazards) -> Derivatives:
     """Return the cross-products of the people's scores."""
-    scores = (block for _, each in model.strata(data) for block in each.scores())
+    signs, terms = zip(*model.terms(data), strict=True)
+    scores: Iterable[tuple[Integers, Floats]] = (it for each in terms for it in each.scores())
+    if model.common:
+        # All terms have the same rows.
+        blocks = zip(*(each.scores() for each in terms), strict=True)
+        scores = ((it[0][0], np.tensordot(signs, [own for _, own in it], 1)) for it in blocks)
     return score_products(data, scores, len(model.point))
 
 
@@ -101,11 +120,13 @@ def baseline_sums(data: SiteData, model: Hazards, horizons: tuple[float, ...]) -
     return encode_reals(sums)
 
 
-def _summed(parts: list[Derivatives]) -> Derivatives:
+def _summed(parts: list[tuple[int, Derivatives]]) -> Derivatives:
+    if any(each.value <= -REAL_MAX for _, each in parts):
+        return Derivatives.out_of_range(len(parts[0][1].gradient))
     return Derivatives(
-        sum(each.value for each in parts),
-        np.sum([each.gradient for each in parts], axis=0),
-        np.sum([each.information for each in parts], axis=0),
+        sum(sign * each.value for sign, each in parts),
+        np.sum([sign * each.gradient for sign, each in parts], axis=0),
+        np.sum([sign * each.information for sign, each in parts], axis=0),
     )
 
 
@@ -117,12 +138,21 @@ class RiskSets:
         times, self._is_event = follow_up(rows, model.scaled.design.outcome)
         self.last_time = times.max()
 
-        def ranked() -> tuple[EventTimes, Integers]:
+        def ranked() -> tuple[EventTimes, Integers, Floats]:
             axis = common or own_event_times(times, self._is_event)
-            return axis, np.searchsorted(axis.times, axis.moved(times, self._is_event), "right")
+            reach = np.searchsorted(axis.times, times, "right")
+            places = (
+                np.interp(times, axis.times, np.arange(len(axis.times)))
+                if axis.are_steps
+                else reach
+            )
+            return axis, reach, places % 1
 
-        # A row is in the first `reach` risk sets.
-        axis, self._reach = rows.cached("risk sets", ranked)
+        # A row is in the first `reach` risk sets. Its event counts at the last of them, apart from
+        # the fraction `later`, which counts at the next.
+        axis, self._reach, self._later = rows.cached(
+            ("risk sets", common is None, common and len(common.times)), ranked
+        )
         self.times, self._events, self._is_tied = axis.times, axis.events, axis.events > 1
         self._linear = np.concatenate([model.point @ block for _, block in self._blocks()])
         self._shift = 0.0 if common else self._linear.mean()
@@ -132,7 +162,9 @@ class RiskSets:
         self._hazards = np.exp(np.minimum(self._linear, self._range)) * (self._reach > 0)
         self._hazards *= self._weights
         count = len(self.times)
-        self.event_weights = self._by(self._event_time, self._weights[self._is_event])
+        weights, later = self._weights[self._is_event], self._later[self._is_event]
+        self.event_weights = self._by(self._event_time, weights * (1 - later))
+        self.event_weights[1:] += self._by(self._event_time, weights * later)[:-1]
         self.sums = self._sums()
         weights, self._totals = self.event_weights, self.sums
         if model.totals is not None:
@@ -157,6 +189,12 @@ class RiskSets:
 
     def _by(self, times: Integers, values: Floats) -> Floats:
         return np.bincount(times, values, len(self.times)).astype(np.float64)
+
+    def _at_rows(self, values: Floats, own: slice = slice(None)) -> Floats:
+        """Return the value of each row's time, from those along the last axis."""
+        padded = np.pad(values, [(0, 0)] * (values.ndim - 1) + [(1, 1)])
+        reach, later = self._reach[own], self._later[own]
+        return np.asarray((1 - later) * padded[..., reach] + later * padded[..., reach + 1])
 
     def _efron(self, fractions: int, power: int) -> Floats:
         """Sum fraction^fractions / remaining^power over the events of each time."""
@@ -190,11 +228,7 @@ class RiskSets:
         is_high = (self._linear[self._reach > 0] > self._range).any()
         if is_high or (self._remaining < np.exp(-self._range)).any():
             return Derivatives.out_of_range(size)
-        observed = (
-            np.append(0, np.broadcast_to(factors, count))[self._reach]
-            * self._is_event
-            * self._weights
-        )
+        observed = self._at_rows(np.broadcast_to(factors, count)) * self._is_event * self._weights
         logarithms = self._by(self._time, np.log(self._remaining)) / self._events
         value = observed @ self._linear - logarithms @ self.event_weights
         expected = self._expected(factors * self._mean_weights)
@@ -211,20 +245,24 @@ class RiskSets:
         of_risk, of_ties = self._partners(self._mean_weights)
         at_risk, tied = self._totals[: len(self.times), 1:], self._tied[:, 1:]
         means = self._efron(0, 1)[:, None] * at_risk - self._efron(1, 1)[:, None] * tied
-        passed, returned, means = (
-            np.pad(each, ((1, 0), (0, 0))).T
-            for each in (of_risk.cumsum(0), of_ties, means / self._events[:, None])
-        )
+        passed, returned = (np.pad(it, ((1, 0), (0, 0))).T for it in (of_risk.cumsum(0), of_ties))
         expected, observed = self._expected(self._mean_weights), self._is_event * self._weights
         for own, block in self._blocks():
             reach = self._reach[own]
             others = passed[:, reach] - returned[:, reach] * self._is_event[own]
-            scores = observed[own] * (block - means[:, reach]) - expected[own] * block
+            scores = (
+                observed[own] * (block - self._at_rows(means.T / self._events, own))
+                - expected[own] * block
+            )
             yield self.rows.places[own], scores + self._hazards[own] * others
 
     def cumulative_hazards(self, horizons: tuple[float, ...]) -> Floats:
         """Return the baseline at the centre of all columns."""
         baseline = np.append(0, (self._mean_weights * self._efron(0, 1)).cumsum())
+        if self._model.common and self._model.common.are_steps:
+            # The events of a time lie on both sides of it.
+            middles = np.concatenate([[0], (baseline[1:-1] + baseline[2:]) / 2])
+            return np.asarray(np.interp(horizons, self.times, middles))
         return np.asarray(
             baseline[np.searchsorted(self.times, horizons, "right")] * np.exp(-self._shift)
         )

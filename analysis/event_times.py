@@ -14,39 +14,29 @@ from shoal.analysis.groups import single_cell
 from shoal.analysis.levels import decimals_of
 from shoal.analysis.overlap import remember
 from shoal.analysis.profile import Profiles
-from shoal.analysis.quantiles import Distribution, Grid, Ranks, search
-from shoal.analysis.query import Steps, ask, both, integers, together
+from shoal.analysis.quantiles import Distribution, Grid, search
+from shoal.analysis.query import Steps, ask, integers, together
 from shoal.analysis.rough import Source, content_key, measure_roughly, sorted_values
 from shoal.analysis.site_data import TIME, Rows, SiteData
 from shoal.analysis.sparse_counts import encode_counts, summed_counts
 from shoal.analysis.study import Study
 from shoal.analysis.suppression import join_neighbours
-from shoal.analysis.threshold import anywhere, few
+from shoal.analysis.threshold import any_few
 from shoal.tables.table import Floats, Integers, Mask
 
-TIMES_MAX, STEPS = 20_000, 200
+TIMES_MAX, STEPS, STEPS_MIN = 20_000, 200, 5
 # The resolution of a time's place within its step.
 _PLACES = 1000
 
 
 @dataclass(frozen=True)
 class EventTimes:
-    """Ascending times, and the number of events at each. For steps, how rows are moved to them."""
+    """Ascending times, and the number of events at each."""
 
     times: Floats
     events: Integers
-    event_cuts: Floats | None = None
-    censoring_cuts: Floats | None = None
-    # For each interval between the latter, the time at which its rows leave.
-    exits: Floats | None = None
-
-    def moved(self, times: Floats, is_event: Mask) -> Floats:
-        """Return the times as the model sees them."""
-        if self.event_cuts is None or self.censoring_cuts is None or self.exits is None:
-            return times
-        steps = self.times[np.searchsorted(self.event_cuts, times, "right")]
-        exits = self.exits[np.searchsorted(self.censoring_cuts, times, "right")]
-        return np.where(is_event, steps, exits)
+    # If so, the times are the starts of steps, and each event counts at the two around it.
+    are_steps: bool = False
 
 
 def follow_up(rows: Rows, outcome: Factor) -> tuple[Floats, Mask]:
@@ -110,6 +100,8 @@ def find_steps(study: Study, distributions: Sequence[Distribution]) -> Steps[Non
         distributions,
         lambda each: lambda it: it.count * STEPS > sum(it.count for it in each.bins),
     )
+    for _ in range(2):
+        yield from together(each.halve(study) for each in distributions)
     yield from together(map(_centre_spans, distributions))
 
 
@@ -142,53 +134,38 @@ def rough_places(data: SiteData, source: Source, cuts: Floats) -> Integers:
 
 
 def stepped_event_times(study: Study, profiles: Profiles, design: Design) -> Steps[EventTimes]:
-    """Return steps in which no category has few events or few censored people."""
+    """Return steps with no few events, in which no category loses few people."""
     assert design.outcome.levels
-    status = [single_cell((design.outcome.levels,), each) for each in (0, 1)]
-    grid, (has_censored,) = yield from both(
-        time_grid(study, profiles), anywhere(study, people_in, 1, axes=status[0])
-    )
-    found = [time_distribution(study, grid, each, hides_total=False) for each in status]
-    yield from find_steps(study, found[not has_censored :])
-    tables = [(), *{tuple(f.levels for f in term if f.levels): None for term in design.terms}]
+    grid = yield from time_grid(study, profiles)
+    yield from find_steps(study, [found := time_distribution(study, grid, (), hides_total=False)])
+    bins = found.counted
+    tables = [single_cell((design.outcome.levels,), 1)]
+    tables += dict.fromkeys(tuple(f.levels for f in term if f.levels) for term in design.terms)
 
-    def joined(distribution: Distribution) -> Steps[tuple[Floats, list[Ranks]]]:
-        bins = distribution.counted
-
-        def cuts(cells: list[int]) -> Floats:
-            starts = zip(bins[1:], np.diff(cells), strict=True)
-            return grid.cuts(each.lower for each, is_new in starts if is_new)
-
-        def are_small(cells: list[int]) -> Steps[Mask]:
-            steps = (Axis(TIME, cuts=tuple(cuts(cells).tolist())), *distribution.source.group)
-            crossed = [(*steps, *each) for each in dict.fromkeys(tables)]
-            flags = yield from together(
-                few(study, people_in, size_of(it), axes=it) for it in crossed
-            )
-            return np.hstack([each.reshape(cells[-1] + 1, -1) for each in flags]).any(axis=1)
-
-        if (cells := (yield from join_neighbours(len(bins), are_small))) is None:
-            raise AnalysisError(
-                f"a common baseline needs {study.least} events and censored people in each "
-                "category; leave out --common-baseline"
-            )
-        members = (
-            [it for it, at in zip(bins, cells, strict=True) if at == each]
-            for each in sorted({*cells})
+    def starts(cells: list[int]) -> Floats:
+        later = (
+            each.lower for each, is_new in zip(bins[1:], np.diff(cells), strict=True) if is_new
         )
-        return cuts(cells) if cells else np.zeros(0), [*map(Ranks, members)]
+        return grid.cuts([max(0, bins[0].lower), *later])
 
-    (censoring_cuts, censored), (event_cuts, events) = yield from together(map(joined, found))
-    yield from remember(*(each.wanted for each in found if each.bins))
-    # A step is placed at its middle, so that it counts the rows that outlast most of it.
-    times, exits = (
-        np.array([grid.value(each.value((each.count - 1) / 2)) for each in own] or [0.0])
-        for own in (events, censored)
-    )
+    def are_small(cells: list[int]) -> Steps[Mask]:
+        steps = Axis(TIME, cuts=tuple(starts(cells)[1:].tolist()))
+        flags = yield from together(
+            any_few(study, people_in, np.arange(steps.size).repeat(size_of(it)), axes=(steps, *it))
+            for it in tables
+        )
+        return np.asarray(np.any(flags, axis=0))
+
+    cells = yield from join_neighbours(len(bins), are_small)
+    if not cells or cells[-1] + 1 < STEPS_MIN:
+        raise AnalysisError(
+            f"a common baseline needs {STEPS_MIN} steps of time with {study.least} events and "
+            "people of each category; leave out --common-baseline, or a rare category"
+        )
+    yield from remember(found.wanted)
+    times = starts(cells)
     study.warn(
-        f"the common baseline has {len(times)} steps of enough events instead of exact times, so the "
-        "estimates approximate the pooled ones; they are exact if all sites set min_cell_count = 1"
+        f"the common baseline is interpolated between {len(times)} times, so the estimates "
+        "approximate the pooled ones; they are exact if all sites set min_cell_count = 1"
     )
-    return EventTimes(
-        times, integers([each.count for each in events]), event_cuts, censoring_cuts, exits
-    )
+    return EventTimes(times, np.ones(len(times), np.int64), are_steps=True)

@@ -100,7 +100,7 @@ def describe_numbers(
 
     _, dominated, extremes = yield from three(
         search(study, found, is_crowded, parts),
-        together(_is_lopsided(study, each.source, None if by else rough) for each in found),
+        together(_is_lopsided(study, each.source) for each in found),
         together(_extremes(study, each.source, grid) for each in found),
     )
     hides_moments = any(dominated) or any(
@@ -140,11 +140,11 @@ def describe_numbers(
     return statistics, _histogram(grid, pooled)
 
 
-def _is_lopsided(study: Study, source: Source, rough: Moments | None) -> Steps[bool]:
+def _is_lopsided(study: Study, source: Source) -> Steps[bool]:
     """Return whether few people of a group dominate a value, or a step of its computation."""
     parts = dict.fromkeys(each for each in source.value.definition.parts() if each.columns)
     if len(parts) == 1:
-        return (yield from is_dominated(study, source, rough))
+        return (yield from is_dominated(study, source))
     sources = (replace(source, value=each) for each in parts)
     return any((yield from together(is_dominated(study, it, if_unknown=True) for it in sources)))
 

@@ -28,6 +28,9 @@ from shoal.tables.table import Floats, Integers, Mask
 # The unit of a column with many decimals is this many powers of ten below its deviation.
 _DIGITS = 9
 _INNER, _OUTER, PARTS_MAX, _ROUNDS_MAX = 32, 16, 64, 4
+# A bin may rest on a single site if that has this many times the minimum cell count in it.
+_LONE = 4
+_HALVES = 8
 _Range = tuple[float, float]
 
 
@@ -115,28 +118,48 @@ class Distribution:
         return Wanted(BINS, self.subjects, axes, self.source.rows)
 
     def divide(self, study: Study, chosen: Sequence[Bin], parts: int) -> Steps[None]:
-        """Divide these bins, or at first all values."""
-        is_first = not self.bins
-        if is_first:
-            whole = self.grid.edges[0], self.grid.edges[-1]
-            self.bins = [Bin(-math.inf, math.inf, whole, is_lone=True)]
-        grids = {
-            each: self.grid.edges if is_first else _divided(each, parts, study.least)
-            for each in (self.bins if is_first else chosen)
-        }
-        found = yield from together(self._cores(study, *each) for each in grids.items())
-        children = dict(zip(grids, found, strict=True))
-        bins = [child for each in self.bins for child in children.get(each, [each])]
-        bins = yield from self._without_unsafe(study, bins, is_first)
-        if len(bins) > len(self.bins) or is_first:
-            ends = self.grid.cuts(each.upper for each in bins[: len(bins) - self.hides_total])
-            below = (
-                yield from ask(counts_below, len(ends), source=self.source, cuts=ends)
-            ).tolist()
-            counts = [b - a for a, b in pairwise([0, *below])] + [0] * self.hides_total
+        """Divide the cores of these bins, or at first all values."""
+        if self.bins:
+            grids = {each: _divided(each, parts, study.least) for each in chosen}
         else:
-            counts = [each.count for each in self.bins]
-        self.bins = [_with_count(*each, study.least) for each in zip(bins, counts, strict=True)]
+            whole = self.grid.edges[0], self.grid.edges[-1]
+            grids = {Bin(-math.inf, math.inf, whole, is_lone=True): [*self.grid.edges]}
+        found = yield from together(self._cores(study, *each) for each in grids.items())
+        yield from self._adopt(study, dict(zip(grids, found, strict=True)))
+
+    def halve(self, study: Study) -> Steps[None]:
+        """Cut each large bin in two wherever both sides have enough people, which a tree may miss."""
+        large = [
+            it for it in self.bins if it.count >= 2 * study.least and it.span[1] - it.span[0] > 1
+        ]
+        found = yield from together(self._halves(study, each) for each in large)
+        yield from self._adopt(study, dict(zip(large, found, strict=True)))
+
+    def _halves(self, study: Study, parent: Bin) -> Steps[list[Bin]]:
+        start, end = parent.span
+        cuts = sorted(
+            {start + (end - start) * part // _HALVES for part in range(1, _HALVES)} - {start}
+        )
+        ends = [end for cut in cuts for end in (parent.lower, cut, cut, parent.upper)]
+        call = {"source": self.source, "ranges": self.grid.cuts(ends).reshape(-1, 2)}
+        passes = yield from enough(study, people_between, 2 * len(cuts), **call)
+        if not (cuts := [*compress(cuts, passes.reshape(-1, 2).all(axis=1))]):
+            return [parent]
+        cut = cuts[len(cuts) // 2]
+        return [Bin(parent.lower, cut, (start, cut)), Bin(cut, parent.upper, (cut, end))]
+
+    def _adopt(self, study: Study, children: dict[Bin, list[Bin]]) -> Steps[None]:
+        """Replace bins by their children, as far as those are safe, and count them."""
+        bins = [child for each in self.bins or children for child in children.get(each, [each])]
+        if len(bins) > len(self.bins):
+            bins = yield from self._without_unsafe(study, bins, is_first=not self.bins)
+        counts = [each.count for each in self.bins]
+        if len(bins) > len(self.bins):
+            ends = self.grid.cuts(each.upper for each in bins[: len(bins) - self.hides_total])
+            below = yield from ask(counts_below, len(ends), source=self.source, cuts=ends)
+            counts = np.diff(below, prepend=0).tolist() + [0] * self.hides_total
+        pairs = zip(bins, counts, strict=True)
+        self.bins = [_with_count(*each, study.least, self.grid) for each in pairs]
 
     def _cores(self, study: Study, parent: Bin, edges: Sequence[float]) -> Steps[list[Bin]]:
         """Return a bin for each of the smallest nodes that have enough people."""
@@ -160,7 +183,7 @@ class Distribution:
             for at, pair, core in zip(smallest, pairwise(ends), cores, strict=False)
         ] or [replace(parent, is_leaf=False)]
 
-    def _without_unsafe(self, study: Study, bins: list[Bin], is_first: bool) -> Steps[list[Bin]]:
+    def _without_unsafe(self, study: Study, bins: list[Bin], *, is_first: bool) -> Steps[list[Bin]]:
         """Set off the tails, and merge the bins that have few people or nearly repeat others."""
         tails = []
         if is_first:
@@ -169,7 +192,7 @@ class Distribution:
             tails += [Bin(end, math.inf, (end, end + 1), is_lone=True)] * (not self.hides_total)
             bins = [tails[0], replace(bins[0], lower=start), *bins[1:]]
             bins[-1:] = [replace(bins[-1], upper=end), tails[1]] if tails[1:] else bins[-1:]
-        old, must_compare = {each.upper for each in self.bins}, True
+        old, must_compare = {math.inf, *(each.upper for each in self.bins)}, True
         unsure = [each for each in bins if each.is_lone and each not in self.bins]
         while len(bins) > 1 and (unsure or must_compare):
             ranges = self.grid.cuts(end for it in unsure for end in (it.lower, it.upper))
@@ -218,7 +241,7 @@ def _joined(bins: Sequence[Bin], dropped: set[float], small: Sequence[Bin]) -> l
     return merged
 
 
-def _with_count(bin_: Bin, count: int, least: int) -> Bin:
+def _with_count(bin_: Bin, count: int, least: int, grid: Grid) -> Bin:
     lower, upper = bin_.core
     # A frequent value hardly changes if a few others share its bin.
     if upper - lower > 1 or count < 2 * least * min(bin_.upper - bin_.lower, 10):
@@ -226,7 +249,11 @@ def _with_count(bin_: Bin, count: int, least: int) -> Bin:
         lower, upper = max(bin_.lower, lower - reach), min(bin_.upper, upper + reach)
         lower = lower if math.isfinite(bin_.lower) else bin_.core[0]
         upper = upper if math.isfinite(bin_.upper) else bin_.core[1]
-    return replace(bin_, count=count, span=(lower, upper))
+    # The grid's outer cells grow fast, and the values of several lie mostly in the nearest.
+    middle, half = grid.inner[_INNER // 2], (grid.inner[-1] - grid.inner[0]) // 4
+    near_side = max(lower - middle, middle - upper, half)
+    span = max(lower, middle - 4 * near_side), min(upper, middle + 4 * near_side)
+    return replace(bin_, count=count, span=span)
 
 
 def _tree(start: int, end: int) -> Iterable[tuple[int, int]]:
@@ -325,20 +352,24 @@ def reaches(data: SiteData, source: Source, cuts: Floats, sign: int) -> Mask:
     return np.asarray((sign * sorted_values(data, source)[0]).max(initial=-np.inf) >= cuts)
 
 
-def people_between(data: SiteData, source: Source, ranges: Floats) -> Integers:
-    """Count the people in each range, at least up to the minimum cell count."""
+def people_between(data: SiteData, source: Source, ranges: Floats, most: int = 0) -> Integers:
+    """Count the people in each range, at least up to `most` or the minimum cell count."""
     values, people = sorted_values(data, source)
     starts, ends = np.searchsorted(values, ranges).T
     if people is None:
         return integers(ends - starts)
     # So many rows always belong to enough people.
-    ends = np.minimum(ends, starts + data.study.least * data.rows[source.rows].rows_per_person)
+    ends = np.minimum(
+        ends, starts + (most or data.study.least) * data.rows[source.rows].rows_per_person
+    )
     return integers([len({*people[a:b].tolist()}) for a, b in zip(starts, ends, strict=True)])
 
 
 def has_enough_alone(data: SiteData, source: Source, ranges: Floats) -> Mask:
-    """Return in which ranges this site has enough people by itself."""
-    return people_between(data, source, ranges) >= data.study.least
+    """Return in which ranges this site has many people by itself."""
+    return (
+        people_between(data, source, ranges, _LONE * data.study.least) >= _LONE * data.study.least
+    )
 
 
 def counts_below(data: SiteData, source: Source, cuts: Floats) -> Integers:

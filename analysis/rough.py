@@ -62,12 +62,14 @@ def blur(data: SiteData, content: NDArray[Any], count: int) -> Floats:
     return np.asarray(np.exp(_BLUR * content_key(data, content).normal(count)))
 
 
-def rough_moments(data: SiteData, values: Floats) -> Moments:
+def rough_moments(data: SiteData, values: Floats, *, is_central: bool = False) -> Moments:
     """Return blurred moments of sorted values, in which no outlier counts as more than the rest."""
     least = data.study.least * data.used.rows_per_person
     if len(values) < 2 * least:
         return Moments()
     middle = values[len(values) // 2]
+    if is_central and values[(tail := len(values) // 20)] < values[-1 - tail]:
+        least = max(least, tail)
     kept = np.clip(values, values[least - 1], values[-least]) - middle
     count, shift, scale = blur(data, values, 3)
     deviation = kept.std() * scale
@@ -75,23 +77,28 @@ def rough_moments(data: SiteData, values: Floats) -> Moments:
     return Moments.around(round(len(values) * count), centre, deviation)
 
 
-def measure_roughly(source: Source) -> Steps[Moments]:
-    """Return the rough moments over the sites that have enough values; there may be none."""
-    return Moments.decode((yield from ask(own_rough_moments, MOMENTS_LENGTH, source=source)))[0]
+def measure_roughly(source: Source, *, is_central: bool = True) -> Steps[Moments]:
+    """Return the rough moments over the sites that have enough values; there may be none.
+
+    Central moments ignore both tails, and so give the scale of most values.
+    """
+    return Moments.decode(
+        (yield from ask(own_rough_moments, MOMENTS_LENGTH, source=source, is_central=is_central))
+    )[0]
 
 
-def own_rough_moments(data: SiteData, source: Source) -> Integers:
+def own_rough_moments(data: SiteData, source: Source, is_central: bool) -> Integers:
     """Answer `measure_roughly`."""
-    return encode_moments([rough_moments(data, sorted_values(data, source)[0])])
+    return encode_moments(
+        [rough_moments(data, sorted_values(data, source)[0], is_central=is_central)]
+    )
 
 
-def is_dominated(
-    study: Study, source: Source, rough: Moments | None = None, *, if_unknown: bool = False
-) -> Steps[bool]:
+def is_dominated(study: Study, source: Source, *, if_unknown: bool = False) -> Steps[bool]:
     """Return whether few people make up most of the variance, so that moments would show them."""
     if study.least == 1:
         return False
-    if not (rough := rough or (yield from measure_roughly(source))).count:
+    if not (rough := (yield from measure_roughly(source, is_central=False))).count:
         return if_unknown
     reach = rough.deviation() * math.sqrt(_DOMINANCE * rough.count) + abs(rough.mean) * 1e-15
     ranges = [(rough.mean - reach, rough.mean + reach)]

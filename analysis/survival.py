@@ -223,7 +223,9 @@ class _Steps:
             # The order in which the last few people leave decides that step, and is unknown.
             if is_wide and overlap and lost.count - lost.below(last.span[1] - 1) < study.least:
                 return cls(rows, lost, died, max(0, last.span[0]), False)
-        return cls(rows, lost, died, max(lost.breaks + died.breaks), True)
+        lasts = [each.bins[-1] for each in (lost, died) if each.count]
+        ends = (min(it.span[1], 2 * it.core[1] - it.core[0]) for it in lasts)
+        return cls(rows, lost, died, max(*ends, *died.breaks[-1:], 0), True)
 
     def at_risk(self, threshold: float) -> float:
         return self.rows - self.censored.below(threshold) - self.events.below(threshold)

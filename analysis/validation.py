@@ -7,7 +7,6 @@ import numpy as np
 
 from shoal.analysis.cells import Axis, cells_in, people_in, size_of
 from shoal.analysis.concordance import concordant_pairs
-from shoal.analysis.event_times import follow_up
 from shoal.analysis.fixed_point import MOMENTS_LENGTH, Moments, encode_moments
 from shoal.analysis.glm import deviances, mean_of
 from shoal.analysis.json_form import JsonForm
@@ -17,7 +16,7 @@ from shoal.analysis.quantiles import Distribution, Grid, Ranks, search
 from shoal.analysis.query import Steps, ask, both, integers, three, together
 from shoal.analysis.request import BINOMIAL, COX, GAUSSIAN
 from shoal.analysis.rough import Source, measure_roughly
-from shoal.analysis.site_data import HELD_OUT, SCORE, USABLE, SiteData
+from shoal.analysis.site_data import HELD_OUT, SCORE, TIME, USABLE, SiteData
 from shoal.analysis.study import Study
 from shoal.analysis.suppression import join_neighbours
 from shoal.analysis.threshold import anywhere, few
@@ -83,12 +82,8 @@ def validate(study: Study, model: Model) -> Steps[Validation | None]:
     if model.family == BINOMIAL:
         cuts, below = grid.cuts(ranks.breaks), np.array([*map(ranks.below, ranks.breaks)])
         sums = yield from ask(rank_moments, 2 * MOMENTS_LENGTH, model=model, cuts=cuts, below=below)
-        negative, positive = (each.mean / observed.count for each in Moments.decode(sums))
-        metrics = {
-            "auroc": 0.5 + positive - negative,
-            "brier": squared_error,
-            "log_loss": deviance.mean / 2,
-        }
+        metrics = yield from _area(study, model, Moments.decode(sums))
+        metrics |= {"brier": squared_error, "log_loss": deviance.mean / 2}
     else:
         metrics = {"rmse": math.sqrt(squared_error), "mae": errors.mean}
         if model.family != GAUSSIAN:
@@ -96,6 +91,20 @@ def validate(study: Study, model: Model) -> Steps[Validation | None]:
         elif deviation := observed.deviation():
             metrics["r_squared"] = 1 - squared_error / (deviation * deviation)
     return Validation(observed.count, metrics, (yield from _calibrate(study, model, ranks, grid)))
+
+
+def _area(study: Study, model: Model, ranks: list[Moments]) -> Steps[dict[str, float]]:
+    """Return the AUROC from each class's ranks, unless the bins were too coarse to give true ones."""
+    negative, positive = ranks
+    rows = (both_classes := negative + positive).count
+    if abs(both_classes.mean / rows - 0.5) < 0.02 and both_classes.deviation() / rows < 0.3:
+        return {"auroc": min(1.0, max(0.0, 0.5 + (positive.mean - negative.mean) / rows))}
+    study.warn(
+        "the predictions could not be ranked across sites, so the AUROC compares within them"
+    )
+    sums = yield from ask(pair_counts, 3 * MOMENTS_LENGTH, model=model)
+    _, concordant, comparable = (each.total for each in Moments.decode(sums))
+    return {"auroc": float(concordant / comparable)} if comparable else {}
 
 
 def _rank_scores(study: Study) -> Steps[tuple[Ranks, Grid]]:
@@ -155,8 +164,9 @@ def scored(data: SiteData, model: Model) -> tuple[Floats, Floats]:
 
 def pair_counts(data: SiteData, model: Model) -> Integers:
     """Answer with the numbers of rows, and of concordant and comparable pairs within this site."""
-    times, is_event = follow_up(data.rows[HELD_OUT], model.design.outcome)
-    pairs = concordant_pairs(times, is_event, scored(data, model)[0])
+    linear, outcome = scored(data, model)
+    times = data.rows[HELD_OUT].numbers(TIME) if model.family == COX else -outcome
+    pairs = concordant_pairs(times, outcome == 1, linear)
     return _moments(*(np.array([each], np.float64) for each in (len(times), *pairs)))
 
 

@@ -181,7 +181,7 @@ def test_the_stratified_log_rank_test_is_exact(tmp_path, terms, limits):
     rows = cohort()
     request = Request("survival", f"Surv(time, died) ~ stage {terms}")
     found = run_in_process(request, write_sites(rows, tmp_path), limits).survival
-    strata = rows.site + rows.smoker.astype(str) * bool(terms)
+    strata = rows.site + (rows.smoker * bool(terms)).astype(str)
     expected = sm.duration.survdiff(rows.time, rows.died, rows.stage, strata=strata)[0]
     assert found.log_rank == pytest.approx(expected, rel=1e-9) and found.strata[0] == "site"
 
@@ -217,8 +217,10 @@ def test_a_stepped_common_baseline_is_close_to_the_exact_one(tmp_path):
     assert ((stepped.estimate - exact.estimate).abs() < exact.std_error / 3).all()
 
 
-def test_the_area_under_the_curve_survives_a_heavy_tail(tmp_path):
-    random = np.random.default_rng(0)
+# With the cohort's own seed, the sites have ratios in separate ranges.
+@pytest.mark.parametrize("seed", [0, 1])
+def test_the_area_under_the_curve_survives_a_heavy_tail(tmp_path, seed):
+    random = np.random.default_rng(seed)
     rows = cohort(3000).assign(ratio=random.random(3000).round(3))
     rows["y"] = 1 * (random.random(3000) < 1 / (1 + np.exp(3 - 5 * rows.ratio)))
     rows.loc[::50, ["ratio", "y"]] = 9999, 1
@@ -230,8 +232,8 @@ def test_the_area_under_the_curve_survives_a_heavy_tail(tmp_path):
 
 def test_a_separation_names_the_reference_that_causes_it(tmp_path):
     rows = cohort()
-    rows.loc[rows.groupby("site").head(6).index, ["stage", "ill"]] = "0", 0
-    with pytest.raises(AnalysisError, match='no row with "stage" = 0 has the event'):
+    rows.loc[rows.groupby("site").head(6).index, ["stage", "ill"]] = "H", 0
+    with pytest.raises(AnalysisError, match='no row with "stage" = H has the event'):
         fitted(rows, tmp_path, "ill ~ stage + age", "binomial")
 
 

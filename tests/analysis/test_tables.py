@@ -93,7 +93,7 @@ def at(site, **changes):
         (at("east", age=lambda it: it.age * 12), '"age" is on a very different scale at east;'),
         (at("west", age=0), '"age" is on a very different scale at west;'),
         (at("west", stage=lambda it: it.stage + "."), '"stage" is coded differently at west;'),
-        (at("west", stage=lambda it: it.stage.replace("II", "2")), '"stage" is coded .* at west;'),
+        (at("west", stage=lambda it: it.stage.replace("II", "B")), '"stage" is coded .* at west;'),
         (at("north", smoker=lambda it: it.smoker + 1), '"smoker" is coded differently at north;'),
         (at("north", ill=lambda it: it.ill + 1), '"ill" is coded differently at north;'),
         (at("west", years=lambda it: it.years - 1), '"years" is coded differently at west;'),

@@ -14,7 +14,7 @@ VALUES = np.random.default_rng(0).integers(-(1 << 63), 1 << 63, (len(KEYS), 100)
 
 def summands(run=0, is_masked=True, **changes):
     """Return a sum and its parts, after the exchange of the keys of one run."""
-    secrets = [bytes([run, 9, place]).ljust(32, b"x") for place in range(len(KEYS))]
+    secrets = [bytes([9, run, place]).ljust(32, b"x") for place in range(len(KEYS))]
     parts = [FIRST.signed(key, public_key(it)) for key, it in zip(KEYS, secrets, strict=True)]
     this = FIRST.with_keys(parts)._replace(**{"number": 1, "query": b"query"} | changes)
     keys = (pair_keys(each, this.publics, at) * is_masked for at, each in enumerate(secrets))
