@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from shoal.analysis.cells import Axis, people_in
 from shoal.analysis.design import Design
 from shoal.analysis.errors import AnalysisError
-from shoal.analysis.expression import NUMBER, Expression
+from shoal.analysis.expression import NUMBER, Expression, column
 from shoal.analysis.isolation import Crossing, refuse_spikes, sparse_pair
 from shoal.analysis.overlap import MODEL, SUMS, Wanted, near, refusal
 from shoal.analysis.query import Steps, both, three, together
@@ -55,9 +55,11 @@ def clear(study: Study, design: Design, family: str) -> Steps[Clearance]:
     models = [Wanted(MODEL, outcomes, axes) for axes in tables]
     others = [Crossing(outcome.name, status)] * (family == BINOMIAL)
     # A number that is nearly always 0 or 1 within a category has sums over few people too.
+    computed = [*numbers, *(each.value for each in filter(None, [request.weight]))]
+    inputs = [column(name) for each in computed for name in each.columns]
     others += [
         Crossing(each.name, (Axis.of(Expression("!=", (each, usual)), ["1"]),), is_term=False)
-        for each in dict.fromkeys(numbers if crossings else ())
+        for each in dict.fromkeys([*numbers, *inputs] if crossings else ())
         for usual in (Expression(NUMBER, text="0"), Expression(NUMBER, text="1"))
     ]
     (sparse, _, are_few), (near_sums, near_models) = yield from both(

@@ -102,10 +102,10 @@ def find_steps(study: Study, distributions: Sequence[Distribution]) -> Steps[Non
     )
     for _ in range(2):
         yield from together(each.halve(study) for each in distributions)
-    yield from together(map(_centre_spans, distributions))
+    yield from together(_centre_spans(each, study.least) for each in distributions)
 
 
-def _centre_spans(distribution: Distribution) -> Steps[None]:
+def _centre_spans(distribution: Distribution, least: int) -> Steps[None]:
     """Narrow each bin's span around the rough mean of its times, which matters in long bins."""
     wide = [each for each in distribution.counted if each.upper - each.lower > 1]
     ends = [
@@ -120,6 +120,10 @@ def _centre_spans(distribution: Distribution) -> Steps[None]:
         middle = 2 * min(max(total / _PLACES / each.count, 0.001), 0.999)
         start, end = (lower + (upper - lower) * it for it in (max(middle - 1, 0), min(middle, 1)))
         spans[each] = float(math.floor(start)), float(max(math.ceil(end), math.floor(start) + 1))
+        # Many people often leave on one day, such as the last of a study.
+        is_near_core = abs(start + end - sum(each.core)) < (upper - lower) / 4
+        if each.core[1] - each.core[0] == 1 and each.count >= 4 * least and is_near_core:
+            spans[each] = each.core
     distribution.bins = [replace(it, span=spans.get(it, it.span)) for it in distribution.bins]
 
 

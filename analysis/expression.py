@@ -298,7 +298,7 @@ class Parser:
             if _can_single_out(part, found):
                 raise AnalysisError(
                     f'{self._what} has a curve that could single out a person, in "{part.name:.60}"; '
-                    "a divisor, root or logarithm takes either a product or a sum of columns"
+                    "a divisor, root or logarithm takes a product, a sum or a difference of columns"
                 )
         return found
 
@@ -319,4 +319,7 @@ def _can_single_out(part: Expression, whole: Expression) -> bool:
     is_shifted = "-" in operators or any(each.operator == NUMBER for each in operand.parts())
     uses = [each.text for each in whole.parts() if each.operator == COLUMN]
     is_repeated = any(uses.count(each) > 1 for each in operand.columns)
-    return bool(is_curved) or (part.operator == "/" and is_shifted and is_repeated)
+    # So does a root, logarithm or pole at a value that is just beyond the last person's.
+    numbers = [float(each.text) for each in operand.parts() if each.operator == NUMBER]
+    is_aimed = bool({*numbers} - {1}) and ("-" in operators or min(numbers) < 0)
+    return bool(is_curved) or is_aimed or (part.operator == "/" and is_shifted and is_repeated)

@@ -10,7 +10,7 @@ from shoal.analysis.errors import AnalysisError
 from shoal.analysis.levels import levels_of
 from shoal.analysis.overlap import COUNTS, Wanted, near, open_sums, refusal
 from shoal.analysis.profile import Profiles
-from shoal.analysis.query import Steps, ask, both
+from shoal.analysis.query import Steps, ask, both, known
 from shoal.analysis.study import Study
 from shoal.analysis.suppression import hide_cells
 from shoal.analysis.threshold import enough, few
@@ -86,7 +86,14 @@ def small_cells(study: Study, axes: Axes) -> Steps[Mask]:
 
 def unsafe_cells(study: Study, wanted: Wanted) -> Steps[Mask]:
     """Return for each cell of the first axis whether it has few people, or differs by few."""
-    are_few, are_near = yield from both(small_cells(study, wanted.axes), near(study, wanted))
+    is_aimed = any(any(each.chosen) for each in wanted.axes)
+    # Among cells that a request has drawn, a near one would show where the few people are.
+    if is_aimed and (are_few := (yield from small_cells(study, wanted.axes))).any():
+        return np.asarray(are_few.reshape(wanted.axes[0].size, -1).any(axis=1))
+    are_few, are_near = yield from both(
+        known(np.zeros(wanted.size, bool)) if is_aimed else small_cells(study, wanted.axes),
+        near(study, wanted),
+    )
     flags = are_few | are_near[:, : wanted.size].any(0)
     size = wanted.axes[0].size
     if size == wanted.size > 1:

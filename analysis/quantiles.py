@@ -264,7 +264,10 @@ def _tree(start: int, end: int) -> Iterable[tuple[int, int]]:
 
 
 def _divided(bin_: Bin, parts: int, least: int) -> list[float]:
-    (lower, upper), parts = bin_.core, min(parts, 1 << (2 * bin_.count // least).bit_length())
+    (lower, upper), parts = (
+        bin_.core,
+        parts if least == 1 else min(parts, 1 << (2 * bin_.count // least).bit_length()),
+    )
     # Many rows often share the round number at which a bin begins, above all zero.
     inner = (lower + int(upper - lower) * part // parts for part in range(parts))
     return sorted({lower + 1, *inner, upper})
@@ -282,7 +285,7 @@ def search(
         branches = []
         for each in distributions:
             divisible = (it for it in each.bins if it.is_leaf and it.core[1] - it.core[0] > 1)
-            large = [it for it in divisible if it.count >= 2 * study.least]
+            large = [it for it in divisible if it.count >= 2 * study.least - 1]
             if large and (chosen := [*filter(is_crowded(each), large)]):
                 branches.append(each.divide(study, chosen, parts))
         yield from together(branches)

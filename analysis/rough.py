@@ -100,9 +100,29 @@ def is_dominated(study: Study, source: Source, *, if_unknown: bool = False) -> S
         return False
     if not (rough := (yield from measure_roughly(source, is_central=False))).count:
         return if_unknown
-    reach = rough.deviation() * math.sqrt(_DOMINANCE * rough.count) + abs(rough.mean) * 1e-15
-    ranges = [(rough.mean - reach, rough.mean + reach)]
-    return bool((yield from few(study, people_outside, 1, source=source, ranges=ranges))[0])
+    call = {
+        "source": source,
+        "count": rough.count,
+        "mean": rough.mean,
+        "deviation": rough.deviation(),
+    }
+    return bool((yield from few(study, outlying_people, 2, **call)).any())
+
+
+def outlying_people(
+    data: SiteData, source: Source, count: int, mean: float, deviation: float
+) -> Integers:
+    """Count the people far from all rows, and those that only other sites' rows would cover."""
+
+    def beyond(mean: float, deviation: float) -> Integers:
+        reach = deviation * math.sqrt(_DOMINANCE * count) + abs(mean) * 1e-15
+        return people_outside(data, source, [(mean - reach, mean + reach)])
+
+    # A party knows its own rows, so their variance covers nobody from it.
+    own = rough_moments(data, sorted_values(data, source)[0])
+    if own.count and not 4 * own.deviation() >= deviation > 0:
+        return integers(beyond(mean, deviation), beyond(own.mean, own.deviation()))
+    return integers(beyond(mean, deviation), data.study.least * bool(own.count))
 
 
 def people_outside(data: SiteData, source: Source, ranges: list[tuple[float, float]]) -> Integers:

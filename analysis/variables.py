@@ -103,7 +103,7 @@ def _compared(column: Column, name: str, test: str, literal: Expression) -> Mask
 def literal_number(literal: Expression, kind: Kind) -> float:
     """Return the value that a literal has in a column of numbers, dates or yes and no, or NaN."""
     try:
-        if kind is Kind.DATE:
+        if kind is Kind.DATE and literal.operator == TEXT:
             return (date.fromisoformat(literal.text) - date(1970, 1, 1)).days
         return float(literal.text)
     except ValueError:

@@ -32,7 +32,9 @@ def test_the_first_table_equals_that_of_the_pooled_rows(tmp_path, limits):
             expected = [values.count(), values.isna().sum(), values.mean(), values.std()]
             assert [*row[["count", "missing", "mean", "sd"]]] == pytest.approx(expected, rel=1e-12)
             errors = (row[[*QUANTILES]].to_numpy() - values.quantile([*QUANTILES.values()])).abs()
-            assert errors.max() <= min(row.quantile_error + 1e-9, values.std() / (9 if limits else 4))
+            assert errors.max() <= min(
+                row.quantile_error + 1e-9, values.std() / (9 if limits else 4)
+            )
             assert not row.quantile_error or (name != "years" and not (limits and name == "age"))
     counts = frames["categories"].set_index(["column", "group", "category"])["count"]
     assert counts["smoker", "II", "1"] == ((rows.stage == "II") & (rows.smoker == 1)).sum()
@@ -59,8 +61,8 @@ def test_quantiles_of_awkward_columns(tmp_path, seed):
     )
     rows["outlier"] = np.where(rows.index == 0, 999_999, np.round(normal, 1))
     for limits, tolerance in ((UNLIMITED, 50), (None, 5)):
-        columns = described(rows, tmp_path, limits).summary.columns
-        assert len(columns) == 7
+        result = described(rows, tmp_path, limits)
+        assert len(columns := result.summary.columns) == 7, result.warnings
         for column in columns:
             (found,), values = column.statistics, rows[column.name]
             spread = values.quantile(0.95) - values.quantile(0.05)
