@@ -80,6 +80,7 @@ nav:
       - Train other tasks: tasks.md
       - Analyse tables: statistics.md
       - Agree on a data dictionary: dictionary.md
+      - Run a study: study.md
       - Read and change the recipe: recipe.md
       - Choose a strategy: strategies.md
       - Deal with a harmful member: harm.md
