@@ -167,7 +167,8 @@ def size_grade(data: SiteData, name: str, typical: int, is_rarely_zero: bool) ->
 
 def _size(values: Floats, least: int) -> float | None:
     magnitudes = np.abs(values[values != 0])
-    if len(magnitudes) < least:
+    # The median of a handful of values says nothing about their unit.
+    if len(magnitudes) < max(least, 20):
         return None
     median = np.median(magnitudes[:: 1 + len(magnitudes) // 4096])
     return min(max(_STEPS * math.log2(median), -_STEPS_MAX), _STEPS_MAX)

@@ -1,8 +1,8 @@
 """One site of an analysis: it reads its table once, and answers the queries."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
-from shoal.analysis.private_reading import private_rows
+from shoal.analysis.private_reading import notes_for_operator, private_rows
 from shoal.analysis.query import Query, integers
 from shoal.analysis.reading import read_rows, select_rows
 from shoal.analysis.request import COX, FIT, STATS, Limits, Request
@@ -10,16 +10,28 @@ from shoal.analysis.site_data import USED, Rows, SiteData
 from shoal.tables.errors import TableError
 from shoal.tables.table import Integers
 
+Reader = Callable[[str, Request], Rows]
+
+
+def check_table(
+    source: str, request: Request, limits: Limits, read: Reader = read_rows
+) -> list[str]:
+    """Return what a site's operator should know about its table; raises TableError."""
+    if request.epsilon:
+        return [*notes_for_operator(source, request)]
+    notes = usable_rows(source, request, limits, read=read)[0][USED].table.notes
+    return ["the table has the columns and the rows that the analysis needs", *notes]
+
 
 def usable_rows(
-    source: str, request: Request, limits: Limits, place: int = 0
+    source: str, request: Request, limits: Limits, place: int = 0, read: Reader = read_rows
 ) -> tuple[Mapping[str, Rows], Integers]:
     """Return the `rows` and `passed` of a `SiteData`; raises TableError unless they fit."""
     if request.epsilon:
         return {USED: private_rows(source, request)}, integers()
     if request.kind != STATS:
         _refuse_outcome_as_predictor(request)
-    rows, passed = select_rows(read_rows(source, request), request, place)
+    rows, passed = select_rows(read(source, request), request, place)
     if (people := rows[USED].people_count) < limits.min_rows:
         raise TableError(
             "the table has fewer usable rows than the policy's min_rows",

@@ -1,8 +1,9 @@
 """`python -m shoal.node.jobs.analysis_process`: one site's table during one analysis.
 
-The first line of input is JSON with a `Plan` and the site's paths. For each sum, the process stores
-its summand and prints {"sum": N}; the daemon fetches the other sites' summands and answers with an
-empty line. The last line is {"root": HASH} or {"local": TEXT, "shared": TEXT}. After a restart it
+A line of input with "check" makes it read the table, and answer {"summary": LINES}. The last order
+is JSON with a `Plan` and the site's paths. For each sum, the process then stores its summand and
+prints {"sum": N}; the daemon fetches the other sites' summands and answers with an empty line. The
+last line is {"root": HASH}, and any fault is {"local": TEXT, "shared": TEXT}. After a restart it
 repeats all sums from the stored summands. It imports little, since a small analysis mostly waits
 for it to start.
 """
@@ -21,10 +22,11 @@ from shoal.analysis.errors import AnalysisError
 from shoal.analysis.memory import Memory, Release
 from shoal.analysis.protocol import analyse
 from shoal.analysis.query import Query, drive
+from shoal.analysis.reading import read_rows
 from shoal.analysis.request import Limits, Request
 from shoal.analysis.result_file import RESULT_FILE
-from shoal.analysis.site import answer_query, usable_rows
-from shoal.analysis.site_data import SiteData
+from shoal.analysis.site import answer_query, check_table, usable_rows
+from shoal.analysis.site_data import Rows, SiteData
 from shoal.analysis.study import Study
 from shoal.gossip.masking.ciphers import KEY_BYTES, derived_key, public_key
 from shoal.node.common.atomic_files import write_durably
@@ -89,12 +91,40 @@ def compute(plan: Plan, place: Path, prepare: Callable[[Sum, Query], None]) -> b
     return json.dumps(result.to_json(), sort_keys=True, indent=1).encode() + b"\n"
 
 
-def _take_part(order: Mapping[str, Any], tell: Callable[[object], None]) -> str:
+class _Reading:
+    """Reads a table once, for its check and for the analysis, as long as it stays the same."""
+
+    def __init__(self) -> None:
+        self.fingerprint = ""
+        self._rows: Rows | None = None
+
+    def refresh(self, source: str) -> None:
+        if (now := fingerprint(source)) != self.fingerprint:
+            self.fingerprint, self._rows = now, None
+
+    def read(self, source: str, request: Request) -> Rows:
+        if self._rows is None:
+            rows = read_rows(source, request)
+            if fingerprint(source) != self.fingerprint:
+                raise TableError(CHANGED)
+            self._rows = rows
+        return self._rows
+
+
+def _check(order: Mapping[str, Any], reading: _Reading) -> list[str]:
+    reading.refresh(order["source"])
+    request, limits = Request.from_json(order["request"]), Limits.from_json(order["limits"])
+    return check_table(order["source"], request, limits, reading.read)
+
+
+def _take_part(order: Mapping[str, Any], reading: _Reading, tell: Callable[[object], None]) -> str:
     plan, place, source = Plan(**order["plan"]), Path(order["place"]), order["source"]
     identity, study = Identity.load(Path(order["node"], "identity.key")), plan.study()
-    own, before = [*plan.sites].index(identity.node_id.hex()), fingerprint(source)
-    rows, passed = usable_rows(source, study.request, study.limits, own)
-    if fingerprint(source) != before:
+    own = [*plan.sites].index(identity.node_id.hex())
+    reading.refresh(source)
+    before = reading.fingerprint
+    rows, passed = usable_rows(source, study.request, study.limits, own, reading.read)
+    if study.request.epsilon and fingerprint(source) != before:
         raise TableError(CHANGED)
     release = Release(
         **order["release"],
@@ -145,12 +175,20 @@ def main() -> None:
         def tell(message: object) -> None:
             print(json.dumps(message), file=answers, flush=True)
 
-        try:
-            tell({"root": _take_part(json.loads(sys.stdin.readline()), tell)})
-        except TableError as error:
-            tell({"local": error.local, "shared": error.shared})
-        except AnalysisError as error:
-            tell({"local": str(error), "shared": str(error), "is_general": True})
+        reading, order = _Reading(), {"check": None}
+        while "check" in order and (line := sys.stdin.readline()):
+            try:
+                if "check" in (order := json.loads(line)):
+                    tell({"summary": _check(order["check"], reading), "is_check": True})
+                else:
+                    tell({"root": _take_part(order, reading, tell)})
+            except TableError as error:
+                tell({"local": error.local, "shared": error.shared, "is_check": "check" in order})
+            except AnalysisError as error:
+                fault = {"local": str(error), "shared": str(error), "is_general": True}
+                tell(fault | {"is_check": "check" in order})
+    # Unloading the libraries would delay the site's signature.
+    os._exit(0)
 
 
 if __name__ == "__main__":

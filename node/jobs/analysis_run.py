@@ -3,24 +3,29 @@
 import asyncio
 import json
 import time
+from asyncio.subprocess import Process
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from contextlib import AbstractAsyncContextManager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from shoal.analysis.result_file import RESULT_FILE
-from shoal.node.common.atomic_files import locked, write_durably
+from shoal.node.common.atomic_files import locked, sync, write_durably
 from shoal.node.common.errors import UserError
+from shoal.node.common.signals import Signal, Watch
 from shoal.node.jobs.activity import Condition, Position
 from shoal.node.jobs.board import Board
-from shoal.node.jobs.files import download
+from shoal.node.jobs.files import follow_summands
 from shoal.node.jobs.job import Job
 from shoal.node.jobs.parties import parties_of
-from shoal.node.jobs.processes import running
+from shoal.node.jobs.processes import first_of
 from shoal.node.jobs.records import REASON_MAX, End
 from shoal.node.jobs.releases import timestamp
 from shoal.node.jobs.site import DataCheck
-from shoal.node.jobs.summands import BYTES_MAX, SEED_FILE, file_name
+from shoal.node.jobs.standby import Standby
+from shoal.node.jobs.summands import SEED_FILE
 from shoal.node.verify.agreement import CERTIFICATE
 
 # A process that is killed starts again, from the stored summands.
@@ -57,7 +62,7 @@ def plan_of(job: Job) -> dict[str, Any]:
     }
 
 
-async def run(board: Board, job: Job, checked: DataCheck) -> str:
+async def run(board: Board, job: Job, checked: DataCheck, standby: Standby) -> str:
     """Return the hash of the result; raises UserError."""
     site = board.site
     plan = plan_of(job)
@@ -74,40 +79,73 @@ async def run(board: Board, job: Job, checked: DataCheck) -> str:
         "source": checked.dataset.source,
     }
     board.report(job, Condition.STARTING)
+    (site.place(job) / "sums").mkdir(exist_ok=True)
+    parts = _Parts(board, job, [*plan["sites"]])
+    return str(
+        await first_of(_drive(board, order, parts, partial(standby.process, job)), parts.follow())
+    )
+
+
+async def _drive(
+    board: Board,
+    order: dict[str, Any],
+    parts: "_Parts",
+    start: Callable[[], AbstractAsyncContextManager[Process]],
+) -> str:
     for _ in range(ATTEMPTS):
-        async with running("shoal.node.jobs.analysis_process", answers=True) as process:
+        async with start() as process:
             assert process.stdin is not None and process.stdout is not None
+            if process.returncode is not None:
+                continue
             process.stdin.write(json.dumps(order).encode() + b"\n")
             while line := await process.stdout.readline():
-                message = json.loads(line)
+                if (message := json.loads(line)).pop("is_check", False):
+                    continue
                 if "root" in message:
                     return str(message["root"])
                 if "sum" not in message:
                     raise AnalysisFailed(**message)
                 board.written.notify()
-                await _fetch_summands(board, job, message["sum"], [*plan["sites"]])
+                await parts.wait(message["sum"])
                 if process.returncode is None:
                     process.stdin.write(b"\n")
     raise UserError("its process ended repeatedly; see the node's log")
 
 
-async def _fetch_summands(board: Board, job: Job, number: int, sites: Sequence[str]) -> None:
-    tasks = {
-        asyncio.create_task(
-            download(board, job, file_name(number, place), [site], bytes_max=BYTES_MAX)
-        ): site
-        for place, site in enumerate(sites)
-    }
-    try:
+class _Parts:
+    """The summands that have arrived from the other sites."""
+
+    def __init__(self, board: Board, job: Job, sites: Sequence[str]) -> None:
+        self._board, self._job, self._sites = board, job, sites
+        self._counts = {each: 0 for each in sites if each != board.site.id}
+        self._changed = Signal()
+
+    async def follow(self) -> None:
+        """Fetch them, with one call to each site. Never returns."""
+        streams = (
+            follow_summands(
+                self._board, self._job, it, self._sites.index(it), partial(self._note, it)
+            )
+            for it in self._counts
+        )
+        await first_of(*streams, asyncio.Event().wait())
+
+    def _note(self, site: str, count: int) -> None:
+        self._counts[site] = count
+        self._changed.notify()
+
+    async def wait(self, number: int) -> None:
+        """Return when all parts of a sum are stored."""
+        board, job, watch = self._board, self._job, Watch(self._changed)
         board.report(job, Condition.IDLE, position=Position(number, own=(number + 1, 0)))
-        while pending := (await asyncio.wait(tasks, timeout=PATIENCE_S))[1]:
-            names = job.site_names([tasks[it] for it in pending])
-            board.report(job, Condition.IDLE, f"this site is waiting for {names}")
-        await asyncio.gather(*tasks)
+        patience_ends = time.monotonic() + PATIENCE_S
+        while late := [site for site, count in self._counts.items() if count <= number]:
+            if time.monotonic() >= patience_ends:
+                board.report(
+                    job, Condition.IDLE, f"this site is waiting for {job.site_names(late)}"
+                )
+            await watch.wait(PATIENCE_S)
         board.report(job, Condition.WORKING)
-    finally:
-        for task in tasks:
-            task.cancel()
 
 
 def keep_certificate(job: Job, place: Path) -> None:
@@ -116,6 +154,9 @@ def keep_certificate(job: Job, place: Path) -> None:
     (place / SEED_FILE).unlink(missing_ok=True)
     if job.terms.kind == "analysis" and (place / RESULT_FILE).is_file():
         content = json.dumps([each.to_json() for each in job.history], indent=1).encode()
+        for path in (place / "sums").glob("*-*"):
+            with path.open("rb") as file:
+                sync(file.fileno())
         # The daemon and a command that waits for the result both get here at the job's end.
         with locked(place):
             write_durably(place / CERTIFICATE, content)

@@ -259,16 +259,13 @@ def _check_model(
 
 def check_table(site: Site, request: Request, dataset: Dataset) -> DataCheck:
     """Read a site's table as an analysis would."""
-    from shoal.analysis.private_reading import notes_for_operator
-    from shoal.analysis.site import usable_rows
+    from shoal.analysis import site as table
 
     try:
-        if request.epsilon:
-            return DataCheck(dataset, notes_for_operator(dataset.source, request))
-        usable_rows(dataset.source, request, limits_of(site.settings.policy))
+        summary = table.check_table(dataset.source, request, limits_of(site.settings.policy))
     except TableError as error:
         raise Unacceptable(error.local, error.shared) from None
-    return DataCheck(dataset, ["the table has the columns and the rows that the analysis needs"])
+    return DataCheck(dataset, summary)
 
 
 def acceptance(site: Site, job: Job, checked: DataCheck) -> Accept:
@@ -311,13 +308,19 @@ def accepts_automatically(policy: PolicySettings, job: Job) -> bool:
     return job.terms.kind in policy.accept_jobs and is_trusted
 
 
-def decide(site: Site, job: Job) -> str:
-    """Accept or decline a job for the operator. Returns why it was not accepted, or ""."""
+def decide(site: Site, job: Job, outcome: DataCheck | Unacceptable | None = None) -> str:
+    """Accept or decline a job for the operator. Returns why it was not accepted, or "".
+
+    Args:
+        outcome: That of `check_data`, if another process has already read the data.
+    """
     try:
         # The proposer configures such a task, and a configuration may name files.
         if (genesis := review(site, job)[1]) and genesis.workload.runs_user_code:
             return f"it runs the task {genesis.workload.task}, so only the operator can accept it"
-        accept(site, job, check_data(site, job, {}), unless_decided=True)
+        if isinstance(outcome, Unacceptable):
+            raise outcome
+        accept(site, job, outcome or check_data(site, job, {}), unless_decided=True)
     except MissingOptionsError as error:
         return missing_options_text(site, job, error)
     except Unacceptable as error:

@@ -2,8 +2,10 @@
 
 import asyncio
 import hashlib
+import os
 import re
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Sequence
+from contextlib import suppress
 from functools import partial
 from itertools import count
 from pathlib import Path
@@ -17,13 +19,15 @@ from shoal.node.common.threads import aside
 from shoal.node.jobs.board import Board
 from shoal.node.jobs.draft import ANCHOR, DRAFT, TOKENIZER, TOKENIZER_BYTES_MAX, read_draft
 from shoal.node.jobs.job import Job
+from shoal.node.jobs.summands import BYTES_MAX, SUMS_MAX, file_name
 from shoal.node.network.job_messages import DATA_BYTES_MAX
 from shoal.node.network.job_service import FILE_WAIT_S
 from shoal.node.storage.genesis import DOCUMENT_BYTES_MAX, Genesis
 
 PAUSE_S, PAUSE_MAX_S = 0.05, 10.0
 _TOKENIZER_FILE = re.compile(rf"{TOKENIZER}(/[^/.\0][^/\0]*){{1,2}}")
-_SUMMAND = re.compile(r"sums/\d{1,4}-\d{1,2}")
+_SUMMAND = re.compile(r"sums/(\d{1,4})-(\d{1,2})")
+_SIZE_BYTES = 4
 
 
 def may_read(job: Job, site: str, name: str, departed: Collection[str]) -> bool:
@@ -34,23 +38,66 @@ def may_read(job: Job, site: str, name: str, departed: Collection[str]) -> bool:
 
 
 async def serve(board: Board, caller: str, job_id: str, name: str) -> AsyncGenerator[bytes, None]:
-    """Yield a file in pieces, after a wait if it is about to exist; raises PeerError."""
+    """Yield a file in pieces; raises PeerError.
+
+    A summand is followed by all later ones of its site as they appear, each after its size.
+    """
     watch = Watch(board.changed, board.written)
     try:
         async with asyncio.timeout(FILE_WAIT_S):
             # The caller may have learned of the job, or of its start, before this node.
             while not ((job := await board.find(job_id)) and (job.start or not _is_private(name))):
                 await watch.wait()
-            if not may_read(job, caller, name, board.departed):
-                raise PeerError("not-a-participant", "this site may not have that file")
-            path = board.site.place(job) / name
-            while _SUMMAND.fullmatch(name) and not path.exists():
-                await watch.wait()
-        with path.open("rb") as file:
-            while data := await aside(partial(file.read, DATA_BYTES_MAX), None):
-                yield data
+        place, summand = board.site.place(job), _SUMMAND.fullmatch(name)
+        for number in count(int(summand[1])) if summand else [0]:
+            path = place / (file_name(number, int(summand[2])) if summand else name)
+            async with asyncio.timeout(FILE_WAIT_S):
+                while may_read(board.jobs.get(job_id, job), caller, name, board.departed):
+                    if not summand or path.exists():
+                        break
+                    await watch.wait()
+                else:
+                    raise PeerError("not-a-participant", "this site may not have that file")
+            with path.open("rb") as file:
+                size = os.fstat(file.fileno()).st_size
+                # Most summands are small and just written, so a thread would cost more than it saves.
+                if summand:
+                    yield size.to_bytes(_SIZE_BYTES) + file.read(DATA_BYTES_MAX - _SIZE_BYTES)
+                while file.tell() < size and (
+                    data := await aside(partial(file.read, DATA_BYTES_MAX), None)
+                ):
+                    yield data
     except OSError:
         raise PeerError("no-such-file", "this node does not have that file") from None
+
+
+async def follow_summands(
+    board: Board, job: Job, site: str, place: int, stored: Callable[[int], None]
+) -> None:
+    """Store another site's summands as they appear, until cancelled. `stored` gets their number.
+
+    They are not durable, so a job that starts again fetches them again.
+    """
+    directory, number, pending = board.site.place(job), 0, bytearray()
+
+    async def take(data: bytes) -> None:
+        nonlocal number, failures
+        pending.extend(data)
+        if (size := int.from_bytes(pending[:_SIZE_BYTES])) > BYTES_MAX or number >= SUMS_MAX:
+            raise PeerError("oversized", "the file is larger than the job allows")
+        if len(pending) >= _SIZE_BYTES + size:
+            (directory / file_name(number, place)).write_bytes(pending[_SIZE_BYTES:])
+            pending.clear()
+            number, failures = number + 1, 0
+            stored(number)
+
+    failures = 0
+    while True:
+        pending.clear()
+        with suppress(UnreachableError, PeerError):
+            await board.client(site).file(job.id, file_name(number, place), take)
+        await asyncio.sleep(min(PAUSE_S * 2 ** min(failures, 8), PAUSE_MAX_S))
+        failures += 1
 
 
 def _is_private(name: str) -> bool:

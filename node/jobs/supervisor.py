@@ -25,7 +25,7 @@ from shoal.node.jobs.activity import Condition
 from shoal.node.jobs.board import Board
 from shoal.node.jobs.consent import Unacceptable, accepts_automatically, decide, is_current, renewed
 from shoal.node.jobs.description import listing
-from shoal.node.jobs.job import NOT_ASKED, UNDECIDED, Job
+from shoal.node.jobs.job import ACCEPTED, NOT_ASKED, UNDECIDED, Job
 from shoal.node.jobs.model_run import ModelRun, last_checkpoint
 from shoal.node.jobs.parties import Lineage, initial_members, keep_lineage
 from shoal.node.jobs.places import claim
@@ -33,6 +33,7 @@ from shoal.node.jobs.processes import exit_text, first_of, running
 from shoal.node.jobs.records import REASON_MAX, End, Start, Stop
 from shoal.node.jobs.scheduling import blockers, waits_for
 from shoal.node.jobs.site import FAILURE_FILE, DataCheck, Site
+from shoal.node.jobs.standby import Standby
 from shoal.node.jobs.standing import Standing
 from shoal.node.jobs.store import FILE_NAME, Store
 from shoal.node.jobs.watcher import Watcher
@@ -71,7 +72,8 @@ class Supervisor:
         self._connections: Counter[str] = Counter()
         self._late = asyncio.Queue[Job]()
         # Reading data for a decision takes as much memory as training on it may.
-        self._checking = {"training": asyncio.Lock(), "analysis": asyncio.Lock()}
+        self._checking = asyncio.Lock()
+        self._standby = Standby(site)
 
     async def run(self) -> None:
         """Run until cancelled. A fault of a job never stops the node."""
@@ -150,25 +152,31 @@ class Supervisor:
             try:
                 await files.fetch_draft(board, job)
                 job = board.jobs[job.id]
-                if job.decision(self._me) == UNDECIDED and not (job.start or job.stop):
+                is_open, decision = not (job.start or job.stop), job.decision(self._me)
+                if is_open and decision == UNDECIDED:
                     is_automatic = accepts_automatically(site.settings.policy, job)
                     await board.note(job, "proposed", "checking the data" * is_automatic)
                     if is_automatic:
-                        await board.note(job, "proposed", await self._decide(job))
+                        await self._decide(job)
+                elif is_open and decision == ACCEPTED and job.terms.kind == "analysis":
+                    await self._standby.prepare(job)
             except UserError as error:
                 await board.note(job, "proposed", str(error))
         await asyncio.Event().wait()
 
-    async def _decide(self, job: Job) -> str:
-        site = self.board.site
-        if job.terms.kind == "program":
+    async def _decide(self, job: Job) -> None:
+        async def decided(why: str) -> None:
+            await self.board.refresh()
+            await self.board.note(job, "proposed", why)
+
+        if job.terms.kind == "analysis":
+            await self._standby.prepare(job, decided)
+        elif job.terms.kind == "program":
             # Only the site's program reads such data.
-            why = await aside(partial(decide, site, job), None)
+            await decided(await aside(partial(decide, self.board.site, job), None))
         else:
-            async with self._checking[job.terms.kind]:
-                why = await self._decide_in_process(job)
-        await self.board.refresh()
-        return why
+            async with self._checking:
+                await decided(await self._decide_in_process(job))
 
     async def _decide_in_process(self, job: Job) -> str:
         async with running("shoal.node.jobs.deciding", job.id, answers=True) as process:
@@ -260,7 +268,8 @@ class Supervisor:
     async def _run_on(self, job: Job, checked: DataCheck) -> End:
         board = self.board
         if job.terms.kind == "analysis":
-            return End(outcome="finished", root=await analysis_run.run(board, job, checked))
+            root = await analysis_run.run(board, job, checked, self._standby)
+            return End(outcome="finished", root=root)
         self._runs[job.id] = ModelRun(board, job, checked)
         try:
             await self._runs[job.id].train()

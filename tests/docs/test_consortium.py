@@ -112,4 +112,4 @@ def test_the_guide_states_the_limits_of_the_code() -> None:
     assert f"at most {scheduling.SMALL_PARAMETERS:,} parameters" in text
     assert f"{scheduling.FAULT_S:g} seconds for a faulty site, or {scheduling.SLOW_S:g} " in text
     assert scheduling.UNKNOWN_S == 3600 and model_run.ERRORS_MAX == 3
-    assert scheduling.SLOTS == {"large": 1, "small": 4, "analysis": 4}
+    assert scheduling.SLOTS == {"large": 1, "small": 4, "analysis": 1}

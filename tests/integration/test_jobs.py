@@ -194,7 +194,7 @@ def test_an_analysis_equals_the_pooled_fit_and_can_be_verified_offline(sites, tm
 
     copy = shutil.copytree(sites.jobs[1].directory(name), tmp_path / "copy")
     assert sites.json("verify", copy)["recomputed"]
-    words = np.frombuffer((copy / "sums" / "0-0").read_bytes()[64:], "<i8")
+    words = np.frombuffer((copy / "sums" / "1-0").read_bytes()[64:], "<i8")
     assert (np.abs(words) > 1 << 52).mean() > 0.95, "a summand is masked"
     (copy / "sums" / "1-2").write_bytes((copy / "sums" / "1-1").read_bytes())
     assert "result-sums" in say("verify", copy, code=4)
