@@ -15,21 +15,23 @@ MISSING = "not run"
 
 
 def table(rows: Sequence["Row"], results: Results) -> str:
-    """Return the tables. A cell is the mean of the latest result of each seed."""
+    """Return the tables. A cell is the mean of the latest result of each seed.
+
+    A result from a busy machine is recorded without `cpu_s`, and leaves the costs as they are.
+    """
     quality, cost, used = [], [], list[Result]()
     for row in rows:
         name, metric = f"`{row.name}`", row.workload.learner.metric
-        runs = {
-            method: [*{each["seed"]: each for each in results.find(**key_of(row, method))}.values()]
-            for method in NAMES
-        }
+        found = {method: results.find(**key_of(row, method)) for method in NAMES}
+        runs = {method: _latest(each) for method, each in found.items()}
+        timed = [_latest(run for run in each if "cpu_s" in run) for each in found.values()]
         used += (every := [run for each in runs.values() for run in each])
         is_share = metric in ("accuracy", "F1")
         number = (lambda value: f"{100 * value:.1f}") if is_share else "{:.3f}".format
         error = _mean(runs["shoal"] or every, "standard_error", number)
         values = (_mean(each, "value", number) for each in runs.values())
         quality.append([name, f"{metric}, %" if is_share else metric, error, *values])
-        cost.append([name, *map(_cost, runs.values())])
+        cost.append([name, *map(_cost, timed)])
     commits, cpus = (
         ", ".join(dict.fromkeys(run[field] for run in used)) or "none"
         for field in ("commit", "cpu")
@@ -42,6 +44,10 @@ def table(rows: Sequence["Row"], results: Results) -> str:
             f"Commit: {commits}. CPU: {cpus}.",
         ]
     )
+
+
+def _latest(runs: Iterable[Result]) -> list[Result]:
+    return [*{each["seed"]: each for each in runs}.values()]
 
 
 def _mean(runs: Sequence[Result], name: str, text: Callable[[float], str]) -> str:

@@ -169,6 +169,9 @@ def test_baselines_are_tuned_recorded_once_and_tabulated(experiment, tmp_path):
     )
     assert "| not run | not run | 10 (20) |" in text
     assert text.endswith(f"Commit: {together['commit']}, def. CPU: {together['cpu']}, Z80.")
+    del common["cpu_s"]
+    results.add(key_of(row, "shoal") | common | {"seed": 0, "value": 0.7})
+    assert "| 80.0 |" in (text := table([row], results)) and "| 10 (20) |" in text
 
 
 @pytest.mark.usefixtures("script_in_this_process")
