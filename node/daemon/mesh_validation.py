@@ -21,6 +21,7 @@ import structlog
 from shoal.gossip.masking.groups import MEMBERS_MIN
 from shoal.gossip.masking.messages import GROUP_MAX
 from shoal.gossip.weighting.basis import comparable
+from shoal.node.common.cancellation import raise_if_cancelled
 from shoal.node.common.errors import PeerError, UnreachableError
 from shoal.node.common.signals import Signal, Watch
 from shoal.node.daemon.best_checkpoint import NEAR, Losses
@@ -427,7 +428,9 @@ class MeshValidation:
         state = self._state
         try:
             reply = await ask_status(state.links.channel(peer), peer.hex(), brief=True)
-        except UnreachableError:
+        except (UnreachableError, asyncio.CancelledError):
+            # Expelling a member closes its channel, which cancels the call but not this task.
+            raise_if_cancelled()
             return None
         state.names[peer] = clean(reply.node)
         state.has_stopped[peer], state.is_done[peer] = has_stopped(reply), is_done(reply)

@@ -4,7 +4,7 @@ import asyncio
 import math
 import shutil
 from types import SimpleNamespace
-from unittest.mock import MagicMock
+from unittest.mock import AsyncMock, MagicMock
 
 import pytest
 
@@ -198,6 +198,14 @@ def test_a_peer_that_does_not_evaluate_is_asked_ever_more_rarely(monkeypatch):
         for peer in validation._peers_to_ask(0, now):
             asyncio.run(validation._ask(peer))
     assert asked == {A: [*range(5, 200, 5)], B: [5, 15, 35, 75, 155]}
+
+
+def test_a_channel_that_closes_during_a_call_does_not_end_the_exchange(monkeypatch):
+    monkeypatch.setattr(
+        mesh_validation, "ask_status", AsyncMock(side_effect=asyncio.CancelledError)
+    )
+    validation = mesh_validation.MeshValidation(*[MagicMock()] * 5)
+    assert asyncio.run(validation._replies([A, B])) == {}
 
 
 def test_the_score_of_an_old_best_checkpoint_is_kept_after_newer_ones():
