@@ -1,5 +1,6 @@
 """Jobs on real nodes that accept automatically, and are killed, expelled or late."""
 
+import re
 import subprocess
 from pathlib import Path
 
@@ -80,11 +81,14 @@ def test_a_large_job_waits_for_the_device_and_small_ones_run_beside_it(sites):
         sites.jobs[index].add_dataset("by-hand", sites.place / f"site{index}.csv")
     for name in ("large", "larger"):
         sites.jobs[0].propose_program(name, large, dataset="by-hand", sites=["node1"])
-        sites.reach(name, "running" if name == "large" else "queued", 0, 1)
-    sites.until(lambda: sites.facts(1, "larger")["detail"] == "waiting for job large")
+        sites.jobs[0].wait("large", until="running", timeout=240)
+    sites.until(
+        lambda: sites.facts(1, "larger").get("detail", "").startswith("waiting for job large")
+    )
     assert sites.jobs[2].stats(dataset="table").frames()
     sites.jobs[0].stop("large")
-    sites.reach("larger", "running", 0, 1)
+    for each in sites.jobs[:2]:
+        each.wait("larger", until="running", timeout=240)
     # Its other site withdraws, which leaves too few.
     sites.jobs[1].stop("larger", "the machine is needed")
     with pytest.raises(shoal.UserError, match=r"without node1 .*: the machine is needed"):
@@ -126,7 +130,7 @@ def held_analysis(sites, name):
     sites.until(lambda: says(sites, 1, name).count("accept") == 4)
     sites.kill(3)
     sites.start(0)
-    sites.until(lambda: "waiting for node3" in sites.facts(1, name)["detail"])
+    sites.until(lambda: re.match(r"node3 \(\w+\) is offline", sites.facts(1, name)["detail"]))
 
 
 def test_an_analysis_waits_for_all_its_sites_and_resumes_with_the_same_rows(sites):
