@@ -366,7 +366,7 @@ class Jobs:
         Raises UserError if it ends otherwise. `progress` receives the job while it has not.
         """
         deadline = time.monotonic() + (float("inf") if timeout is None else timeout)
-        found, standing, is_checked = self.site.job(job), Standing(self.site), False
+        found, standing, told = self.site.job(job), Standing(self.site), None
         while (facts := self._facts(found, standing=standing))["state"] != "finished":
             state = ": ".join(filter(None, (facts["state"], facts["detail"])))
             if has_ended(facts):
@@ -376,9 +376,12 @@ class Jobs:
                 break
             if time.monotonic() > deadline:
                 raise UserError(f"after {timeout:g} s, job {found.name} is still {state}", 1)
-            if not is_checked:
+            if facts["state"] == "waiting" and facts["waiting_for"] != told:
+                self._notify(f"job {found.name} is {state}")
+                told = facts["waiting_for"]
+            elif told is None:
                 self._note_stopped_daemon(facts)
-            is_checked = True
+                told = ()
             progress(facts)
             time.sleep(POLL_S)
         return facts

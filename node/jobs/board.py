@@ -2,12 +2,15 @@
 
 import asyncio
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import TypeVar
 
 import structlog
 
 from shoal.consensus.ledger.ledger import Ledger
+from shoal.node.common.disk_fault import disk_fault
+from shoal.node.common.errors import UserError
 from shoal.node.common.signals import Signal, Watch
 from shoal.node.common.threads import aside
 from shoal.node.jobs.activity import Activity, Condition, Position
@@ -128,3 +131,18 @@ class Board:
             del self.jobs[job.id]
             for known in (self._noted, self.activities, self.turns):
                 known.pop(job.id, None)
+
+
+@contextmanager
+def logged(job: Job | None = None, board: Board | None = None) -> Iterator[None]:
+    """Log an error. With `board`, it also becomes the job's state until a retry succeeds."""
+    try:
+        yield
+    except Exception as error:
+        if isinstance(error, UserError | OSError):
+            log.error("job.error", job=job and job.name, why=str(error))
+        else:
+            log.exception("job.crashed", job=job and job.name)
+        if job and board:
+            fault = disk_fault(error)
+            board.report(job, Condition.DISK if fault else Condition.ERROR, fault or str(error))

@@ -73,4 +73,4 @@ def patience_s(awaited: Iterable[str], reports: Collection[Report], pauses: int)
     conditions = {*awaited}
     is_comparable = any(each.done or each.condition == Condition.IDLE for each in reports)
     least_s = FAULT_S if conditions - BUSY else SLOW_S if is_comparable else UNKNOWN_S
-    return float(least_s * BACK_OFF**pauses)
+    return float(least_s * BACK_OFF ** min(pauses, 16))

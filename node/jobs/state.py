@@ -205,7 +205,11 @@ def _started(job: Job, me: str, sites: Reports, start_s: int) -> State:
     )
     progress, share = _progress(job, furthest), furthest.share
     faults = {site: each.condition for site, each in sites.items() if each.condition in FAULTS}
-    overdue = {site: each.condition for site, each in sites.items() if each.is_overdue}
+    overdue = {
+        site: each.condition
+        for site, each in sites.items()
+        if each.is_overdue and each.condition in BUSY
+    }
     waits_its_turn = [each.condition == Condition.QUEUED for each in ([own] if own else reports)]
     if all(waits_its_turn):
         faults = {site: each for site, each in faults.items() if each != Condition.QUEUED}

@@ -7,8 +7,8 @@ Every step can be repeated, and follows from the stored records, so a restart re
 
 import asyncio
 from collections import Counter
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Sequence
-from contextlib import asynccontextmanager, contextmanager, suppress
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 
 import structlog
@@ -16,13 +16,12 @@ import structlog
 from shoal.consensus.ledger.ledger import Ledger
 from shoal.node.common.addresses import split_address
 from shoal.node.common.clock import now_ms
-from shoal.node.common.disk_fault import disk_fault
 from shoal.node.common.errors import PeerError, UserError
 from shoal.node.common.signals import Signal, Watch
 from shoal.node.common.threads import aside
 from shoal.node.jobs import analysis_run, exchange, files
 from shoal.node.jobs.activity import Condition
-from shoal.node.jobs.board import Board
+from shoal.node.jobs.board import Board, logged
 from shoal.node.jobs.consent import Unacceptable, accepts_automatically, decide, is_current, renewed
 from shoal.node.jobs.description import listing
 from shoal.node.jobs.job import NOT_ASKED, UNDECIDED, Job
@@ -77,10 +76,10 @@ class Supervisor:
         """Run until cancelled. A fault of a job never stops the node."""
         board, tasks = self.board, dict[str, asyncio.Task[None]]()
         watch = Watch(board.changed)
-        with _logged():
+        with logged():
             if (board.site.directory / FILE_NAME).exists():
                 await board.using(Store.follow_directories, writes=True)
-        with _logged():
+        with logged():
             await board.refresh()
         async with asyncio.TaskGroup() as group:
             group.create_task(exchange.spread(board))
@@ -107,11 +106,11 @@ class Supervisor:
 
     async def _keep_lineage(self) -> None:
         site, watch, kept = self.board.site, Watch(self._ledger_changed), None
-        with _logged():
+        with logged():
             initial = await aside(partial(initial_members, site), None)
             while True:
                 if (lineage := Lineage.of(self.board.ledger(), initial)) != kept:
-                    with _logged():
+                    with logged():
                         await aside(partial(keep_lineage, site.directory, lineage), None)
                         kept = lineage
                 await watch.wait()
@@ -120,7 +119,7 @@ class Supervisor:
         board = self.board
         if not job.start:
             board.activities.pop(job.id, None)
-        with _logged(job, board):
+        with logged(job, board):
             if job.decision(self._me) != NOT_ASKED:
                 await aside(partial(claim, board.site.place(job), job.id), None)
             job = await first_of(self._live(job), self._prepare(job))
@@ -285,7 +284,7 @@ class Supervisor:
                     return
 
         try:
-            with _logged(job):
+            with logged(job):
                 over = board.until(job, lambda it: it.is_over(board.departed))
                 await first_of(self._runs[job.id].serve(), idle(), over)
         finally:
@@ -368,18 +367,3 @@ class Supervisor:
     def _is_missed_by(self, job: Job, caller: str) -> bool:
         is_late = job.has_finished(self._me) and caller not in job.ends
         return is_late and now_ms() / 1000 > job.ends[self._me].time_s + LATE_S
-
-
-@contextmanager
-def _logged(job: Job | None = None, board: Board | None = None) -> Iterator[None]:
-    """Log an error. With `board`, it also becomes the job's state until a retry succeeds."""
-    try:
-        yield
-    except Exception as error:
-        if isinstance(error, UserError | OSError):
-            log.error("job.error", job=job and job.name, why=str(error))
-        else:
-            log.exception("job.crashed", job=job and job.name)
-        if job and board:
-            fault = disk_fault(error)
-            board.report(job, Condition.DISK if fault else Condition.ERROR, fault or str(error))

@@ -8,10 +8,10 @@ from contextlib import suppress
 
 import structlog
 
-from shoal.node.common.errors import UnreachableError
+from shoal.node.common.errors import UserError
 from shoal.node.common.signals import Signal, Watch, scaled
 from shoal.node.jobs.activity import Condition
-from shoal.node.jobs.board import Board
+from shoal.node.jobs.board import Board, logged
 from shoal.node.jobs.job import Job
 from shoal.node.jobs.scheduling import Turn, blockers, last_turn, patience_s
 from shoal.node.jobs.site import DATA_CHECK_FILE
@@ -97,7 +97,8 @@ class Watcher:
                 for site in sites:
                     if site not in asking or asking[site].done():
                         asking[site] = group.create_task(self._ask(site))
-                self._judge()
+                with logged():
+                    self._judge()
                 while not (board.jobs or asking):
                     await watch.wait()
 
@@ -108,7 +109,7 @@ class Watcher:
         heard = {each: Report(each, site, Condition.QUEUED) for each in started}
         try:
             reports = await board.client(site).reports(ANSWER_S)
-        except UnreachableError:
+        except UserError:
             self._misses[site] += 1
             return
         for each in reports:

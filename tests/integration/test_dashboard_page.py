@@ -300,7 +300,7 @@ def test_the_jobs_of_a_mesh_are_listed_compared_and_inspected(
 
 def _a_running_job_is_inspected(sites: Consortium, browser: Browser) -> None:
     home = sites.directories[0]
-    sites.reach("first", "running", 0)
+    sites.jobs[0].wait("first", until="running", timeout=240)
     with dashboard(str(home), "--job", "first") as server:
         watched = Watched(browser, server.url)
         expect(watched.page.locator("#mesh")).to_contain_text("job first", timeout=120_000)

@@ -173,7 +173,8 @@ def require_one_state(sites, fault):
     node, named = sites.jobs[fault.other].site.settings.node, job["detail"].partition(";")[0]
     assert "no progress since" in job["detail"] and "shoal job stop" in job["detail"]
     with pytest.raises(shoal.UserError, match="is still waiting: node"):
-        sites.jobs[fault.other].wait(fault.name, timeout=0)
+        shoal.Jobs(directory, (notes := []).append).wait(fault.name, timeout=3)
+    assert len(notes) == 1 and named in notes[0]
     assert named in sites.facts(fault.other, fault.name)["description"][1]
     (listed,) = (it for it in sites.json("status", directory)["jobs"] if it["id"] == job["id"])
     (row,) = (

@@ -53,9 +53,15 @@ def test_an_analysis_needs_every_site():
 
 
 @settings(derandomize=True, max_examples=200, deadline=None)
-@given(st.lists(st.sampled_from(Condition), min_size=3, max_size=3), st.sampled_from(IDS[:4]))
-def test_any_reports_give_a_state_that_names_each_fault_and_shows_no_other_cause(conditions, me):
-    found = state(JOB, *conditions, me=me)
+@given(
+    st.lists(st.sampled_from(Condition), min_size=3, max_size=3),
+    st.sampled_from(IDS[:4]),
+    st.sets(st.integers(0, 2)),
+)
+def test_any_reports_give_a_state_that_names_each_fault_and_shows_no_other_cause(
+    conditions, me, overdue
+):
+    found = state(JOB, *conditions, me=me, overdue=overdue)
     own = IDS.index(me)
     assert found.cause in ("", f"cause{own}")
     if own < 3 and conditions[own] in (Condition.OFFLINE, Condition.DOWNLOADING, Condition.QUEUED):
