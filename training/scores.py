@@ -109,7 +109,7 @@ class Score(Mapping[str, float]):
 
     def to_json(self) -> dict[str, Any]:
         """Return the JSON that `from_json` reads."""
-        sizes = {"count": self.count, "generated": self.generated, "weight": self.weight}
+        sizes = {"count": self.count, "generated": self.generated, "weight": [*self.weight]}
         return {"means": dict(self.means), "labels": dict(self.labels), **sizes}
 
     @classmethod

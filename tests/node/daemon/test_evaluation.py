@@ -102,7 +102,7 @@ def test_sample_answers_take_a_small_share_of_the_training_time(tmp_path, second
         evaluation = Evaluation(
             facts, lambda row: None, found=AsyncMock(), progress=lambda: 0.5, questions=questions
         )
-        await evaluation.before(trainer)
+        await evaluation.now(trainer, 0, None)
         for height in ALL:
             facts.computing_seconds = 100.0 * height
             facts.state = "finished" if height >= 7 else "training"
@@ -127,7 +127,7 @@ def test_an_evaluation_that_would_exceed_the_budget_is_skipped(tmp_path):
             progress=lambda: height / 8,
             questions=AsyncMock(**{"ask.return_value": 0.0}),
         )
-        await evaluation.before(trainer)
+        await evaluation.now(trainer, 0, None)
         for height in ALL:
             evaluation.soon(trainer, height, tmp_path)
             while not evaluation.is_idle:  # noqa: ASYNC110
@@ -165,7 +165,7 @@ def test_a_checkpoint_waits_until_the_model_before_the_training_is_measured(tmp_
             questions=nothing,
         )
         evaluation.soon(trainer, 1, tmp_path)
-        before = asyncio.create_task(evaluation.before(trainer))
+        before = asyncio.create_task(evaluation.now(trainer, 0, None))
         assert await asked.get() == "1"
         may_answer.release()
         assert await asked.get() == "0"

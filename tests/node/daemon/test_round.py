@@ -31,7 +31,7 @@ class Trainer:
     """Is in one round until told to end."""
 
     def __init__(self, *, in_last_step: bool) -> None:
-        self.ready = {"step_tokens": 1}
+        self.ready, self.program_weight = {"step_tokens": 1}, None
         self.in_last_step = in_last_step
         self.ended, self.starts = asyncio.Event(), 0
 
