@@ -111,9 +111,7 @@ OF_EXACT_ROUNDS = (
     Mutant(
         "exact: has no minimum", RULE, "or len(trainers(terms)) // 2 + 1", "or 1", EXACT | RESTARTS
     ),
-    Mutant(
-        "exact: ignores weights", RULE, "frames[member].weight / total", "1 / len(frames)", EXACT
-    ),
+    Mutant("exact: ignores weights", RULE, "weights[member] / total", "1 / len(weights)", EXACT),
     Mutant(
         "exact: never restarts a secure round",
         MASKED_RULE,
