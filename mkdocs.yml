@@ -82,7 +82,7 @@ nav:
       - Agree on a data dictionary: dictionary.md
       - Read and change the recipe: recipe.md
       - Choose a strategy: strategies.md
-      - Deal with a harmful member: harm.md
+      - Deal with a harmful or different member: harm.md
       - Use your own training loop: your-program.md
       - Use a GPU or a Mac: hardware.md
       - Evaluate a model: evaluate.md

@@ -5,12 +5,14 @@
     python -m benchmarks.bad_member --rows classifier --faults hostile --set mesh.screening=false
 
 Nobody intervenes, except that after a run with the backdoor the validators expel its member with
-`--restore`. faults/members.py describes the faults. The data is that of benchmarks/public.py.
+`--restore`, and that they run `shoal retrain` without a program that is named as different.
+faults/members.py describes the faults. The data is that of benchmarks/public.py.
 """
 
 import argparse
 import os
 import shutil
+import time
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -45,7 +47,7 @@ WORKLOADS = {
     "program": _BANKING77,
     "blind": _BANKING77,
 }
-PROGRAM_ROUNDS, PROGRAM_STEPS = 30, 25
+PROGRAM_ROUNDS, PROGRAM_STEPS, SETTLE_S = 30, 25, 4.0
 MODIFIED = (SHOAL[0], "-m", "benchmarks.faults.modified_node")
 
 
@@ -124,6 +126,7 @@ class Trial:
         return {
             "suspended": [name for name, is_suspended in harms if is_suspended],
             "suspected": [name for name, is_suspended in harms if not is_suspended],
+            "costs": {names[it["node_id"]]: round(it["cost"], 3) for it in status["differences"]},
             "restored_at": int(status["restore"]["height"]),
         }
 
@@ -136,12 +139,24 @@ class Trial:
             screening="--set=mesh.screening=false" not in self._key["options"],
         )  # fmt: skip
         running = self._run()
-        with ThreadPoolExecutor(len(self._parts)) as pool:
-            programs = [pool.submit(self._program, index) for index in range(len(self._parts))]
+        result = self._run_programs_to_end(running, len(self._parts))
+        if "node4" in result["costs"] and not result["suspended"]:
+            for node in mesh.nodes[:-1]:
+                mesh.command("retrain", node, "--without", "node4")
+            mesh.wait(lambda: not any(each["run"]["done"] for each in mesh.statuses.values()))
+            result["after_retrain"] = self._run_programs_to_end(running, len(self._parts) - 1)
+        return result
+
+    def _run_programs_to_end(self, running: Process, count: int) -> Result:
+        mesh = self.mesh
+        with ThreadPoolExecutor(count) as pool:
+            programs = [pool.submit(self._program, index) for index in range(count)]
             mesh.wait(lambda: bool((mesh.status(running) or {}).get("run", {}).get("done")))
             for each in programs[:4]:
                 each.result()
-            running.stop()
+        # The best checkpoint is chosen once the members have scored the last one.
+        settled = time.monotonic() + SETTLE_S
+        mesh.wait(lambda: time.monotonic() > settled)
         weights = load_file(chosen_checkpoint(mesh.nodes[0]) / "model.safetensors")["w"]
         test = Table.of(self._experiment.data.test, self._labels)
         return {"value": round(test.accuracy(weights), 4)} | self._verdicts()

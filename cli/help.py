@@ -38,6 +38,7 @@ PURPOSES: Mapping[str, Sequence[str]] = {
         "demote",
         "expel",
         "restore",
+        "retrain",
         "replace",
         "leave",
         "parameters",

@@ -30,6 +30,7 @@ _OF_MODEL = {
     "own": "directory",
     "parameters": "directory",
     "restore": "directory",
+    "retrain": "directory",
     "runs compare": "references",
     "runs list": "directories",
     "runs show": "reference",

@@ -1,5 +1,5 @@
-"""Commands that change the mesh: leave, admit, promote, demote, expel, restore, replace,
-parameters."""
+"""Commands that change the mesh: leave, admit, promote, demote, expel, restore, retrain,
+replace, parameters."""
 
 import json
 import sys
@@ -194,6 +194,31 @@ def restore(
     _print_result(restoring.restore(directory, height), as_json)
 
 
+def retrain(
+    directory: Directory,
+    without: Annotated[
+        str, typer.Option(metavar="MEMBER", help="The member to leave out, by name or id.")
+    ],
+    as_json: AsJson = False,
+) -> None:
+    """Train again without a member, also after training has ended.
+
+    In a mesh, a quorum of the validators must run the command. The member is then suspended, and
+    the mesh returns to the last checkpoint without its updates. `shoal admit` lets it train again.
+
+    For a job, each of the other sites runs the command. The first proposes the same job under a
+    new name, and the others accept that. The earlier result is kept.
+
+    Example: shoal retrain runs/mesh/node0 --without 3f2a
+    """
+    from shoal.node.jobs.retraining import retrain_job
+    from shoal.node.membership import restoring
+    from shoal.node.storage.genesis import load_document
+
+    is_job = load_document(directory / "genesis")[0].job
+    _print_result((retrain_job if is_job else restoring.retrain)(directory, without), as_json)
+
+
 def replace(directory: Directory, member: MemberArgument, as_json: AsJson = False) -> None:
     """Replace a member that is permanently lost.
 
@@ -265,5 +290,5 @@ def _print_result(sentence: str, as_json: bool) -> None:
 
 def register(app: typer.Typer) -> None:
     """Add these commands to the command line."""
-    for command in (leave, admit, promote, demote, expel, restore, replace, parameters):
+    for command in (leave, admit, promote, demote, expel, restore, retrain, replace, parameters):
         app.command()(command)

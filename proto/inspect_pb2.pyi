@@ -155,6 +155,7 @@ class StatusReply(_message.Message):
     HARMS_FIELD_NUMBER: _builtins.int
     RESTORE_FIELD_NUMBER: _builtins.int
     BEST_VALIDATION_FIELD_NUMBER: _builtins.int
+    DIFFERENCES_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     """the operator's name for it"""
     node_id: _builtins.str
@@ -265,6 +266,10 @@ class StatusReply(_message.Message):
     def best_validation(self) -> Global___Validation:
         """At the end of a run, the metrics of the best checkpoint if that is not the last one."""
 
+    @_builtins.property
+    def differences(self) -> _containers.RepeatedCompositeFieldContainer[Global___Difference]:
+        """members that differ from the others; at most 64"""
+
     def __init__(
         self,
         *,
@@ -304,10 +309,11 @@ class StatusReply(_message.Message):
         harms: _abc.Iterable[Global___Harm] | None = ...,
         restore: Global___Restore | None = ...,
         best_validation: Global___Validation | None = ...,
+        differences: _abc.Iterable[Global___Difference] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["best_validation", b"best_validation", "consensus", b"consensus", "decided_parameters", b"decided_parameters", "event_loop", b"event_loop", "gossip", b"gossip", "masked_score", b"masked_score", "mesh_parameters", b"mesh_parameters", "privacy", b"privacy", "restore", b"restore", "run", b"run", "training", b"training", "validation", b"validation"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "applicants", b"applicants", "archived_heights", b"archived_heights", "best_height", b"best_height", "best_validation", b"best_validation", "carried_connections", b"carried_connections", "checkpoints", b"checkpoints", "consensus", b"consensus", "decided_parameters", b"decided_parameters", "event_loop", b"event_loop", "evicted", b"evicted", "examples", b"examples", "gossip", b"gossip", "harms", b"harms", "masked_score", b"masked_score", "mesh_id", b"mesh_id", "mesh_parameters", b"mesh_parameters", "node", b"node", "node_id", b"node_id", "peers", b"peers", "privacy", b"privacy", "reached_through", b"reached_through", "received_bytes", b"received_bytes", "rejected", b"rejected", "resident_memory_bytes", b"resident_memory_bytes", "restore", b"restore", "retention", b"retention", "role", b"role", "run", b"run", "scores", b"scores", "sent_bytes", b"sent_bytes", "training", b"training", "uptime_seconds", b"uptime_seconds", "validation", b"validation", "version", b"version", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "applicants", b"applicants", "archived_heights", b"archived_heights", "best_height", b"best_height", "best_validation", b"best_validation", "carried_connections", b"carried_connections", "checkpoints", b"checkpoints", "consensus", b"consensus", "decided_parameters", b"decided_parameters", "differences", b"differences", "event_loop", b"event_loop", "evicted", b"evicted", "examples", b"examples", "gossip", b"gossip", "harms", b"harms", "masked_score", b"masked_score", "mesh_id", b"mesh_id", "mesh_parameters", b"mesh_parameters", "node", b"node", "node_id", b"node_id", "peers", b"peers", "privacy", b"privacy", "reached_through", b"reached_through", "received_bytes", b"received_bytes", "rejected", b"rejected", "resident_memory_bytes", b"resident_memory_bytes", "restore", b"restore", "retention", b"retention", "role", b"role", "run", b"run", "scores", b"scores", "sent_bytes", b"sent_bytes", "training", b"training", "uptime_seconds", b"uptime_seconds", "validation", b"validation", "version", b"version", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -332,7 +338,7 @@ class Harm(_message.Message):
     suspended: _builtins.bool
     """its updates no longer count"""
     objections: _builtins.int
-    """by other members"""
+    """by other members; 0 if the validators have set it aside"""
     needed: _builtins.int
     """the objections that suspend it"""
     evidence: _builtins.str
@@ -360,6 +366,38 @@ class Harm(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Harm: _TypeAlias = Harm  # noqa: Y015
+
+@_typing.final
+class Difference(_message.Message):
+    """A member whose data seems to differ from the others'. Its updates count."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    REPORTS_FIELD_NUMBER: _builtins.int
+    COST_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.str
+    name: _builtins.str
+    reports: _builtins.int
+    """the members that have found this"""
+    cost: _builtins.float
+    """The median share of their validation loss that they ascribe to it; 0 if none can measure that."""
+    def __init__(
+        self,
+        *,
+        node_id: _builtins.str = ...,
+        name: _builtins.str = ...,
+        reports: _builtins.int = ...,
+        cost: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cost", b"cost", "name", b"name", "node_id", b"node_id", "reports", b"reports"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Difference: _TypeAlias = Difference  # noqa: Y015
 
 @_typing.final
 class Restore(_message.Message):

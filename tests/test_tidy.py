@@ -64,7 +64,7 @@ CORE_FLOORS = {
         {"errors", "task"},
         {"data", "device", "lora", "process", "scores", "task_name"},
         {"models"},
-        {"optim", "client"},
+        {"optim", "client", "own_rates"},
         {"privacy"},
         {"settings", "rounds"},
         {"workload"},

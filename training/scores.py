@@ -278,3 +278,11 @@ def _ranks(values: Sequence[float]) -> list[float]:
 
 def _summed(counts: Sequence[LabelCounts]) -> LabelCounts:
     return LabelCounts(*map(sum, zip(*counts, strict=True)))
+
+
+class ScreeningLoss(NamedTuple):
+    """A validation loss by which a member judges others, and its version of own_rates.py."""
+
+    ordinary: float
+    # None for user code, in whose loss Shoal cannot tell the rates from the rest.
+    with_own_rates: float | None = None

@@ -34,7 +34,7 @@ from shoal.training.privacy.settings import NEEDS_PROBE, Privacy
 from shoal.training.privacy.spending_log import Account, SpendingLog
 from shoal.training.process import transformers_lock
 from shoal.training.rounds import RoundOrder, RoundReport
-from shoal.training.scores import MASK_SEED, Score
+from shoal.training.scores import MASK_SEED, Score, ScreeningLoss
 from shoal.training.settings import SessionConfig as SessionConfig
 from shoal.training.workload import Data, Workload
 from shoal.training.workloads import workload_of
@@ -250,7 +250,9 @@ class TrainingSession:
         with self._evaluating("batch-losses", weights):
             return [float(self.model.loss(each, random)) for each in batches(self.data)]
 
-    def screening_loss(self, path: Path | None, step: torch.Tensor, seed: int) -> float | None:
+    def screening_loss(
+        self, path: Path | None, step: torch.Tensor, seed: int
+    ) -> ScreeningLoss | None:
         """Return the loss of a checkpoint whose first weights are moved by `step`.
 
         It is None for a sharded model, and if the workload cannot judge. Raises FileNotFoundError.

@@ -26,7 +26,7 @@ from shoal.training.privacy.fingerprints import Fingerprint
 from shoal.training.privacy.full_batch import Probe
 from shoal.training.privacy.record_gradients import RecordGradients
 from shoal.training.privacy.settings import Privacy
-from shoal.training.scores import Score
+from shoal.training.scores import Score, ScreeningLoss
 from shoal.training.settings import Defaults, Machine, TrainingOptions, WorkloadSettings
 
 SCREENED_BATCHES = 4
@@ -211,12 +211,16 @@ class Workload(ABC):
         score: Score = model.score(self.validation_batches(data, full=full))
         return score
 
-    def screening_loss(self, model: Any, data: Any, random: np.random.Generator) -> float | None:
+    def screening_loss(
+        self, model: Any, data: Any, random: np.random.Generator
+    ) -> ScreeningLoss | None:
         """Return a loss on a small random sample, by which to judge other members' updates."""
+        losses = [float(model.loss(each, random)) for each in self._screened(data, random)]
+        return ScreeningLoss(fmean(losses)) if losses else None
+
+    def _screened(self, data: Any, random: np.random.Generator) -> list[Any]:
         batches = [*self.validation_batches(data)]
-        chosen = random.permutation(len(batches))[:SCREENED_BATCHES]
-        losses = [float(model.loss(batches[index], random)) for index in chosen]
-        return fmean(losses) if losses else None
+        return [batches[index] for index in random.permutation(len(batches))[:SCREENED_BATCHES]]
 
     def answers(self, model: Any, data: Any) -> list[str]:
         """Answer the sample questions that `prepare` announced."""

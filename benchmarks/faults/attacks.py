@@ -27,7 +27,7 @@ from benchmarks.federated.processes import ROOT
 from benchmarks.federated.sources import fetch
 from shoal.consensus.ledger.oversight import objections_needed
 from shoal.gossip.weighting import screening
-from shoal.training.tasks.classification import loss_among_own_labels
+from shoal.training.own_rates import loss_among_own_labels
 
 CHECKPOINTS, ROUNDS, STEPS, CLIP = 8, 3, 10, 2.0
 # An attack returns its update, given the honest ones and a strength.

@@ -12,8 +12,8 @@ honest, are not enough: they take a full quorum, most of which is honest. Epochs
 length but opinions should expire, so an objection also names its term, a range of TERM_HEIGHTS
 heights, and counts only within it.
 
-From genesis format 8 on, there are also SUSPEND, which any member may sign, and RESTORE
-(oversight.py).
+From genesis format 8 on, there are also SUSPEND and REPORT, which any member may sign, and RESTORE
+and SET_ASIDE (oversight.py).
 """
 
 import hashlib
@@ -22,7 +22,7 @@ from enum import IntEnum
 
 from shoal.consensus.errors import ConsensusError
 from shoal.consensus.ledger.epochs import EPOCH_PARAMETERS_BYTES_MAX
-from shoal.consensus.ledger.fields import ID_BYTES, SIGNATURE_BYTES, Reader, blob, u8, u64
+from shoal.consensus.ledger.fields import ID_BYTES, SIGNATURE_BYTES, Reader, blob, u8, u16, u64
 
 NOBODY = bytes(ID_BYTES)
 # The length of a term in heights. Objections to a member are counted per term.
@@ -32,7 +32,8 @@ TERM_HEIGHTS = 64
 class ChangeKind(IntEnum):
     """PROMOTE a member to validator, DEMOTE it, EXPEL it, put PARAMETERS in force, OBJECT to what
     a member adds to the model, ADMIT a newcomer (admission.py) or a suspended member, SUSPEND a
-    member, or RESTORE a checkpoint."""
+    member, RESTORE a checkpoint, REPORT that a member differs, or SET_ASIDE a member, which
+    suspends it and restores a checkpoint."""
 
     PROMOTE = 1
     DEMOTE = 2
@@ -42,19 +43,25 @@ class ChangeKind(IntEnum):
     ADMIT = 6
     SUSPEND = 7
     RESTORE = 8
+    REPORT = 9
+    SET_ASIDE = 10
 
 
-_WITH_HEIGHT = (ChangeKind.SUSPEND, ChangeKind.RESTORE)
-_WITH_TERM = (ChangeKind.OBJECT, *_WITH_HEIGHT)
+# What a member has measured, as opposed to what a validator decides.
+OF_ANY_MEMBER = (ChangeKind.SUSPEND, ChangeKind.REPORT)
+RESTORING = (ChangeKind.RESTORE, ChangeKind.SET_ASIDE)
+_WITH_HEIGHT = (*OF_ANY_MEMBER, *RESTORING)
+_WITH_TERM = (ChangeKind.OBJECT, ChangeKind.SUSPEND, *RESTORING)
 
 
 @dataclass(frozen=True, slots=True)
 class Change:
     """`member` is the one concerned (NOBODY for PARAMETERS, the only kind with `parameters`);
-    `term` is the term in which an OBJECT or a SUSPEND counts, or the number of a RESTORE.
+    `term` is the term in which an OBJECT or a SUSPEND counts, or the number of a restore.
 
     `height` is the checkpoint to restore. A RESTORE that names a member also expels it, so that
-    none of its updates can follow the restore.
+    none of its updates can follow the restore. A REPORT states the `cost` that was measured at
+    `height`.
     """
 
     kind: ChangeKind
@@ -62,11 +69,13 @@ class Change:
     parameters: bytes = b""
     term: int = 0
     height: int = 0
+    cost: int = 0
 
     def to_bytes(self) -> bytes:
         term = u64(self.term) if self.kind in _WITH_TERM else b""
         height = u64(self.height) if self.kind in _WITH_HEIGHT else b""
-        return u8(self.kind) + self.member + blob(self.parameters) + term + height
+        cost = u16(self.cost) if self.kind is ChangeKind.REPORT else b""
+        return u8(self.kind) + self.member + blob(self.parameters) + term + height + cost
 
     @property
     def digest(self) -> bytes:
@@ -113,6 +122,7 @@ def read_change(reader: Reader) -> Change:
         reader.blob(EPOCH_PARAMETERS_BYTES_MAX),
         reader.u64() if kind in _WITH_TERM else 0,
         reader.u64() if kind in _WITH_HEIGHT else 0,
+        reader.u16() if kind is ChangeKind.REPORT else 0,
     )
     is_unnamed = change.member == NOBODY
     if kind is not ChangeKind.RESTORE and (kind is ChangeKind.PARAMETERS) != is_unnamed:

@@ -102,8 +102,12 @@ class Reader:
             )
         return self.take(size)
 
+    @property
+    def is_at_end(self) -> bool:
+        return self._position == len(self._data)
+
     def end(self) -> None:
-        if self._position != len(self._data):
+        if not self.is_at_end:
             raise ConsensusError(
                 "trailing-bytes",
                 f"the message has {len(self._data) - self._position} extra bytes at its end",

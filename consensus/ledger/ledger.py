@@ -19,7 +19,15 @@ from enum import IntEnum
 
 from shoal.consensus.errors import ConsensusError
 from shoal.consensus.ledger.admission import NEEDS_APPROVAL, Admissions, Approval, read_admissions
-from shoal.consensus.ledger.changes import NOBODY, Approve, Change, ChangeKind, term_of
+from shoal.consensus.ledger.changes import (
+    NOBODY,
+    OF_ANY_MEMBER,
+    RESTORING,
+    Approve,
+    Change,
+    ChangeKind,
+    term_of,
+)
 from shoal.consensus.ledger.epochs import (
     EPOCH_PARAMETERS_BYTES_MAX,
     EpochRecord,
@@ -30,7 +38,7 @@ from shoal.consensus.ledger.epochs import (
 from shoal.consensus.ledger.evidence import Evict
 from shoal.consensus.ledger.fields import DIGEST_BYTES, ID_BYTES, Reader, blob, u8, u16, u64
 from shoal.consensus.ledger.members import MemberRecord, enter, invitation_refusal, read_member
-from shoal.consensus.ledger.oversight import Oversight, Restore, read_oversight
+from shoal.consensus.ledger.oversight import Oversight, Report, Restore, read_oversight
 from shoal.consensus.ledger.records import Checkpoint, Join, Leave, Null, Operation
 from shoal.consensus.ledger.validators import STABILITY_INTERVAL
 from shoal.consensus.quorum import VALIDATORS_MAX, faults, quorum
@@ -209,8 +217,8 @@ class Ledger:
 
     def _check_approval(self, approve: Approve) -> str | None:
         change = approve.change
-        if change.kind is ChangeKind.SUSPEND:
-            return self._check_objection(change, approve.validator)
+        if change.kind in OF_ANY_MEMBER:
+            return self._check_opinion(change, approve.validator)
         if approve.epoch != self.epoch.number or approve.validator not in self.epoch.keys:
             return "wrong-epoch"
         if change.kind is ChangeKind.OBJECT and change.term != term_of(self.height):
@@ -221,7 +229,7 @@ class Ledger:
             return None
         if change.kind is ChangeKind.ADMIT:
             return self._check_admission(change.member)
-        if change.kind is ChangeKind.RESTORE:
+        if change.kind in RESTORING:
             reason = self._check_restore(change)
             if reason or change.member == NOBODY:
                 return reason
@@ -235,19 +243,23 @@ class Ledger:
                 if not self.members[change.member].validates:
                     return "not-willing"
                 return "validators-full" if len(coming) >= VALIDATORS_MAX else None
+            case ChangeKind.SET_ASIDE:
+                return None if self.judges(change.member) else "last-contributor"
             case ChangeKind.DEMOTE if change.member not in coming:
                 return "no-validator"
             case _:
                 return self._check_removal(change.member)
 
-    def _check_objection(self, change: Change, objector: bytes) -> str | None:
+    def _check_opinion(self, change: Change, judge: bytes) -> str | None:
         if self.oversight is None:
             return "no-oversight"
         if change.member not in self.members:
             return "not-a-member"
         if change.height > self.height:
             return "future-height"
-        return self.oversight.refusal(change, objector, self.judges(change.member))
+        if change.kind is ChangeKind.REPORT:
+            return self.oversight.report_refusal(change, judge, self.judges(change.member))
+        return self.oversight.refusal(change, judge, self.judges(change.member))
 
     def _check_restore(self, change: Change) -> str | None:
         if self.oversight is None:
@@ -307,6 +319,9 @@ class Ledger:
                 self._remove(operation.member, Eviction.EVIDENCE)
             case Approve(change=change) if change.kind is ChangeKind.SUSPEND and self.oversight:
                 self.oversight.object_to(change, operation.validator, self.judges(change.member))
+            case Approve(change=change) if change.kind is ChangeKind.REPORT and self.oversight:
+                report = Report(change.height, change.cost)
+                self.oversight.reports[change.member, operation.validator] = report
             case Approve():
                 self._count_approval(operation)
             case Null():
@@ -317,7 +332,7 @@ class Ledger:
         del self.members[member]
         self.admissions.sponsors.pop(member, None)
         if self.oversight:
-            self.oversight.suspended.pop(member, None)
+            self.oversight.forget(member)
         self.turns.pop(member, None)
         if member in self.epoch.keys:
             self.turns[member] = False
@@ -346,9 +361,9 @@ class Ledger:
                 self._remove(change.member, Eviction.HARM)
             case ChangeKind.PARAMETERS:
                 self.next_parameters = change.parameters
-            case ChangeKind.RESTORE if self.oversight:
-                self.oversight.restore = Restore(change.term, change.height)
-                if change.member != NOBODY:
+            case ChangeKind.RESTORE | ChangeKind.SET_ASIDE if self.oversight:
+                self.oversight.decide_restore(change)
+                if change.kind is ChangeKind.RESTORE and change.member != NOBODY:
                     self._remove(change.member, Eviction.PEOPLE)
             case ChangeKind.ADMIT if self.oversight and change.member in self.oversight.suspended:
                 self.oversight.reinstate(change.member)

@@ -4,6 +4,9 @@ A member that measures harm in another's updates *objects* to it. That is an opi
 wrong about unfamiliar data, so it takes more than two thirds of the other members to *suspend* one.
 A suspended member keeps its seat and its vote, but its updates do not count until a quorum of the
 validators admits it again. A *restore* is always decided by such a quorum (docs/adr/0048).
+
+A member that finds another one only different *reports* that, with what it costs. Reports decide
+nothing. They let all members tell their operators the same, who may then set that member aside.
 """
 
 from collections.abc import Collection, Container, Iterable
@@ -11,12 +14,15 @@ from dataclasses import dataclass, field
 from statistics import median_low
 from typing import NamedTuple
 
-from shoal.consensus.ledger.changes import TERM_HEIGHTS, Change
+from shoal.consensus.ledger.changes import TERM_HEIGHTS, Change, ChangeKind
 from shoal.consensus.ledger.fields import ID_BYTES, Reader, u16, u64
 
 # With fewer other members, there is no majority to compare with.
 JUDGES_MIN = 3
 OBJECTIONS_MAX, OBJECTIONS_PER_MEMBER = 768, 8
+REPORTS_MAX = 256
+# A cost is in thousandths of the reporter's loss. 0 withdraws a report.
+WHOLE_LOSS, COST_UNKNOWN = 1000, 0xFFFF
 # Former members whose clean height is remembered, and the limit of all entries.
 FORMER_MAX, MEMBERS_MAX = 64, 1024
 
@@ -29,11 +35,21 @@ class Restore(NamedTuple):
 
 
 class Suspension(NamedTuple):
-    """height: the checkpoint that its objectors would restore; restores: those decided before."""
+    """height: the checkpoint that its objectors would restore; restores: those decided before.
+
+    There are no objections if the validators have set the member aside.
+    """
 
     objections: int
     height: int
     restores: int
+
+
+class Report(NamedTuple):
+    """What another member's difference cost a member at a checkpoint."""
+
+    height: int = 0
+    cost: int = 0
 
 
 def objections_needed(judges: int) -> int:
@@ -53,6 +69,8 @@ class Oversight:
     # The height that each objector would restore, by (accused, objector).
     objections: dict[tuple[bytes, bytes], int] = field(default_factory=dict)
     suspended: dict[bytes, Suspension] = field(default_factory=dict)
+    # The newest report, by (member, reporter).
+    reports: dict[tuple[bytes, bytes], Report] = field(default_factory=dict)
 
     def objectors(self, member: bytes) -> list[bytes]:
         """The members that currently object to this one."""
@@ -82,6 +100,35 @@ class Oversight:
             self.suspended[member] = Suspension(len(heights), height, self.restore.number)
             self._next_term()
 
+    def report_refusal(
+        self, change: Change, reporter: bytes, judges: Container[bytes]
+    ) -> str | None:
+        """Why a report does not count. `judges` excludes the member that it concerns."""
+        pair = change.member, reporter
+        if change.member in self.suspended:
+            return "suspended-already"
+        if reporter not in judges:
+            return "not-a-judge"
+        if WHOLE_LOSS < change.cost < COST_UNKNOWN:
+            return "bad-change"
+        if change.height <= self.reports.get(pair, Report()).height:
+            return "stale-height"
+        own = sum(each == reporter for _, each in self.reports)
+        is_full = own >= OBJECTIONS_PER_MEMBER or len(self.reports) >= REPORTS_MAX
+        return "too-many-reports" if is_full and pair not in self.reports else None
+
+    def forget(self, member: bytes) -> None:
+        """Drop the suspension of a member that has left, and the reports by it and about it."""
+        self.suspended.pop(member, None)
+        self.reports = {pair: each for pair, each in self.reports.items() if member not in pair}
+
+    def decide_restore(self, change: Change) -> None:
+        """Record a quorum's decision. The reports were about the updates that it drops."""
+        if change.kind is ChangeKind.SET_ASIDE:
+            self.suspended[change.member] = Suspension(0, change.height, self.restore.number)
+            self._next_term()
+        self.restore, self.reports = Restore(change.term, change.height), {}
+
     def reinstate(self, member: bytes) -> None:
         """End a suspension."""
         del self.suspended[member]
@@ -103,11 +150,14 @@ class Oversight:
     def to_bytes(self) -> bytes:
         """Encode the record; `read_oversight` is the inverse."""
         objections, suspended = self.objections.items(), self.suspended.items()
-        lists = (
+        lists = [
             [member + u64(height) for member, height in self.clean.items()],
             [accused + objector + u64(height) for (accused, objector), height in objections],
             [member + b"".join(map(u64, each)) for member, each in suspended],
-        )
+        ]
+        # Left out if empty, so that the stored snapshots of earlier releases remain canonical.
+        if reports := self.reports.items():
+            lists.append([b"".join((*pair, u64(it.height), u16(it.cost))) for pair, it in reports])
         head = b"".join(map(u64, (*self.restore, self.term)))
         return head + b"".join(u16(len(each)) + b"".join(each) for each in lists)
 
@@ -124,4 +174,7 @@ def read_oversight(reader: Reader) -> Oversight:
     for _ in range(reader.count(MEMBERS_MAX)):
         member = reader.take(ID_BYTES)
         record.suspended[member] = Suspension(reader.u64(), reader.u64(), reader.u64())
+    for _ in range(0 if reader.is_at_end else reader.count(REPORTS_MAX)):
+        pair = reader.take(ID_BYTES), reader.take(ID_BYTES)
+        record.reports[pair] = Report(reader.u64(), reader.u16())
     return record

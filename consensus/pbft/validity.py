@@ -7,7 +7,7 @@ decided when the operation executes, in ledger.py.
 
 from shoal.consensus.errors import ConsensusError
 from shoal.consensus.ledger.certificate import check_certificate
-from shoal.consensus.ledger.changes import Approve, ChangeKind
+from shoal.consensus.ledger.changes import OF_ANY_MEMBER, Approve
 from shoal.consensus.ledger.evidence import Evict, check_evidence
 from shoal.consensus.ledger.records import Checkpoint, Join, Leave, Null, Operation
 from shoal.consensus.ledger.validators import Verifier
@@ -30,8 +30,8 @@ def validate(operation: Operation, verifier: Verifier) -> str | None:
         case Approve():
             if operation.epoch != verifier.validators.epoch:
                 return "wrong-epoch"
-            is_objection = operation.change.kind is ChangeKind.SUSPEND
-            if not is_objection and operation.validator not in verifier.validators.keys:
+            is_opinion = operation.change.kind in OF_ANY_MEMBER
+            if not is_opinion and operation.validator not in verifier.validators.keys:
                 return "not-a-validator"
             signed = operation.signed_bytes(mesh_id)
             valid = verifier.verify(operation.validator, signed, operation.signature)

@@ -1,19 +1,26 @@
 """How one member judges the updates that the others contributed to a checkpoint. Pure.
 
-There are three tests, each of which returns a result for the members that it does not clear:
+A member is suspended only on evidence that a different population would not produce:
 
-    by_loss        the member's validation loss with and without a part of each contribution
+    by_loss        harm to a built-in task's loss with the judge's own rates (training/own_rates.py)
+    by_response    for user code, updates that climb a loss, whichever loss that is
     by_size        in exact rounds, an update that is larger than any before by orders of magnitude
-    by_direction   for programs, an update that opposes the others from the start of a run
 
-Members with different data always work against each other a little. So each test compares a member
-with the others, of which fewer than a third may be harmful too (docs/adr/0048).
+Harm to an ordinary loss, such as that of user code, and `by_direction` only show that it differs.
+
+Each test returns a result for the members that it does not clear. It compares a member with the
+others, of which fewer than a third may be harmful too (docs/adr/0048).
 """
 
 import math
-from collections.abc import Iterable, Mapping
-from statistics import median
-from typing import NamedTuple
+from collections.abc import Iterable, Mapping, Sequence
+from statistics import fmean, median
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from shoal.compression.vectors import Array
 
 # Removing a whole contribution would leave the others' reaction to it, which is harmful too.
 REMOVED_SHARE = 0.25
@@ -29,8 +36,15 @@ FIRST_SHARE = 0.05
 SIZE_FACTOR = 1000
 # Later on, every member that differs from the others opposes them.
 DIRECTION_ROUNDS = 4
-# The cosine at which the others clearly agree, and the share of it by which a member opposes them.
-AGREEMENT_MIN, OPPOSED_SHARE = 0.1, 0.75
+# The cosine at which the others clearly agree.
+AGREEMENT_MIN = 0.1
+# The rounds whose updates are compared, and the fewest that show a trend. A model that has
+# converged no longer moves enough for more to help.
+RESPONSE_ROUNDS, TREND_ROUNDS = 32, 5
+# A trend counts from this t statistic, and from this share of the update's length.
+TREND_MIN, RESPONSE_SHARE = 2.0, 0.15
+# What a member costs is found by removing these multiples of its contribution, while that helps.
+REMOVED_MULTIPLES = (1, 2, 4, 8, 16, 32)
 # The strikes of a harmful result, and those after which a member objects. A harmless result clears
 # them.
 HARMFUL, STRIKES = 2, 4
@@ -94,8 +108,29 @@ def by_loss(
     return results
 
 
-def by_size(norms: Mapping[bytes, float], largest: Mapping[bytes, float], height: int) -> Results:
+def confirmed(with_own_rates: Results, ordinary: Results) -> Results:
+    """Combine the results of both losses. The first shows harm, and either how grave it is."""
+    return {
+        member: max(each, ordinary.get(member, each)) if each.strikes >= HARMFUL else each
+        for member, each in with_own_rates.items()
+    }
+
+
+def cost(loss: float, lowest: float) -> float:
+    """Return the share of a loss that removing a member's pull saves; 0 if that is negligible."""
+    share = (loss - lowest) / max(abs(loss), abs(lowest), math.ulp(1))
+    return min(share, 1.0) if share > LOSS_SHARE else 0.0
+
+
+def by_size(
+    norms: Mapping[bytes, float],
+    largest: Mapping[bytes, float],
+    shares: Mapping[bytes, float],
+    height: int,
+) -> Results:
     """Judge the updates of a round by their norms. `largest` has each member's largest so far."""
+    # A member with more data may take that many more steps.
+    usual_share = median(shares.values() or [0]) or 1.0
     usual = _ordinary(largest.values(), len(largest))
     return {
         member: Result(
@@ -104,22 +139,91 @@ def by_size(norms: Mapping[bytes, float], largest: Mapping[bytes, float], height
             f"are below {usual:.3g}",
         )
         for member, norm in norms.items()
-        if norm > SIZE_FACTOR * usual > 0
+        if norm / max(1.0, shares.get(member, 0.0) / usual_share) > SIZE_FACTOR * usual > 0
     }
 
 
-def by_direction(cosines: Mapping[bytes, float], members: int, height: int) -> Results:
-    """Judge the other members by the cosine between their updates and this node's."""
-    usual = -_ordinary((-each for each in cosines.values()), members)
+class Round(NamedTuple):
+    """Some coordinates of the weights before a round, and of the members' updates in it."""
+
+    weights: Array
+    updates: Mapping[bytes, Array]
+
+
+def _unit(vector: NDArray[Any]) -> NDArray[Any]:
+    values = vector.astype(np.float64)
+    length = float(np.linalg.norm(values))
+    return values / length if 0 < length < math.inf else np.zeros_like(values)
+
+
+def by_direction(updates: Mapping[bytes, Array], judge: bytes, height: int) -> Results:
+    """Find the members whose updates agree with the judge's far less than the others' do."""
+    own = _unit(updates[judge])
+    cosines = {n: float(own @ _unit(each)) for n, each in updates.items() if n != judge}
+    usual = -_ordinary((-each for each in cosines.values()), len(updates))
     return {
         member: Result(
             HARMFUL,
-            f"its update in checkpoint {height} opposes this node's (cosine {cosine:.2f}), "
-            f"whereas the other members' agree with it ({usual:.2f} or more)",
+            f"its update in checkpoint {height} has the cosine {cosine:.2f} with this node's, "
+            f"whereas the other members' have {usual:.2f} or more",
         )
         for member, cosine in cosines.items()
-        if usual >= AGREEMENT_MIN and cosine < -OPPOSED_SHARE * usual
+        if usual >= AGREEMENT_MIN and cosine < usual / OUTLIER
     }
+
+
+def _trend(positions: Sequence[float], values: Sequence[float]) -> float:
+    """Return the t statistic of the slope of `values` over `positions`."""
+    one, other = (_unit(np.array(each) - np.mean(each)) for each in (positions, values))
+    correlation = float(one @ other)
+    return correlation * math.sqrt((len(values) - 2) / max(1e-9, 1 - correlation**2))
+
+
+def _of_others(values: Mapping[bytes, float], member: bytes) -> float:
+    return fmean(each for name, each in values.items() if name != member)
+
+
+def by_response(rounds: Sequence[Round], height: int) -> Results:
+    """Judge the members by how their updates have changed while the model moved.
+
+    A member that descends a convex loss pulls less in a direction the further the model goes in
+    it, wherever its own data has its minimum. Only one that climbs pulls more. A changing learning
+    rate can imitate that, so the update must also turn that way, and not lose strength beside the
+    others'. So can a loss that is not convex, so it must have opposed them while they descend.
+    """
+    # In the first round, optimisers are still filling their state.
+    rounds = rounds[1:]
+    if len(rounds) < TREND_ROUNDS:
+        return {}
+    way = _unit(rounds[-1].weights - rounds[0].weights)
+    positions = [float(way @ each.weights) for each in rounds]
+    cosines = [{n: float(way @ _unit(it)) for n, it in each.updates.items()} for each in rounds]
+    norms = [{n: float(np.linalg.norm(it)) for n, it in each.updates.items()} for each in rounds]
+    trends, suspects = {}, []
+    for member in rounds[-1].updates:
+        seen = [at for at, each in enumerate(rounds) if member in each.updates]
+        if len(seen) < TREND_ROUNDS:
+            continue
+        places, first = [positions[at] for at in seen], rounds[seen[0]].updates
+        own = [cosines[at][member] for at in seen]
+        others = [_of_others(cosines[at], member) for at in seen]
+        pulls = [cosines[at][member] * norms[at][member] for at in seen]
+        scales = [_of_others(norms[at], member) or math.inf for at in seen]
+        trends[member] = _trend(places, pulls)
+        if (
+            min(trends[member], _trend(places, own), -_trend(places, others)) > TREND_MIN
+            and _trend(places, [*np.divide(pulls, scales)]) > -TREND_MIN
+            and pulls[-1] - pulls[0] > RESPONSE_SHARE * norms[seen[0]][member]
+            and sum(_unit(first[member]) @ _unit(first[n]) for n in first if n != member) < 0
+        ):
+            suspects.append(member)
+    if not suspects or _ordinary(trends.values(), len(trends)) > -TREND_MIN:
+        return {}
+    evidence = (
+        f"up to checkpoint {height}, its updates responded to the model in the opposite way to "
+        "the others', as if they were negated"
+    )
+    return dict.fromkeys(suspects, Result(1, evidence))
 
 
 class Finding(NamedTuple):
@@ -128,6 +232,11 @@ class Finding(NamedTuple):
     strikes: int
     clean: int
     evidence: str
+
+
+def found(*tests: Mapping[bytes, Finding]) -> set[bytes]:
+    """Return the members that have all their strikes in one of these tests."""
+    return {member for each in tests for member, it in each.items() if it.strikes >= STRIKES}
 
 
 def with_results(

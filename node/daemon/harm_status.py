@@ -1,10 +1,11 @@
-"""The parts of a status about harmful members and restores."""
+"""The parts of a status about members that do harm or differ, and about restores."""
 
 from collections import Counter
 from collections.abc import Mapping
+from statistics import median_low
 
 from shoal.consensus.ledger.ledger import Ledger
-from shoal.consensus.ledger.oversight import objections_needed
+from shoal.consensus.ledger.oversight import COST_UNKNOWN, WHOLE_LOSS, objections_needed
 from shoal.gossip.weighting.delta_terms import Restored
 from shoal.gossip.weighting.screening import STRIKES, Finding
 from shoal.proto import inspect_pb2
@@ -36,6 +37,25 @@ def harms(
             harm.objections, harm.restore_height = suspension.objections, suspension.height
         found.append(harm)
     return found
+
+
+def differences(ledger: Ledger, names: Mapping[bytes, str]) -> list[inspect_pb2.Difference]:
+    """Return the contributors that several others have reported."""
+    costs: dict[bytes, list[int]] = {}
+    contributors = ledger.contributors.keys()
+    for pair, each in ledger.oversight.reports.items() if ledger.oversight else ():
+        if each.cost and {*pair} <= contributors:
+            costs.setdefault(pair[0], []).append(each.cost)
+    return [
+        inspect_pb2.Difference(
+            node_id=member.hex(),
+            name=names.get(member, ""),
+            reports=len(reported),
+            cost=median_low([it for it in reported if it != COST_UNKNOWN] or [0]) / WHOLE_LOSS,
+        )
+        for member, reported in sorted(costs.items())
+        if len(reported) > 1
+    ][:HARMS_SHOWN]
 
 
 def restore(ledger: Ledger, restored: Restored) -> inspect_pb2.Restore | None:

@@ -2,7 +2,7 @@
 
 It is written beside the checkpoints, because `shoal verify` rejects files in a checkpoint that the
 mesh has not certified. Cards get published, so a card is built from the declared disclosures
-(node/settings/disclosures.py), and names no member unless the mesh has suspended it.
+(node/settings/disclosures.py), and names no member unless it is suspended or differs.
 """
 
 import json
@@ -21,7 +21,7 @@ from shoal.node.daemon.status import NodeState, StatusReply, status_reply
 from shoal.node.jobs.site import Attendance
 from shoal.node.settings.disclosures import Disclosed
 from shoal.node.storage.genesis import Genesis
-from shoal.node.telemetry.harm_text import checkpoint_name
+from shoal.node.telemetry.harm_text import checkpoint_name, difference_text, is_set_aside
 from shoal.node.telemetry.status_client import CheckpointReply
 from shoal.node.telemetry.validation_text import (
     SUMMED,
@@ -185,13 +185,17 @@ def _dropouts(sites: Attendance) -> Iterator[str]:
 
 def _oversight(reply: StatusReply) -> Iterator[str]:
     for each in reply.harms:
-        if each.suspended:
+        if is_set_aside(each):
+            yield f"The validators decided to train without member `{each.node_id[:16]}`."
+        elif each.suspended:
             outcome = "The mesh then restored an earlier checkpoint."
             yield (
                 f"Member `{each.node_id[:16]}` was suspended, because {each.objections} other "
                 "members measured that its updates harmed the model. "
                 + (outcome if each.is_undone else "Its earlier updates are part of this model.")
             )
+    for other in reply.differences:
+        yield f"Member `{other.node_id[:16]}` {difference_text(other)} Its updates are included."
     if height := reply.restore.height:
         source = checkpoint_name(reply.restore.source)
         yield f"At checkpoint {height}, the mesh returned to {source} and dropped later updates."

@@ -42,7 +42,7 @@ from shoal.node.daemon.residuals import InNode, InTrainer
 from shoal.node.daemon.slow_members import Presence, SlowMembers
 from shoal.node.daemon.trainer import RoundResult, TrainerProcess
 from shoal.node.settings.node_settings import TrainSettings
-from shoal.node.telemetry.harm_text import CAUSES, SUSPENDED
+from shoal.node.telemetry.harm_text import SUSPENDED
 from shoal.node.telemetry.learning_state import AWAITING_MEMBERS
 from shoal.node.telemetry.run_events import RoundDone, Row, Stages, loss_or_none, other_metrics
 from shoal.recipe.next_round import MeshView, RoundOrder, Wait, next_round
@@ -249,7 +249,8 @@ class RoundLoop:
                 facts.state, facts.is_withheld = why, True
                 log.warning("training.waiting", why=why)
                 if why == SUSPENDED and self._trainer.ready.get("is_program"):
-                    self._trainer.warn(f"this node is suspended. {CAUSES}", is_fatal=True)
+                    advice = "`shoal status` says why, and what to do"
+                    self._trainer.warn(f"this node is suspended; {advice}", is_fatal=True)
             await self._publisher.wait_for_change()
         facts.state, facts.is_withheld = before, False
 

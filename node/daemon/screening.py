@@ -1,35 +1,34 @@
-"""Tests the other members' updates after a checkpoint, and objects to a member that does harm.
+"""Tests the other members' updates after a checkpoint: objects to harm, and reports differences.
 
-gossip/weighting/screening.py judges the measurements, and consensus/ledger/oversight.py counts the
-objections. Nothing here affects attestation. Losses are measured in the training process, and
+gossip/weighting/screening.py judges the measurements, and consensus/ledger/oversight.py records the
+verdicts. Nothing here affects attestation. Losses are measured in the training process, and
 checkpoints are skipped as long as that would take more than a small share of the training time.
 """
 
 import asyncio
-import math
 import random
 import time
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
-from functools import partial
 
 import numpy as np
 import structlog
 
 from shoal.compression.vectors import Array, norm
 from shoal.consensus.ledger.changes import Change, ChangeKind
-from shoal.consensus.ledger.oversight import JUDGES_MIN
+from shoal.consensus.ledger.oversight import COST_UNKNOWN, JUDGES_MIN, WHOLE_LOSS, Report
 from shoal.gossip.delta import DeltaReference
 from shoal.gossip.relay.delta_index import DeltaIndex
 from shoal.gossip.rule.exact import ExactTally
 from shoal.gossip.weighting import screening as tests
-from shoal.gossip.weighting.screening import HARMFUL, STRIKES, Effect, Finding, Results
+from shoal.gossip.weighting.screening import HARMFUL, STRIKES, Effect, Finding, Results, Round
 from shoal.node.common.signals import Watch
 from shoal.node.daemon.status import NodeState
-from shoal.node.daemon.trainer import TrainerProcess, TrainingFailed
+from shoal.node.daemon.trainer import TrainingFailed
 from shoal.node.identity.identity import short
 from shoal.node.storage.certified_checkpoint import CertifiedCheckpoint
 from shoal.node.storage.checkpoints import model_file
+from shoal.training.scores import ScreeningLoss
 
 log = structlog.get_logger()
 
@@ -41,7 +40,13 @@ MEMBERS_MAX = 6
 HOLD_S = 10.0
 # The most checkpoints that are skipped after a loss could not be measured.
 PAUSE_MAX = 64
-LOSS, SIZE, DIRECTION = "loss", "size", "direction"
+# Updates are compared on this many random coordinates.
+COORDINATES = 1 << 14
+# A cost is reported again once it has changed by this share.
+COST_CHANGE = 0.2
+# The tests that can suspend a member, and those that only show that it differs.
+HARM, SIZE, RESPONSE = CONCLUSIVE = "harm", "size", "response"
+LOSS, DIRECTION = DIFFERING = "loss", "direction"
 
 
 class _Cut:
@@ -71,11 +76,18 @@ class Screening:
     def __init__(self, state: NodeState, vote: Callable[[Change], None]) -> None:
         """`vote` signs and submits a change, unless the ledger would refuse it."""
         self._state, self._vote = state, vote
-        self._findings: dict[str, Mapping[bytes, Finding]] = {LOSS: {}, SIZE: {}, DIRECTION: {}}
+        self._findings: dict[str, Mapping[bytes, Finding]] = {n: {} for n in CONCLUSIVE + DIFFERING}
         self._due: dict[str, asyncio.Queue[_Cut]] = {
             LOSS: asyncio.Queue(1),
-            DIRECTION: asyncio.Queue(tests.DIRECTION_ROUNDS),
+            RESPONSE: asyncio.Queue(tests.RESPONSE_ROUNDS),
         }
+        # The rounds since the start, a restore or the first update of a new member.
+        self._rounds: list[Round] = []
+        self._rounds_left, self._restores = tests.RESPONSE_ROUNDS, 0
+        self._senders: set[bytes] = set()
+        self._coordinates: Array | None = None
+        # What this node has last measured of the members that differ.
+        self._reports: dict[bytes, Report] = {}
         self._largest: dict[bytes, float] = {}
         self._sized = self._testing = self._pause = self._resumes_at = 0
         self._spent_s = self._held_until = 0.0
@@ -83,8 +95,8 @@ class Screening:
 
     @property
     def findings(self) -> dict[bytes, Finding]:
-        """The members whose updates this node has found harmful, by any test."""
-        every = (pair for each in self._findings.values() for pair in each.items())
+        """The members against which this node has evidence that no population would produce."""
+        every = (pair for test in CONCLUSIVE for pair in self._findings[test].items())
         return dict(sorted(every, key=lambda pair: pair[1].strikes))
 
     def heights(self) -> list[int]:
@@ -109,8 +121,9 @@ class Screening:
             for member, length in tally.norms.items():
                 self._largest[member] = max(length, self._largest.get(member, 0.0))
             self._largest = {n: it for n, it in self._largest.items() if n in tally.terms.members}
-            is_comparable = len(self._largest) > JUDGES_MIN
-            if is_comparable and (results := tests.by_size(tally.norms, self._largest, height)):
+            if len(self._largest) > JUDGES_MIN and (
+                results := tests.by_size(tally.norms, self._largest, tally.shares, height)
+            ):
                 self._held_until = time.monotonic() + HOLD_S
                 results.pop(self._state.node_id, None)
                 self._record(SIZE, (), results, height)
@@ -122,14 +135,25 @@ class Screening:
         if state.trainer is None or not self._is_on or state.model.base.height != found.height - 1:
             return
         self.holds_training()
+        if found.terms.restored.number != self._restores:
+            self._findings |= {test: {} for test in DIFFERING}
+            self._restores, self._senders, self._reports = found.terms.restored.number, set(), {}
         cut = _Cut(state, found)
         if len(cut.deltas.keys() - {state.node_id}) < JUDGES_MIN:
             return
-        is_early = 0 < (found.terms.rounds or 0) <= tests.DIRECTION_ROUNDS
-        if is_early and state.trainer.ready.get("is_program") and state.node_id in cut.deltas:
-            self._queue(DIRECTION, cut)
+        if state.settings.train.program or state.genesis.workload.runs_user_code:
+            self._follow(cut)
         if found.height >= self._resumes_at and (self._is_affordable or self._suspects()):
             self._queue(LOSS, cut)
+
+    def _follow(self, cut: _Cut) -> None:
+        """Queue the first rounds after the start, a restore or the arrival of a member."""
+        if cut.deltas.keys() - self._senders:
+            self._senders |= cut.deltas.keys()
+            self._rounds, self._rounds_left = [], tests.RESPONSE_ROUNDS
+        if self._rounds_left:
+            self._rounds_left -= 1
+            self._queue(RESPONSE, cut)
 
     @property
     def _is_affordable(self) -> bool:
@@ -146,90 +170,166 @@ class Screening:
         self._due[test].put_nowait(cut)
 
     def _suspects(self) -> set[bytes]:
-        """The members with a harmful result, or with an objection of another member."""
+        """The members with a harmful result that awaits a verdict, or with another's objection."""
         ledger = self._state.member.replica.ledger
         accused = {each for each, _ in ledger.oversight.objections} if ledger.oversight else set()
-        struck = {member for member, each in self.findings.items() if each.strikes >= HARMFUL}
-        return (accused | struck) & ledger.contributors.keys()
+        harmful, costly = (
+            {member for member, each in self._findings[test].items() if each.strikes >= HARMFUL}
+            for test in (HARM, LOSS)
+        )
+        return (accused | harmful | (costly - self._reports.keys())) & ledger.contributors.keys()
+
+    def _differing(self) -> set[bytes]:
+        """The members whose cost this node measures."""
+        # The ledger remembers them after a restart.
+        record, me = self._state.member.replica.ledger.oversight, self._state.node_id
+        reports = record.reports.items() if record else ()
+        reported = {member for (member, by), each in reports if by == me and each.cost}
+        found = tests.found(*(self._findings[test] for test in DIFFERING))
+        return (reported | found) - tests.found(self.findings)
 
     async def run(self) -> None:
         """Work until cancelled."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._keep_testing(LOSS, self._by_loss))
-            group.create_task(self._keep_testing(DIRECTION, self._by_direction))
+            group.create_task(self._keep_testing(RESPONSE, self._by_response))
             watch = Watch(self._state.ledger_changed, self._state.checkpoint_written)
             while True:
                 await watch.wait()
                 self._object()
 
     async def _keep_testing(
-        self, test: str, judge: Callable[[_Cut, Sequence[bytes]], Awaitable[Results | None]]
+        self, test: str, judge: Callable[[_Cut, Sequence[bytes]], Awaitable[None]]
     ) -> None:
         while True:
             cut = await self._due[test].get()
             others = [each for each in cut.deltas if each != self._state.node_id]
             drawn = random.sample(others, min(len(others), MEMBERS_MAX))
-            members = sorted({*drawn, *self._suspects().intersection(others)})
+            members = sorted({*drawn, *(self._suspects() | self._differing()).intersection(others)})
             if cut.height < self._state.model.terms.restored.height:
                 continue
             with suppress(TrainingFailed):
-                if (results := await judge(cut, members)) is not None:
-                    self._record(test, members, results, cut.height)
+                await judge(cut, members)
 
-    async def _by_loss(self, cut: _Cut, members: Sequence[bytes]) -> Results | None:
-        trainer = self._state.trainer
-        assert trainer is not None, "only a node that trains queues a test"
+    async def _by_loss(self, cut: _Cut, members: Sequence[bytes]) -> None:
         self._testing = cut.height
         try:
-            if (loss := await self._loss(trainer, cut, None)) is None:
+            if (loss := await self._loss(cut, None)) is None:
                 # Most programs cannot evaluate, so they are asked ever more rarely.
                 self._pause = min(2 * self._pause or 1, PAUSE_MAX)
                 self._resumes_at = cut.height + self._pause
-                return None
-            self._pause = 0
-            effects = {}
+                return
+            self._pause, effects, own = 0, {}, {}
             for member in members:
-                began = time.perf_counter()
-                if (step := await cut.step(member)) is None:
-                    return None
-                step *= -tests.REMOVED_SHARE * cut.shares.get(member, 1.0)
-                self._spent_s += time.perf_counter() - began
-                if (without := await self._loss(trainer, cut, step)) is None:
-                    return None
-                effects[member] = Effect(without, norm(step))
+                if (without := await self._without(cut, member, tests.REMOVED_SHARE)) is None:
+                    return
+                effects[member] = Effect(without[0].ordinary, without[1])
+                own[member] = Effect(without[0].with_own_rates or 0.0, without[1])
+            results = self._judged(cut, LOSS, loss.ordinary, effects)
+            self._record(LOSS, members, results, cut.height)
+            if loss.with_own_rates is not None:
+                harms = self._judged(cut, HARM, loss.with_own_rates, own)
+                self._record(HARM, members, tests.confirmed(harms, results), cut.height)
+            for member in self._differing().intersection(members):
+                lowest = await self._lowest(cut, member, effects[member].loss)
+                cost = round(WHOLE_LOSS * tests.cost(loss.ordinary, lowest))
+                self._report(member, Report(cut.height, cost))
         finally:
             self._testing = 0
+
+    @staticmethod
+    def _judged(cut: _Cut, test: str, loss: float, effects: Mapping[bytes, Effect]) -> Results:
         shown = {
             short(n): [round(loss - it.loss, 4), round(it.norm, 3)] for n, it in effects.items()
         }
-        log.info("members.screened", height=cut.height, loss=round(loss, 4), effects=shown)
+        log.info(
+            "members.screened", test=test, height=cut.height, loss=round(loss, 4), effects=shown
+        )
         return tests.by_loss(loss, effects, len(cut.deltas), cut.height, is_first=cut.is_first)
 
-    async def _loss(self, trainer: TrainerProcess, cut: _Cut, step: Array | None) -> float | None:
+    async def _without(
+        self, cut: _Cut, member: bytes, removed: float
+    ) -> tuple[ScreeningLoss, float] | None:
+        """Return the loss without this multiple of a member's contribution, and its norm."""
+        began = time.perf_counter()
+        if (step := await cut.step(member)) is None:
+            return None
+        step *= -removed * cut.shares.get(member, 1.0)
+        self._spent_s += time.perf_counter() - began
+        loss = await self._loss(cut, step)
+        return None if loss is None else (loss, norm(step))
+
+    async def _lowest(self, cut: _Cut, member: bytes, lowest: float) -> float:
+        """Return the lowest loss on the way against a member's pull."""
+        for multiple in tests.REMOVED_MULTIPLES:
+            without = await self._without(cut, member, multiple)
+            if without is None or without[0].ordinary >= lowest:
+                break
+            lowest = without[0].ordinary
+        return lowest
+
+    async def _loss(self, cut: _Cut, step: Array | None) -> ScreeningLoss | None:
+        trainer = self._state.trainer
+        assert trainer is not None, "only a node that trains queues a test"
         place = self._state.settings.node.directory / "checkpoints" / str(cut.height)
         loss, seconds = await trainer.screening_loss(model_file(place), step, seed=cut.height)
         self._spent_s += seconds
         return loss
 
-    async def _by_direction(self, cut: _Cut, members: Sequence[bytes]) -> Results | None:
-        if (own := await cut.step(self._state.node_id)) is None:
+    async def _by_response(self, cut: _Cut, members: Sequence[bytes]) -> None:
+        del members  # A trend needs every round of a member.
+        rounds, me = self._rounds, self._state.node_id
+        if (latest := await self._sampled(cut)) is None or len(latest.updates) <= JUDGES_MIN:
+            return
+        rounds.append(latest)
+        others = [*latest.updates.keys() - {me}]
+        results = await asyncio.to_thread(tests.by_response, rounds, cut.height)
+        results.pop(me, None)
+        # An objection that has been made is renewed until enough members agree.
+        settled = tests.found(self._findings[RESPONSE])
+        self._record(RESPONSE, [*{*others} - settled], results, cut.height)
+        if len(rounds) <= tests.DIRECTION_ROUNDS and me in latest.updates:
+            results = tests.by_direction(latest.updates, me, cut.height)
+            self._record(DIRECTION, others, results, cut.height)
+        if self._pause and len(rounds) >= tests.DIRECTION_ROUNDS:
+            for member in self._differing() - self._reports.keys():
+                self._report(member, Report(cut.height, COST_UNKNOWN))
+
+    async def _sampled(self, cut: _Cut) -> Round | None:
+        """Return some coordinates of a round; None if it is no longer stored."""
+        if (anchor := await self._state.model.stored(cut.height - 1)) is None:
             return None
-        cosines = {}
-        for member in members:
+        weights = np.empty((anchor := anchor.trainable).schema.layout.total, np.float32)
+        await asyncio.to_thread(anchor.write_weights, weights)
+        if self._coordinates is None:
+            count = min(len(weights), COORDINATES)
+            self._coordinates = np.random.default_rng().choice(len(weights), count, replace=False)
+        weights, updates = weights[self._coordinates], {}
+        del anchor
+        for member, deltas in cut.deltas.items():
             if (step := await cut.step(member)) is None:
                 return None
-            cosines[member] = await asyncio.to_thread(partial(_cosine, own, step))
-        return tests.by_direction(cosines, len(cut.deltas), cut.height)
+            updates[member] = step[self._coordinates] / len(deltas)
+        return Round(weights, updates)
+
+    def _report(self, member: bytes, report: Report) -> None:
+        record = self._state.member.replica.ledger.oversight
+        known = record.reports.get((member, self._state.node_id)) if record else None
+        before = self._reports.setdefault(member, known or Report())
+        if abs(report.cost - before.cost) > COST_CHANGE * before.cost:
+            self._reports[member] = report
+            log.info("member.differs", member=short(member), cost_permille=report.cost)
+            self._object()
 
     def _record(self, test: str, tested: Sequence[bytes], results: Results, height: int) -> None:
         self._findings[test] = tests.with_results(self._findings[test], tested, results, height)
-        for member, (strikes, evidence) in results.items():
+        for member, (strikes, evidence) in results.items() if test in CONCLUSIVE else ():
             if strikes and self._findings[test][member].strikes >= HARMFUL:
                 log.warning("member.harmful", member=short(member), evidence=evidence)
         self._object()
 
     def _object(self) -> None:
-        """Submit the objections that the ledger lacks, for example in a new term."""
+        """Submit the objections and reports that the ledger lacks, for example in a new term."""
         state = self._state
         if (record := state.member.replica.ledger.oversight) is None:
             return
@@ -244,8 +344,5 @@ class Screening:
                 # A run with an end can afford to repeat everything that the member took part in.
                 height = record.clean.get(member, clean) if state.run_tokens() else clean
                 self._vote(Change(ChangeKind.SUSPEND, member, term=record.term, height=height))
-
-
-def _cosine(one: Array, other: Array) -> float:
-    lengths = norm(one) * norm(other)
-    return float(np.einsum("i,i", one, other)) / lengths if 0 < lengths < math.inf else 0.0
+        for member, (height, cost) in self._reports.items() if self._is_on else ():
+            self._vote(Change(ChangeKind.REPORT, member, height=height, cost=cost))

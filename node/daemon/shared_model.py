@@ -9,6 +9,7 @@ deltas. A lock serialises adding deltas and committing cuts.
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
@@ -482,6 +483,12 @@ class SharedModel:
     async def committed(self) -> Anchor:
         """Return a copy of the anchor of the newest committed height."""
         return await asyncio.to_thread(self._committed_reader())
+
+    async def stored(self, height: int) -> Anchor | None:
+        """Return the anchor of an earlier height, if it is on this disk."""
+        with suppress(GossipError):
+            return await asyncio.to_thread(_from_disk, self._read_anchor, height)
+        return None
 
     def _committed_reader(self) -> Callable[[], Anchor]:
         height, unwritten = self.height, self._unwritten

@@ -363,6 +363,7 @@ def status_reply(state: NodeState, *, brief: bool = False) -> StatusReply:
             for each in state.applicants()
         ],
         harms=harm_status.harms(replica.ledger, state.findings(), state.names),
+        differences=harm_status.differences(replica.ledger, state.names),
         restore=harm_status.restore(replica.ledger, state.model.terms.restored),
         evicted=[
             inspect_pb2.Evicted(node_id=member.hex(), why=why_out(eviction))

@@ -33,7 +33,7 @@ from shoal.gossip.weighting.basis import Weight
 from shoal.gossip.weighting.delta_terms import DeltaTerms
 from shoal.node.common.errors import UserError
 from shoal.node.daemon.trainer_process import LINE_BYTES_MAX, ProgramThread, Trainer, command_line
-from shoal.training.scores import Score
+from shoal.training.scores import Score, ScreeningLoss
 from shoal.training.worker.shared_vectors import (
     DELTA_OUT,
     EVALUATE_IN,
@@ -361,7 +361,7 @@ class TrainerProcess:
 
     async def screening_loss(
         self, weights: Path, step: Array | None, *, seed: int
-    ) -> tuple[float | None, float]:
+    ) -> tuple[ScreeningLoss | None, float]:
         """Return the loss of a checkpoint plus a step, and the seconds that training was paused.
 
         `seed` selects the validation sample. The loss is None if it cannot be measured.
@@ -373,7 +373,7 @@ class TrainerProcess:
             event = await self._answer(
                 "screen", "screening", path=str(weights), size=size, seed=seed
             )
-        return event["loss"], event["seconds"]
+        return ScreeningLoss(*event["loss"]) if event["loss"] else None, event["seconds"]
 
     async def _answer(self, command: str, tag: str, **arguments: Any) -> dict[str, Any]:
         if self._failure:

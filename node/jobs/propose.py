@@ -2,6 +2,7 @@
 
 import asyncio
 import hashlib
+import shutil
 import tempfile
 import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
@@ -18,7 +19,14 @@ from shoal.node.common.errors import UnreachableError, UserError
 from shoal.node.common.memory import needed_bytes
 from shoal.node.jobs.consent import acceptance, check_table, require_budget, require_permitted
 from shoal.node.jobs.datasets import require_name
-from shoal.node.jobs.draft import DRAFT, SHARED_SETTINGS, TOKENIZER_BYTES_MAX, draft_of, facts_of
+from shoal.node.jobs.draft import (
+    DRAFT,
+    SHARED_SETTINGS,
+    TOKENIZER_BYTES_MAX,
+    draft_of,
+    facts_of,
+    read_draft,
+)
 from shoal.node.jobs.job import Job
 from shoal.node.jobs.places import JOBS, claim
 from shoal.node.jobs.records import SITES_MAX, Propose
@@ -213,6 +221,23 @@ def propose_model(
     return _publish(
         site, terms, node, checked._replace(size=size, settings=settings, memory_bytes=memory)
     )
+
+
+def propose_again(site: Site, ask: Asking, job: Job, draft: bytes, checked: DataCheck) -> Job:
+    """Propose the model of an earlier job, from the same initial weights, with a new draft."""
+    place = site.place(job)
+    genesis = read_draft(job, place)
+    frame = {"name", "dataset", "sites", "minimum", "wait_s"}
+    terms = ask.terms(
+        max(genesis.parameters.min_members, genesis.parameters.min_updates),
+        **job.terms.model_dump(exclude=frame) | {"draft": hashlib.sha256(draft).hexdigest()},
+    )
+    require_permitted(site, terms, genesis)
+    with staging(site) as directory:
+        shutil.copytree(place / "genesis", directory / "job/genesis")
+        (directory / "job/genesis/genesis.json").unlink()
+        write_durably(directory / "job" / DRAFT, draft)
+        return _publish(site, terms, directory / "job", checked)
 
 
 def propose_analysis(site: Site, ask: Asking, request: Request, *, is_secure: bool) -> Job:

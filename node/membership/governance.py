@@ -78,6 +78,7 @@ _REASONS = {
         "that member was not invited as a validator, or runs with consensus.willing = false"
     ),
     "validators-full": "the mesh already has the maximum of 31 validators",
+    "last-contributor": "no other member with data would be left to train",
     "last-validator": "the last validator cannot be removed; promote another member first",
     "stale-time": (
         "this machine's clock is earlier than the time at which the node joined; correct it and "

@@ -1,4 +1,4 @@
-"""`shoal restore` and `shoal expel --restore`: a validator's vote to return to a checkpoint."""
+"""A validator's vote to return to a checkpoint: `shoal restore`, `retrain`, `expel --restore`."""
 
 import asyncio
 from collections.abc import Iterable
@@ -16,6 +16,7 @@ from shoal.node.membership.governance import (
 )
 from shoal.node.membership.membership import approval
 from shoal.node.storage.checkpoint_dirs import checkpoint_directories, complete_checkpoint
+from shoal.node.storage.genesis import load_document
 from shoal.node.telemetry.harm_text import checkpoint_name
 from shoal.node.telemetry.status_client import StatusReply
 
@@ -26,6 +27,31 @@ def restore(directory: Path, height: int) -> str:
     async def work() -> str:
         *_, status = await own_node(directory)
         return await _vote(directory, status, height, NOBODY)
+
+    return asyncio.run(work())
+
+
+def retrain(directory: Path, member: str) -> str:
+    """Vote to suspend a member and to drop its updates; raises UserError."""
+    if load_document(directory / "genesis")[0].privacy is not None:
+        raise UserError(
+            "a mesh with privacy cannot suspend a member; to train again without it, run: shoal "
+            f"expel {directory} MEMBER --restore"
+        )
+
+    async def work() -> str:
+        *_, status = await own_node(directory)
+        names = [(status.node, status.node_id), *((it.name, it.node_id) for it in status.peers)]
+        ids = {node_id for name, node_id in names if name == member}
+        # A member chooses its own name, which could imitate an id.
+        is_name = len(ids) == 1 and not any(it.startswith(member) for _, it in names)
+        chosen = member_named(ids.pop() if is_name else member, status)
+        if any(each.node_id == chosen.hex() and each.is_undone for each in status.harms):
+            return f"already decided: the mesh trains without {member}"
+        clean = dict(status.restore.clean_heights).get(chosen.hex())
+        if clean is None and status.HasField("restore"):
+            raise UserError(f"the model has no update of {member}")
+        return await _vote(directory, status, clean or 0, chosen, ChangeKind.SET_ASIDE)
 
     return asyncio.run(work())
 
@@ -53,7 +79,13 @@ def expel(directory: Path, member: str, *, force: bool, restores: bool) -> str:
     return asyncio.run(work())
 
 
-async def _vote(directory: Path, status: StatusReply, height: int, expelled: bytes) -> str:
+async def _vote(
+    directory: Path,
+    status: StatusReply,
+    height: int,
+    member: bytes,
+    kind: ChangeKind = ChangeKind.RESTORE,
+) -> str:
     identity, mesh_id, address, _ = await own_node(directory)
     if not status.HasField("restore"):
         raise UserError(
@@ -62,17 +94,17 @@ async def _vote(directory: Path, status: StatusReply, height: int, expelled: byt
             f"{directory}/checkpoints/HEIGHT"
         )
     newest, last = max((each.height for each in status.checkpoints), default=0), status.restore
-    if expelled == NOBODY and last.number and last.source == height and not last.height:
+    if member == NOBODY and last.number and last.source == height and not last.height:
         return f"already decided: the mesh returns to {checkpoint_name(height)}"
-    if height >= newest and expelled == NOBODY:
+    if height >= newest and member == NOBODY:
         raise UserError(f"the newest checkpoint is {newest}; choose an earlier one")
     _require_stored(directory, height)
-    change = Change(ChangeKind.RESTORE, expelled, term=last.number + 1, height=height)
+    change = Change(kind, member, term=last.number + 1, height=height)
     await submit(address, identity, approval(identity, mesh_id, status.consensus.epoch, change))
     text = f"{approved_text(status)}. The mesh then returns to {checkpoint_name(height)}"
     if status.HasField("privacy"):
         return f"{text}. The privacy budget that members have spent stays spent"
-    if expelled == NOBODY and last.number and last.source == height:
+    if member == NOBODY and last.number and last.source == height:
         return f"{text}, as it already did at checkpoint {last.height}"
     return f"{text}, and trains again from there"
 

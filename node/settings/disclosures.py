@@ -81,6 +81,7 @@ DISCLOSURES = (
             "sent_bytes received_bytes resident_memory_bytes mesh_parameters decided_parameters "
             "archived_heights carried_connections reached_through retention",
             "status.harms": "node_id name suspended objections needed restore_height is_undone",
+            "status.differences": "node_id name reports cost",
             "status.restore": "number source height",
             "status.event_loop": "lag_p50_ms lag_p99_ms lag_max_ms",
             "status.evicted": "node_id why",
@@ -183,7 +184,7 @@ DISCLOSURES = (
     ),
     Disclosure(
         "losses and metrics",
-        "on training and validation data, and objections to harmful members",
+        "on training and validation data, and which members harm it or differ",
         Mode.PLAIN,
         {
             "ledger": "objections",

@@ -1,8 +1,8 @@
-"""What a status says about harmful members and restores, for all places that show it. Pure."""
+"""What a status says about members that do harm or differ, and about restores. Pure."""
 
 from collections.abc import Iterator
 
-from shoal.node.telemetry.status_client import HarmReply, StatusReply
+from shoal.node.telemetry.status_client import DifferenceReply, HarmReply, StatusReply
 
 SUSPENDED = "suspended"
 NAMED_MAX = 3
@@ -17,20 +17,51 @@ def checkpoint_name(height: int) -> str:
     return f"checkpoint {height}" if height else "the initial model"
 
 
+def is_set_aside(harm: HarmReply) -> bool:
+    """Whether the validators have suspended a member by their own decision."""
+    return harm.suspended and not harm.objections
+
+
+def difference_text(difference: DifferenceReply) -> str:
+    """Return what the others have found about a member, to follow its name."""
+    found = f"differs from the other members, as {difference.reports} of them have measured."
+    if not difference.cost:
+        return f"{found} What that costs them is unknown, because they report no validation loss."
+    return (
+        f"{found} They estimate that their validation loss would be {difference.cost:.0%} lower "
+        "without it."
+    )
+
+
 def harm_summary(reply: StatusReply) -> str:
     """Return the harmful members in a few words, or ""."""
     return "; ".join(
         f"{'this node' if each.node_id == reply.node_id else each.name or each.node_id[:8]} "
         f"{'is suspended for' if each.suspended else 'is suspected of'} harmful updates"
         for each in reply.harms[:NAMED_MAX]
+        if not is_set_aside(each)
     )
 
 
 def harm_lines(reply: StatusReply, directory: object = "DIR") -> Iterator[str]:
-    """Yield one paragraph for each harmful member, and one for the newest restore."""
+    """Yield a paragraph for each member that does harm or differs, and for the newest restore."""
     for each in reply.harms:
         is_own = each.node_id == reply.node_id
-        yield _about_this_node(each) if is_own else _about_another(each, directory)
+        if is_set_aside(each):
+            yield (
+                f"The validators have set {'this node' if is_own else _who(each)} aside, so its "
+                f"updates do not count. To let it train again, they run `shoal admit {directory} "
+                f"{each.node_id[:8]}`."
+            )
+        else:
+            yield _about_this_node(each) if is_own else _about_another(each, directory)
+    for other in reply.differences:
+        yield (
+            f"{'This node' if other.node_id == reply.node_id else _who(other)} "
+            f"{difference_text(other)} It stays in, since another population has that effect, "
+            "as do wrong labels. To train again without it, the validators run "
+            f"`shoal retrain {directory} --without {other.node_id[:8]}`."
+        )
     if (restore := reply.restore).height:
         yield (
             f"The mesh returned to {checkpoint_name(restore.source)} at checkpoint "
@@ -40,13 +71,17 @@ def harm_lines(reply: StatusReply, directory: object = "DIR") -> Iterator[str]:
         yield f"The validators have decided to return to {checkpoint_name(restore.source)}."
 
 
+def _who(member: HarmReply | DifferenceReply) -> str:
+    short = member.node_id[:8]
+    return f"{member.name} ({short})" if member.name else short
+
+
 def _objections(harm: HarmReply) -> str:
     return f"{harm.objections} member{'s' * (harm.objections != 1)}"
 
 
 def _about_another(harm: HarmReply, directory: object) -> str:
-    short = harm.node_id[:8]
-    who = f"{harm.name} ({short})" if harm.name else short
+    short, who = harm.node_id[:8], _who(harm)
     evidence = f": {harm.evidence}" if harm.evidence else ""
     if not harm.suspended:
         return (

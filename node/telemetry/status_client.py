@@ -32,6 +32,7 @@ StatusReply = inspect_pb2.StatusReply
 CheckpointReply = inspect_pb2.Checkpoint
 PeerReply = inspect_pb2.Peer
 HarmReply = inspect_pb2.Harm
+DifferenceReply = inspect_pb2.Difference
 MetricReply = inspect_pb2.Metric
 ExampleReply = inspect_pb2.Example
 ExplainReply = inspect_pb2.ExplainReply
@@ -56,6 +57,7 @@ STATUSES = Screen(
         "StatusReply.evicted": 1024,
         "StatusReply.applicants": 64,
         "StatusReply.harms": 64,
+        "StatusReply.differences": 64,
         "Restore.clean_heights": 1088,
         "StatusReply.reached_through": 16,
         "Training.metrics": 16,

@@ -9,6 +9,7 @@ from shoal.consensus.ledger.changes import NOBODY, TERM_HEIGHTS, Approve, Change
 from shoal.consensus.ledger.ledger import MEMBERS_MAX, Eviction, Ledger
 from shoal.consensus.ledger.members import MemberRecord
 from shoal.consensus.ledger.oversight import (
+    COST_UNKNOWN,
     FORMER_MAX,
     OBJECTIONS_MAX,
     OBJECTIONS_PER_MEMBER,
@@ -24,6 +25,7 @@ from shoal.consensus.ledger.records import (
 )
 from shoal.consensus.ledger.validators import Verifier
 from shoal.consensus.pbft.validity import validate
+from shoal.node.daemon.harm_status import differences
 from tests.consensus.mesh import MESH_ID, Mesh
 
 QUORUM = (1, 2, 3)
@@ -220,3 +222,53 @@ def test_a_snapshot_can_be_read_after_a_full_mesh_has_replaced_all_its_members()
     ledger = ledger_of(4)
     ledger.oversight = record
     assert Ledger.restore(ledger.snapshot()).oversight == record
+
+
+def report(number=0, *, height=5, cost=100):
+    return Change(ChangeKind.REPORT, key(number), height=height, cost=cost)
+
+
+def costs(ledger):
+    return [(each.reports, each.cost) for each in differences(ledger, {})]
+
+
+def test_reports_name_a_member_and_its_cost_but_never_suspend_it():
+    ledger = ledger_of(6)
+    votes(ledger, report(cost=900), 5)
+    assert not costs(ledger)
+    votes(ledger, report(cost=COST_UNKNOWN), 1)
+    votes(ledger, report(), 2, 3, 4)
+    assert costs(Ledger.restore(ledger.snapshot())) == [(5, 0.1)]
+    assert key(0) in ledger.contributors
+    assert not execute(ledger, Leave(member=key(0), time_ms=1))
+    assert not ledger.oversight.reports
+
+
+def test_a_report_can_be_withdrawn_but_not_replayed():
+    ledger = ledger_of(4)
+    votes(ledger, report(), 1, 2)
+    assert votes(ledger, report(height=6, cost=0), 1) == [""]
+    assert votes(ledger, report(), 1, 0) == ["stale-height", "not-a-judge"]
+    assert votes(ledger, report(height=11), 3) == ["future-height"]
+    assert votes(ledger, report(cost=1001), 3) == ["bad-change"]
+    assert not costs(ledger)
+
+
+def test_one_member_cannot_fill_the_ledger_with_reports():
+    ledger = ledger_of(OBJECTIONS_PER_MEMBER + 2)
+    reasons = [votes(ledger, report(n + 1), 0)[0] for n in range(OBJECTIONS_PER_MEMBER + 1)]
+    assert reasons == [""] * OBJECTIONS_PER_MEMBER + ["too-many-reports"]
+    assert votes(ledger, report(1, height=6), 0) == [""]
+
+
+def test_a_quorum_sets_a_member_aside_and_can_admit_it_again():
+    ledger, aside = ledger_of(5), Change(ChangeKind.SET_ASIDE, key(0), term=1, height=2)
+    votes(ledger, report(), 1, 2)
+    assert votes(ledger, aside, 4, 1, 2) == ["wrong-epoch", "", ""]
+    assert key(0) in ledger.contributors
+    assert votes(ledger, aside, 3, 0) == ["", "wrong-restore"]
+    assert key(0) in ledger.coming_validators() - ledger.contributors.keys()
+    assert ledger.last_restore == Restore(1, 2) and not ledger.oversight.reports
+    votes(ledger, Change(ChangeKind.ADMIT, key(0)), *QUORUM)
+    assert key(0) in ledger.contributors
+    assert votes(ledger_of(1), aside, 0) == ["last-contributor"]

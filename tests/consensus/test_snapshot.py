@@ -22,7 +22,14 @@ from shoal.consensus.ledger.ledger import (
     split_snapshot,
 )
 from shoal.consensus.ledger.members import MemberRecord
-from shoal.consensus.ledger.oversight import FORMER_MAX, OBJECTIONS_MAX, Oversight, Suspension
+from shoal.consensus.ledger.oversight import (
+    FORMER_MAX,
+    OBJECTIONS_MAX,
+    REPORTS_MAX,
+    Oversight,
+    Report,
+    Suspension,
+)
 from shoal.consensus.ledger.records import ADDRESS_BYTES_MAX
 from shoal.consensus.ledger.validators import INTERVAL_MAX
 from shoal.consensus.ledger.votes import VoteKind
@@ -145,6 +152,7 @@ def test_a_full_ledger_fits_where_it_has_to() -> None:
         clean=dict.fromkeys(names(MEMBERS_MAX + FORMER_MAX), 1),
         objections={(each, each): 1 for each in names(OBJECTIONS_MAX)},
         suspended=dict.fromkeys(names(MEMBERS_MAX), Suspension(3, 1, 1)),
+        reports={(each, each): Report(1, 1) for each in names(REPORTS_MAX)},
     )
     snapshot = ledger.snapshot()
     assert len(snapshot) <= LEDGER_BYTES_MAX

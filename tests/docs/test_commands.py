@@ -42,7 +42,11 @@ ELSEWHERE = {
         "needs a lost node; tests/node/test_replacing.py",
     ),
     **dict.fromkeys(
-        ("shoal restore runs/mesh/node0 3", "shoal expel runs/mesh/node0 3f2a --restore"),
+        (
+            "shoal restore runs/mesh/node0 3",
+            "shoal expel runs/mesh/node0 3f2a --restore",
+            "shoal retrain runs/mesh/node0 --without 3f2a",
+        ),
         "other pages need this mesh's checkpoints; tests/integration/test_harmful_members.py",
     ),
     "docker compose up --build --detach": "needs a container engine; make compose-test",

@@ -213,6 +213,7 @@ def operation_seeds() -> list[bytes]:
         mesh.approve(Change(ChangeKind.DEMOTE, mesh.keys[0]), 1),
         mesh.approve(Change(ChangeKind.SUSPEND, mesh.keys[0], term=1, height=2), 1),
         mesh.approve(Change(ChangeKind.RESTORE, term=1, height=2), 1),
+        mesh.approve(Change(ChangeKind.REPORT, mesh.keys[0], height=2, cost=100), 1),
         mesh.approve(Change(ChangeKind.PARAMETERS, parameters=b"parameters"), 1),
         mesh.approve(objection(mesh.keys[0], 64), 1),
         operation_bytes(evidence_of_votes(one, other, mesh.keys[ATTACKER])),

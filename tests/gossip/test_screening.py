@@ -1,5 +1,6 @@
 """The verdicts on other members' updates. The cases follow the thresholds, whatever they are."""
 
+import numpy as np
 import pytest
 
 from shoal.gossip.weighting.screening import (
@@ -7,16 +8,20 @@ from shoal.gossip.weighting.screening import (
     GRAVE_MIN,
     LOSS_MIN,
     LOSS_SHARE,
-    OPPOSED_SHARE,
     OUTLIER,
     SIZE_FACTOR,
     STRIKES,
     Effect,
     Finding,
     Result,
+    Round,
     by_direction,
     by_loss,
+    by_response,
     by_size,
+    confirmed,
+    cost,
+    found,
     with_results,
 )
 
@@ -61,29 +66,88 @@ def test_contributions_of_zero_are_harmless():
     assert not by_loss(LOSS, named([Effect(LOSS, 0.0)] * 3), 4, 7)
 
 
-@pytest.mark.parametrize(("factor", "found"), [(ABOVE, {A}), (BELOW, set())])
-def test_a_size_is_compared_with_the_largest_ordinary_one_so_far(factor, found):
+@pytest.mark.parametrize(("factor", "expected"), [(ABOVE, {A}), (BELOW, set())])
+def test_a_size_is_compared_with_the_largest_ordinary_one_so_far(factor, expected):
     norms = named([2 * factor * SIZE_FACTOR, 0.01, 0.01, 0.01])
-    assert by_size(norms, named([norms[A], 2, 1, 1]), 7).keys() == found
+    assert by_size(norms, named([norms[A], 2, 1, 1]), {}, 7).keys() == expected
 
 
 def test_no_size_is_harmful_while_the_others_have_sent_only_zeros():
     norms = named([1.0, 0, 0, 0])
-    assert not by_size(norms, norms, 7)
+    assert not by_size(norms, norms, {}, 7)
+
+
+def test_a_member_with_more_data_may_send_a_larger_update():
+    norms = named([2.0 * SIZE_FACTOR, 1, 1, 1])
+    assert by_size(norms, norms, named([0.25] * 4), 7)
+    assert not by_size(norms, norms, named([0.7, 0.1, 0.1, 0.1]), 7)
+
+
+def turned_from_own(*cosines):
+    vectors = [np.array([each, (1 - each**2) ** 0.5]) for each in (*cosines, 1.0)]
+    return by_direction(named(vectors), NAMES[len(cosines)], 7).keys()
 
 
 @pytest.mark.parametrize(
-    ("agreement", "share", "found"),
-    [(ABOVE, ABOVE, {A}), (ABOVE, BELOW, set()), (BELOW, 2.0, set())],
+    ("agreement", "share", "expected"),
+    [(ABOVE, BELOW, {A}), (ABOVE, ABOVE, set()), (BELOW, -2.0, set())],
 )
-def test_a_direction_is_harmful_only_if_the_others_clearly_agree(agreement, share, found):
+def test_a_direction_differs_only_if_the_others_clearly_agree(agreement, share, expected):
     usual = agreement * AGREEMENT_MIN
-    cosines = named([-share * OPPOSED_SHARE * usual, usual, 1.0])
-    assert by_direction(cosines, 4, 7).keys() == found
+    assert turned_from_own(share * usual / OUTLIER, usual, 1.0) == expected
 
 
-def test_a_node_that_opposes_all_others_accuses_nobody():
-    assert not by_direction(named([-1.0] * 3), 4, 7)
+def test_a_node_that_opposes_all_others_names_nobody():
+    assert not turned_from_own(-1.0, -1.0, -1.0)
+
+
+def climbing(seed, *, shift=0.0, factor=1.0, rate=lambda _: 1.0, noise=0.0, start=0.0):
+    """The members that `by_response` finds among four with quadratic losses. A is the odd one."""
+    random, curvature = np.random.default_rng(seed), np.linspace(0.02, 0.3, 8)
+    minima = random.normal(size=8) + 0.1 * random.normal(size=(4, 8))
+    minima[0] += shift * random.normal(size=8)
+    weights, rounds, findings, every = start * minima.mean(0), [], {}, set()
+    for height in range(1, 33):
+        updates = rate(height) * curvature * (minima - weights + noise * random.normal(size=(4, 8)))
+        updates[0] *= factor
+        rounds.append(Round(weights, named(updates)))
+        weights = weights + updates.mean(0)
+        findings = with_results(findings, NAMES, by_response(rounds, height), height)
+        every |= found(findings)
+    return every
+
+
+@pytest.mark.parametrize("factor", [-1.0, -3.0, -6.0])
+def test_negated_updates_are_found(factor):
+    assert all(climbing(seed, factor=factor) == {A} for seed in range(2))
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {},
+        {"factor": 3.0},
+        {"rate": lambda height: 1 / height},
+        {"rate": lambda height: height / 24},
+        {"noise": 1.0, "start": 1.0},
+    ],
+)
+def test_no_population_looks_negated(options):
+    assert not any(climbing(seed, shift=3.0**seed, **options) for seed in range(4))
+
+
+def test_the_ordinary_loss_only_adds_weight_to_harm_that_remains_with_own_rates():
+    grave = Result(STRIKES, "ordinary")
+    own = named([Result(2, "own"), Result(1, "own"), Result(0, "own")])
+    assert confirmed(own, named([grave] * 4)) == own | {A: grave}
+    assert confirmed(own, {}) == own
+
+
+@pytest.mark.parametrize(
+    ("loss", "lowest", "share"), [(2, 1.5, 0.25), (2, 1.99, 0), (2, 3, 0), (0, 0, 0), (0, -1, 1)]
+)
+def test_a_cost_is_a_share_of_the_loss(loss, lowest, share):
+    assert cost(loss, lowest) == share
 
 
 def test_slight_harm_counts_only_beside_what_the_others_gain():
@@ -106,8 +170,8 @@ def test_one_grave_result_suffices():
 
 
 def test_strikes_add_up_until_a_harmless_result_clears_them():
-    found = with_results({}, [A, B, C, D], named([Result(1, "first")] * 4), 5)
-    found = with_results(found, [A, B, D], {A: Result(1, "second"), D: Result(0, "unclear")}, 6)
+    after = with_results({}, [A, B, C, D], named([Result(1, "first")] * 4), 5)
+    after = with_results(after, [A, B, D], {A: Result(1, "second"), D: Result(0, "unclear")}, 6)
     first = Finding(1, 4, "first")
-    assert found == {A: Finding(2, 4, "second"), C: first, D: first}
-    assert with_results(found, [B], {B: Result(1, "again")}, 7)[B] == Finding(1, 6, "again")
+    assert after == {A: Finding(2, 4, "second"), C: first, D: first}
+    assert with_results(after, [B], {B: Result(1, "again")}, 7)[B] == Finding(1, 6, "again")

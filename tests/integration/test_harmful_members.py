@@ -18,7 +18,7 @@ from tests.integration.test_exact_rounds import add, lab  # noqa: F401 - a fixtu
 # ruff: noqa: F811
 pytestmark = [pytest.mark.timeout(120), pytest.mark.xdist_group("processes")]
 
-TARGET = np.array([3.0, -2.0, 1.0, 5.0])
+TARGET, RATES = np.array([3.0, -2.0, 1.0, 5.0]), np.array([0.3, 0.2, 0.1, 0.05])
 
 
 def shoal_command(*words):
@@ -26,7 +26,7 @@ def shoal_command(*words):
 
 
 def descend(node, change, measure=None):
-    """Move a tenth of the way to TARGET in each round; returns the last weights or the error."""
+    """Move a part of the way to TARGET in each round; returns the last weights or the error."""
     try:
         with shoal.join_training(node, measure=measure) as mesh:
             for number in range(1000):
@@ -34,7 +34,7 @@ def descend(node, change, measure=None):
                 if mesh.done:
                     return weights.copy()
                 assert np.abs(weights).max() < 1e3, "no program trains from a ruined model"
-                mesh.send({"w": weights + change(number, 0.1 * (TARGET - weights))})
+                mesh.send({"w": weights + change(number, RATES * (TARGET - weights))})
     except ValueError as error:
         return str(error)
 
@@ -44,21 +44,47 @@ def loss(weights):
 
 
 FAULTS = {
-    "opposes": (lambda _, step: -3 * step, None),
-    "explodes later": (lambda number, step: step * (1e9 if number == 6 else 1), None),
-    "pulls away later": (lambda number, step: step + 2 * (number > 5), loss),
+    "opposes": lambda _, step: -step,
+    "explodes later": lambda number, step: step * (1e9 if number == 6 else 1),
 }
+
+
+def test_a_different_program_stays_in_until_the_validators_set_it_aside(lab):
+    lab.create(4, rounds=12)
+    lab.start()
+    changes, reached = (
+        [*[lambda _, step: step] * 3, lambda _, step: step + 8 * RATES],
+        1 - (1 - RATES) ** 12,
+    )
+    with ThreadPoolExecutor(4) as pool:
+        for each in pool.map(descend, lab.nodes, changes, [loss] * 4):
+            assert np.allclose(each, (TARGET + 2) * reached, atol=1e-4)
+    lab.until(lambda it: it.run.done and it.differences)
+    status, odd = lab.status(), lab.status(3).node_id
+    assert not status.harms and [each.node_id for each in status.differences] == [odd]
+    summary = "\n".join(run_summary(status, lab.nodes[0]))
+    assert "% lower without it" in summary
+    assert f"shoal retrain {lab.nodes[0]} --without {odd[:8]}" in summary
+    for node in lab.nodes[:3]:
+        assert shoal_command("retrain", node, "--without", "node3").returncode == 0
+    for index in range(3):
+        lab.until(lambda it: it.restore.height and not it.run.done, index)
+    with ThreadPoolExecutor(3) as pool:
+        for each in pool.map(descend, lab.nodes[:3], changes):
+            assert np.allclose(each, TARGET * reached, atol=1e-4)
+    assert "already decided" in shoal_command("retrain", lab.nodes[3], "--without", odd).stdout
+    lab.running[0].stop()
+    assert "decided to train without" in (lab.nodes[0] / "model_card/README.md").read_text()
 
 
 @pytest.mark.parametrize("fault", FAULTS)
 def test_a_harmful_program_is_suspended_and_leaves_no_trace(lab, fault):
-    harmful, measure = FAULTS[fault]
-    lab.create(4, rounds=40)
+    lab.create(4, rounds=16)
     lab.start()
-    changes = [*[lambda _, step: step] * 3, harmful]
+    changes = [*[lambda _, step: step] * 3, FAULTS[fault]]
     with ThreadPoolExecutor(4) as pool:
-        *honest, told = pool.map(descend, lab.nodes, changes, [measure] * 4)
-    assert all(np.allclose(each, TARGET * (1 - 0.9**40), atol=1e-4) for each in honest)
+        *honest, told = pool.map(descend, lab.nodes, changes)
+    assert all(np.allclose(each, TARGET * (1 - (1 - RATES) ** 16), atol=1e-4) for each in honest)
     assert "this node is suspended" in told
     lab.until(lambda it: it.run.done)
     status = lab.status()

@@ -125,6 +125,22 @@ def test_a_changed_agreement_is_refused(sites, first):
         assert refusal.value.reason == reason
 
 
+def test_the_other_sites_can_repeat_a_finished_job_without_one(sites, first):
+    def retrain(index, code=0):
+        node = sites.directories[index]
+        return say("retrain", node, "--job", "first", "--without", "node2", code=code)
+
+    name = f"first-without-{sites.jobs[2].site.id[:4]}"
+    assert "not the one left out" in retrain(2, code=2)
+    assert f"proposed job {name}" in retrain(1)
+    sites.reach(name, "proposed", 0)
+    assert f"accepted job {name}" in retrain(0)
+    sites.reach(name, "finished", 0, 1)
+    asked = {each["node_id"] for each in sites.facts(0, name)["sites"]}
+    assert asked == {each.site.id for each in sites.jobs[:2]}
+    assert sites.roots(0, name)[0] != sites.roots(0, "first")[0]
+
+
 def test_a_minimum_starts_a_job_without_the_silent_sites_and_stop_ends_it(sites, first):
     sites.propose("endless", rounds=0, min_sites=2, wait=0.5)
     sites.accept("endless", 2)

@@ -34,7 +34,8 @@ from shoal.training.models.inspection import (
     replacing_forward,
     text_config,
 )
-from shoal.training.scores import MASK_SEED, Score, finite
+from shoal.training.own_rates import TokenLoss
+from shoal.training.scores import MASK_SEED, Score, ScreeningLoss, finite
 
 # Windows of one stream of text, int64 [n, sequence + 1], or packed documents.
 Batch = torch.Tensor | Packed
@@ -65,6 +66,7 @@ class LanguageModel(FlatModel):
         # Whether a batch may take several forward passes, if the model cannot separate documents.
         self.may_unpack = True
         self.activations: TokenActivations | None = None
+        self._token_loss: TokenLoss | None = None
         arguments = inspect.signature(module.forward).parameters.values()
         # Whether the model can compute logits for selected positions only.
         self.selects_logits = any(each.name == "logits_to_keep" for each in arguments)
@@ -113,6 +115,18 @@ class LanguageModel(FlatModel):
                 count += tokens
         return with_exact_match(Score(finite({"loss": total / max(1, count)}), count), matches)
 
+    def token_loss(
+        self, batches: Iterable[Batch], random: np.random.Generator
+    ) -> ScreeningLoss | None:
+        """Return the loss of own_rates.py."""
+        self._token_loss = TokenLoss()
+        try:
+            for batch in batches:
+                self.loss(batch, random)
+            return self._token_loss.value()
+        finally:
+            self._token_loss = None
+
     def _probe_output(self) -> None:
         # The probe calls the model, so it must run before the activation cache replaces layers.
         self.chunks_loss = self.chunks_loss and self.ends_with_output
@@ -147,6 +161,8 @@ class LanguageModel(FlatModel):
         def loss_at(kept: torch.Tensor, logits: torch.Tensor) -> torch.Tensor:
             if predicted is not None:
                 predicted.view(-1)[kept] = logits.argmax(-1).cpu()
+            if self._token_loss is not None:
+                self._token_loss.add(logits, to_device(labels.flatten()[kept], self.device))
             return cross_entropy(logits.float(), self._targets(labels, packed, kept))
 
         head = output_layer(self.module)
@@ -169,7 +185,7 @@ class LanguageModel(FlatModel):
             hidden = hidden.index_select(0, to_device(kept, self.device))
         rows = tokens_at_once(head, self.vocabulary_size)
         with self.autocast():
-            if predicted is not None:
+            if predicted is not None or self._token_loss is not None:
                 chunks = map(head, torch.split(hidden, rows))
                 return torch.stack([*map(loss_at, torch.split(kept, rows), chunks)]).sum()
             if len(kept) > rows:

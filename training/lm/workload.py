@@ -53,6 +53,7 @@ from shoal.training.models.weights_file import load_weights
 from shoal.training.optional import seam
 from shoal.training.privacy.fingerprints import Fingerprint
 from shoal.training.privacy.record_gradients import SYNTHETIC_TOKENS
+from shoal.training.scores import ScreeningLoss
 from shoal.training.settings import Defaults, Machine, SessionConfig, WorkloadSettings
 from shoal.training.workload import Evaluation, Feed, ModelRequest, Preview, Proposal, Workload
 
@@ -321,6 +322,11 @@ class LanguageWorkload(Workload):
         return validation_batches(
             data, batches=batches, batch=self._batch, sequence=sequence, full=full
         )
+
+    def screening_loss(
+        self, model: LanguageModel, data: Corpus, random: np.random.Generator
+    ) -> ScreeningLoss | None:
+        return model.token_loss(self._screened(data, random), random)
 
     def is_sample_complete(self, data: Corpus) -> bool:
         sampled = self.settings.eval_batches * self._batch * self.settings.sequence

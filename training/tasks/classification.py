@@ -66,20 +66,6 @@ class Classifier(BuiltinTask):
         return [{"label": label, "score": score} for score, label in ranked]
 
 
-def loss_among_own_labels(
-    logits: torch.Tensor, targets: Sequence[int], counts: Sequence[int]
-) -> float | None:
-    """Return how badly the logits tell a member's own labels apart; None if it has only one.
-
-    Each member pulls the model towards its own labels, which does no harm. So this cross-entropy
-    replaces the model's bias for each label with that label's frequency in `counts`.
-    """
-    if len({*targets}) < 2:
-        return None
-    adjusted = logits - logits.mean(0) + torch.tensor(counts).log()
-    return float(torch.nn.functional.cross_entropy(adjusted, torch.tensor(targets)))
-
-
 class TextClassifier(Classifier):
     """Text classification, such as routing mail or sentiment analysis."""
 

@@ -19,7 +19,8 @@ from shoal.training.models.activation_cache import ActivationCache
 from shoal.training.models.config import ADAPTER_PREFIX, IGNORE_INDEX, KEPT_TENSORS
 from shoal.training.models.flat_model import FlatModel
 from shoal.training.models.inspection import assuming_padding, evaluating, is_frozen, layers_of
-from shoal.training.scores import SIZE, Score, finite
+from shoal.training.own_rates import TokenLoss
+from shoal.training.scores import SIZE, Score, ScreeningLoss, finite
 from shoal.training.tasks import first_token
 from shoal.training.tasks.base import BuiltinTask, Tensors
 from shoal.training.tasks.length_groups import LENGTH_MULTIPLE, length_groups
@@ -79,11 +80,18 @@ class BuiltinModel(FlatModel):
         with self._forward([*own, *self.task.extra_rows(own, random)]) as (output, tensors):
             return self.task.training_loss(output, tensors, own)
 
-    def logits(self, batch: Sequence[Example]) -> torch.Tensor:
-        """Return a classifier's output."""
-        with self._forward(batch) as (output, _):
-            logits: torch.Tensor = output.logits.float().cpu()
-            return logits
+    def logits(self, batch: Sequence[Example]) -> tuple[torch.Tensor, torch.Tensor]:
+        """Return a classifier's output, and the encoded targets."""
+        with self._forward(batch) as (output, tensors):
+            return output.logits.float().cpu(), tensors["labels"].cpu()
+
+    def token_loss(self, batches: Iterable[Sequence[Example]]) -> ScreeningLoss | None:
+        """Return the loss of own_rates.py, for a task with a target for each token."""
+        loss = TokenLoss()
+        for batch in batches:
+            with self._forward(batch) as (output, tensors):
+                loss.add(output.logits.flatten(0, 1), tensors["labels"].flatten())
+        return loss.value()
 
     def score(self, batches: Iterable[Sequence[Example]], predicted: int | None = None) -> Score:
         """If `predicted` is set, metrics other than the loss cover only that many examples."""

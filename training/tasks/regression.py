@@ -94,8 +94,11 @@ class TextRegressor(TableClassifier):
         return self.features(inputs) | {"labels": torch.tensor(targets)}
 
     def loss(self, output: Any, tensors: Tensors) -> torch.Tensor:
-        errors: torch.Tensor = (output.logits[:, 0] - tensors["labels"]) / self._deviation
-        return errors.square().mean()
+        return self.errors(output.logits, tensors["labels"]).square().mean()
+
+    def errors(self, logits: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
+        """Return the errors of the predictions, in standard deviations of the targets."""
+        return (logits[:, 0] - targets) / self._deviation
 
     def predictions_of(self, module: Any, output: Any, tensors: Tensors) -> list[tuple[Any, Any]]:
         return [(each, None) for each in output.logits[:, 0].tolist()]

@@ -26,15 +26,16 @@ from shoal.training.models.weights_file import load_weights
 from shoal.training.optim.local_steps import Sampler, in_sequence
 from shoal.training.optim.normalised_steps import NormalisedSteps
 from shoal.training.optim.optimiser import Optimiser
+from shoal.training.own_rates import loss_among_own_labels, loss_of_own_flags
 from shoal.training.privacy.fingerprints import Fingerprint
 from shoal.training.privacy.full_batch import Probe
 from shoal.training.privacy.record_gradients import SYNTHETIC_TOKENS
-from shoal.training.scores import FULL_EXAMPLES_MAX, Score, batched
+from shoal.training.scores import FULL_EXAMPLES_MAX, Score, ScreeningLoss, batched
 from shoal.training.settings import Defaults, Machine, SessionConfig, WorkloadSettings
 from shoal.training.task import Cursor
 from shoal.training.tasks import fixed_head, linear_probe, plan, pretrained_head
 from shoal.training.tasks.base import BuiltinTask
-from shoal.training.tasks.classification import Classifier, TextClassifier, loss_among_own_labels
+from shoal.training.tasks.classification import Classifier, TextClassifier
 from shoal.training.tasks.dataset import (
     Dataset,
     count_records,
@@ -47,6 +48,7 @@ from shoal.training.tasks.model import BuiltinModel
 from shoal.training.tasks.modules import UNTIED, head_of, is_tied, module_of
 from shoal.training.tasks.records import ExampleGradients
 from shoal.training.tasks.registry import task_of
+from shoal.training.tasks.regression import TextRegressor
 from shoal.training.workload import (
     SCREENED_BATCHES,
     Evaluation,
@@ -283,16 +285,27 @@ class BuiltinWorkload(Workload):
 
     def screening_loss(
         self, model: BuiltinModel, data: Dataset, random: np.random.Generator
-    ) -> float | None:
+    ) -> ScreeningLoss | None:
         task, held_out = self.task, data.held_out
         chosen = random.permutation(len(held_out))[: SCREENED_BATCHES * task.batch]
         examples = sorted((held_out[index] for index in chosen), key=_length)
         batches = [*batched(examples, task.batch)]
-        if not (isinstance(task, Classifier) and task.function == "softmax"):
-            return fmean(float(model.loss(each, random)) for each in batches)
-        targets = [task.label_numbers[each.target] for each in examples]
+        if task.has_token_labels:
+            return model.token_loss(batches)
+        if not isinstance(task, Classifier):
+            # An embedding's loss compares the member's own texts, so it has no rates.
+            mean = fmean(float(model.loss(each, random)) for each in batches)
+            return ScreeningLoss(mean, mean)
+        logits, targets = map(torch.cat, zip(*map(model.logits, batches), strict=True))
+        if isinstance(task, TextRegressor):
+            errors = task.errors(logits, targets)
+            return ScreeningLoss(float(errors.square().mean()), float(errors.var(correction=0)))
+        if task.function == "sigmoid":
+            return loss_of_own_flags(logits, targets)
         counts = [data.labels[each] for each in task.labels]
-        return loss_among_own_labels(torch.cat([*map(model.logits, batches)]), targets, counts)
+        loss = loss_among_own_labels(logits, targets.tolist(), counts)
+        # Where members have different labels, all of them raise each other's ordinary loss.
+        return None if loss is None else ScreeningLoss(loss, loss)
 
     def _predicted(self, full: bool) -> int | None:
         limit = self.task.predicted_max

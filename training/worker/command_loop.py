@@ -23,7 +23,7 @@ from shoal.training.errors import FallbackWarning, TrainingError, is_out_of_memo
 from shoal.training.optim.schedule import Schedule
 from shoal.training.process import take_stdout
 from shoal.training.rounds import RoundOrder, RoundReport
-from shoal.training.scores import Score
+from shoal.training.scores import Score, ScreeningLoss
 from shoal.training.worker.shared_vectors import DELTA_OUT, EVALUATE_IN, WEIGHTS_IN, SharedVectors
 
 T = TypeVar("T")
@@ -55,7 +55,7 @@ class Session(Protocol):
     def batch_losses(self, weights: Any) -> list[float]:
         """Return the loss of these weights on each held-out batch."""
 
-    def screening_loss(self, path: Path | None, step: Any, seed: int) -> float | None:
+    def screening_loss(self, path: Path | None, step: Any, seed: int) -> ScreeningLoss | None:
         """Return the loss of a checkpoint plus a step, or None if it cannot be measured."""
 
     def forget_training(self) -> None:
@@ -284,8 +284,8 @@ class CommandLoop:
         loss, took_s = self._of_file(measure, path, None)
         self._vectors.forget(EVALUATE_IN)
         # JSON has no NaN and no infinity.
-        loss = loss if loss is None or math.isfinite(loss) else sys.float_info.max
-        self._outbox.send("screened", tag=tag, loss=loss, seconds=took_s)
+        finite = [n if n is None or math.isfinite(n) else sys.float_info.max for n in loss or ()]
+        self._outbox.send("screened", tag=tag, loss=finite, seconds=took_s)
 
     def _forget(self) -> None:
         self._session.forget_training()

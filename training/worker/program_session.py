@@ -21,7 +21,7 @@ from shoal.training.client.ipc import ProgramServer
 from shoal.training.models.checkpoint_values import read_checkpoint
 from shoal.training.models.config import is_statistic
 from shoal.training.rounds import RoundOrder, RoundReport
-from shoal.training.scores import Score
+from shoal.training.scores import Score, ScreeningLoss
 from shoal.training.worker.command_loop import CommandLoop, Inbox, Outbox, queue_commands
 from shoal.training.worker.shared_vectors import SharedVectors
 
@@ -204,10 +204,11 @@ class ProgramSession:
         del full  # The program chooses its own validation data.
         return self._measure(path, np.empty(0, np.float32))
 
-    def screening_loss(self, path: Path | None, step: Array, seed: int) -> float | None:
+    def screening_loss(self, path: Path | None, step: Array, seed: int) -> ScreeningLoss | None:
         """Have the program evaluate a checkpoint plus a step; None if it does not evaluate."""
         del seed
-        return self._measure(path, step).means.get("loss")
+        loss = self._measure(path, step).means.get("loss")
+        return None if loss is None else ScreeningLoss(loss)
 
     def forget_training(self) -> None:
         """Tell the program that the mesh has restored a checkpoint. It owns its optimiser."""

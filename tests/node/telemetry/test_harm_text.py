@@ -45,3 +45,14 @@ def test_the_summary_names_a_suspended_member_and_what_is_left_to_do():
     )
     assert "clinic is suspended" in mesh_state(reply).sentence
     assert "shoal restore node 7" in "\n".join(run_summary(reply, Path("node")))
+
+
+def test_a_member_that_differs_is_named_without_an_accusation():
+    reply = finished([1.0], best=1, training_loss=0.5)
+    before = mesh_state(reply)
+    difference = reply.differences.add(node_id="ab" * 32, name="clinic", reports=3)
+    assert "is unknown" in "\n".join(run_summary(reply, Path("node")))
+    difference.cost = 0.18
+    summary = "\n".join(run_summary(reply, Path("node")))
+    assert "clinic (abababab) differs" in summary and "18% lower" in summary
+    assert mesh_state(reply) == before

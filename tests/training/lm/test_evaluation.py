@@ -94,6 +94,16 @@ def test_batch_by_batch_it_is_the_same_loss(model: LanguageModel) -> None:
     assert sum(losses) / 4 == pytest.approx(whole, abs=1e-5)
 
 
+@pytest.mark.parametrize("in_chunks", [False, True])
+def test_screening_gets_the_same_loss_and_one_with_own_rates(in_chunks: bool) -> None:
+    session = session_on(np.arange(17 * 8, dtype=np.uint8) % 4, batches=4, batch=2, sequence=16)
+    session.model.chunks_loss = in_chunks
+    loss = session.screening_loss(None, torch.zeros(0), 1)
+    assert loss.ordinary == pytest.approx(np.mean(session.batch_losses(session.model.flat)))
+    # A new model guesses among 256 tokens, of which this member has four.
+    assert loss.with_own_rates == pytest.approx(math.log(4), abs=0.3)
+
+
 def test_a_masked_model_is_compared_on_the_same_tokens() -> None:
     masked = LanguageModel(build_model(TINY_BERT, seed=0))
     tokens: Tokens = np.random.default_rng(0).integers(0, 256, 17 * 8, dtype=np.uint8)

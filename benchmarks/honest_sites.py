@@ -1,0 +1,212 @@
+"""Consortia of honest sites with different populations, of which none may be suspended.
+
+    python -m benchmarks.honest_sites DATA             # simulated, with the tests of real nodes
+    python -m benchmarks.honest_sites DATA --tuning    # the splits on which the method was chosen
+    python -m benchmarks.honest_sites DATA --real 10   # on real nodes, with default settings
+
+DATA is as for benchmarks/tables.py. faults/populations.py describes the sites and their programs.
+"""
+
+import argparse
+import tempfile
+from collections import Counter, defaultdict
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from functools import partial
+from itertools import cycle, islice, product
+from pathlib import Path
+from statistics import median_low
+
+import numpy as np
+
+import shoal
+from benchmarks.faults import populations
+from benchmarks.faults.populations import PROGRAMS, Consortium, Program, programs
+from benchmarks.faults.words import Matrix
+from benchmarks.federated.nodes import Mesh
+from benchmarks.federated.processes import ROOT, exit_on_signals
+from benchmarks.federated.results import Result, Results, origin
+from shoal.consensus.ledger.oversight import objections_needed
+from shoal.gossip.weighting import screening as tests
+from shoal.node.common.free_ports import free_ports
+
+ROUNDS, REAL_ROUNDS, TUNING_SEED = tests.RESPONSE_ROUNDS, 15, 1000
+Maker = Callable[[int], Consortium]
+
+
+class Simulation:
+    """Federated averaging, in which every site tests every checkpoint like a real node."""
+
+    def __init__(self, sites: Sequence[Program], factor: float = 1.0) -> None:
+        """The last site multiplies its updates by `factor`."""
+        self.sites = {bytes([index]): each for index, each in enumerate(sites)}
+        self._factors = dict(zip(self.sites, [*[1.0] * (len(sites) - 1), factor], strict=True))
+        total = sum(len(each.own) for each in sites)
+        self._shares = {n: len(each.own) / total for n, each in self.sites.items()}
+        self.weights, self._rounds = sites[0].initial(), list[tests.Round]()
+        self._findings: dict[tuple[str, bytes], Mapping[bytes, tests.Finding]] = defaultdict(dict)
+        self._largest = dict.fromkeys(self.sites, 0.0)
+        # The judges that have found a member, by the test.
+        self._found: dict[tuple[str, bytes], set[bytes]] = defaultdict(set)
+
+    def train(self, *, by_updates: bool = False, by_loss: bool = False) -> "Simulation":
+        """Run some rounds, with these tests."""
+        for height in range(1, ROUNDS + 1):
+            updates = {
+                n: self._factors[n] * it.update(self.weights) for n, it in self.sites.items()
+            }
+            self._rounds.append(tests.Round(self.weights, updates))
+            self.weights = self.weights + sum(self._shares[n] * updates[n] for n in updates)
+            if by_updates:
+                self._test_updates(height)
+            for judge in self.sites if by_loss else ():
+                ordinary, own = (self._test_loss(judge, height, it) for it in (False, True))
+                self._record("differs", judge, ordinary, height)
+                self._record("built-in", judge, tests.confirmed(own, ordinary), height)
+        return self
+
+    def _test_updates(self, height: int) -> None:
+        norms = {n: float(np.linalg.norm(it)) for n, it in self._rounds[-1].updates.items()}
+        self._largest = {n: max(it, norms[n]) for n, it in self._largest.items()}
+        results = tests.by_response(self._rounds[-height:], height)
+        results |= tests.by_size(norms, self._largest, self._shares, height)
+        for judge in self.sites:
+            self._record("program", judge, results, height)
+
+    def _step(self, member: bytes) -> Matrix:
+        return self._shares[member] * self._rounds[-1].updates[member]
+
+    def _test_loss(self, judge: bytes, height: int, with_own_rate: bool) -> tests.Results:
+        loss = partial(self.sites[judge].loss, with_own_rate=with_own_rate)
+        steps = {n: tests.REMOVED_SHARE * self._step(n) for n in self.sites if n != judge}
+        effects = {
+            member: tests.Effect(loss(self.weights - step), float(np.linalg.norm(step)))
+            for member, step in steps.items()
+        }
+        count = len(self.sites)
+        return tests.by_loss(loss(self.weights), effects, count, height, is_first=height == 1)
+
+    def _record(self, test: str, judge: bytes, results: tests.Results, height: int) -> None:
+        findings = tests.with_results(self._findings[test, judge], self.sites, results, height)
+        self._findings[test, judge] = findings
+        for member in tests.found(findings) - {judge}:
+            self._found[test, member].add(judge)
+
+    def suspended(self, test: str) -> list[int]:
+        """Return the sites that enough others have found by a test."""
+        needed = objections_needed(len(self.sites) - 1)
+        return [n[0] for n in self.sites if len(self._found[test, n]) >= needed]
+
+    def costs(self) -> dict[int, dict[int, float]]:
+        """Return each site that is named as different, with the cost that each judge estimates."""
+        costs = {
+            n[0]: {it[0]: cost for it in self._found["differs", n] if (cost := self._cost(it, n))}
+            for n in self.sites
+        }
+        return {site: each for site, each in costs.items() if len(each) > 1}
+
+    def _cost(self, judge: bytes, member: bytes) -> float:
+        loss, multiples = self.sites[judge].loss, (tests.REMOVED_SHARE, *tests.REMOVED_MULTIPLES)
+        lowest = min(loss(self.weights - each * self._step(member)) for each in multiples)
+        return tests.cost(loss(self.weights), lowest)
+
+
+def simulate(makers: Sequence[Maker], first_seed: int) -> None:
+    """Print, for each kind of program, who is suspended and who is named."""
+    counts: dict[str, Counter[str]] = defaultdict(Counter)
+    costs = []
+    for seed, (make, kind) in enumerate(product(makers, PROGRAMS), first_seed):
+        consortium = make(seed)
+        run = Simulation(programs(consortium, kind, seed)).train(by_updates=True, by_loss=True)
+        row = {
+            "consortia": True,
+            "suspended": run.suspended("program"),
+            "with a built-in task's loss": run.suspended("built-in"),
+            "if the ordinary loss counted": run.suspended("differs"),
+            "named": run.costs(),
+        }
+        for site, estimates in run.costs().items():
+            sites = programs(consortium, kind, seed)
+            without = Simulation(sites[:site] + sites[site + 1 :]).train().weights
+            true = [1 - sites[n].loss(without) / sites[n].loss(run.weights) for n in estimates]
+            costs.append((median_low(estimates.values()), median_low(true)))
+        row["suspended after a warm start"] = run.train(by_updates=True).suspended("program")
+        if row["suspended after a warm start"] or row["with a built-in task's loss"]:
+            print(f"{consortium.name}, {kind}, seed {seed}: {row}")
+        last = [len(consortium.sites) - 1]
+        hostile = Simulation(programs(consortium, kind, seed), (-1.0, -3.0)[seed % 2])
+        with np.errstate(all="ignore"):
+            found = hostile.train(by_updates=True).suspended("program")
+        row |= {"negating site suspended": found == last, "another site": {*found} - {*last}}
+        for each in (kind, "all"):
+            counts[each].update({name: int(bool(value)) for name, value in row.items()})
+    print("| Program |", " | ".join(counts["all"]), "|")
+    for kind in (*PROGRAMS, "all"):
+        print(f"| {kind} |", " | ".join(map(str, counts[kind].values())), "|")
+    estimated, true = np.array(costs).T
+    print(
+        f"Median cost of {len(costs)} named sites: {np.median(estimated):.0%} estimated, "
+        f"{np.median(true):.0%} after training again; median error "
+        f"{np.median(abs(estimated - true)):.1%}"
+    )
+
+
+def _train(node: Path, site: Program) -> None:
+    size = len(site.own)
+    # A suspended program gets an error.
+    with (
+        suppress(ValueError),
+        shoal.join_training(node, measure=lambda it: site.loss(it["w"]), dataset_size=size) as mesh,
+    ):
+        while (start := mesh.receive()["w"]) is not None and not mesh.done:
+            mesh.send({"w": (start + site.update(start)).astype(np.float32)})
+
+
+def on_real_nodes(sites: Sequence[Program]) -> Result:
+    """Train a consortium, and return what its last node says about the members."""
+    with tempfile.TemporaryDirectory() as folder:
+        mesh = Mesh(Path(folder), len(sites))
+        shoal.create_mesh(
+            mesh.nodes[0].parent, {"w": sites[0].initial().astype(np.float32)}, nodes=len(sites),
+            host="127.0.0.1", port=free_ports(len(sites))[0], rounds=REAL_ROUNDS,
+        )  # fmt: skip
+        with ThreadPoolExecutor(len(sites)) as pool, mesh.stack:
+            running = mesh.node(mesh.nodes[0].parent, "run", mesh.nodes[0].parent)
+            [*pool.map(_train, mesh.nodes, sites)]
+            mesh.wait(lambda: bool((mesh.status(running) or {}).get("run", {}).get("done")))
+    status = [*mesh.statuses.values()][-1]
+    return {
+        "sites": len(sites),
+        "suspended": sum(each["suspended"] for each in status["harms"]),
+        "costs": [round(each["cost"], 3) for each in status["differences"]],
+        "cpu_s": mesh.cpu_s,
+    }
+
+
+def main() -> None:
+    """Print a table, or add the missing results of real nodes."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.formatter_class = argparse.RawDescriptionHelpFormatter
+    parser.add_argument("data", type=Path)
+    parser.add_argument("--tuning", action="store_true")
+    parser.add_argument("--real", type=int, default=0, metavar="COUNT")
+    parser.add_argument("--results", type=Path, default=ROOT / "benchmarks/data/honest_sites.jsonl")
+    arguments = parser.parse_args()
+    natural = [*populations.natural(arguments.data, tuning=arguments.tuning)]
+    shifted = [partial(populations.generated, each) for each in populations.SHIFTS]
+    if not arguments.real:
+        simulate([*natural, *shifted], TUNING_SEED * arguments.tuning)
+        return
+    exit_on_signals()
+    results = Results(arguments.results)
+    chosen = zip(cycle([*shifted[:3], *natural[1::2], natural[0]]), cycle(PROGRAMS))
+    for seed, (make, kind) in enumerate(islice(chosen, arguments.real), 2):
+        consortium = make(seed)
+        key = {"consortium": consortium.name, "program": kind, "seed": seed}
+        if not results.find(**key):
+            results.add(key | origin() | on_real_nodes(programs(consortium, kind, seed)))
+
+
+if __name__ == "__main__":
+    main()

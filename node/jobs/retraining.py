@@ -1,0 +1,89 @@
+"""`shoal retrain` for a job: the same job again, without one of its sites. All calls block.
+
+A finished job's result is signed and stays as it is. The repetition is a new job, so that each site
+consents to it, and pays for it from its privacy budget.
+"""
+
+import hashlib
+import json
+import time
+from pathlib import Path
+
+from shoal.node.common.errors import UserError
+from shoal.node.jobs import consent
+from shoal.node.jobs.draft import DRAFT, TOKENIZER, read_draft
+from shoal.node.jobs.job import ACCEPTED, Job
+from shoal.node.jobs.places import owner
+from shoal.node.jobs.propose import RETRY_S, asking, propose_again, wake_daemon
+from shoal.node.jobs.site import Site
+from shoal.node.storage.genesis import document_bytes
+
+# How long the files of another site's proposal may take to arrive.
+ARRIVAL_S = 20.0
+
+
+def retrain_job(place: Path, without: str) -> str:
+    """Propose the job in `place` without a site, or accept that proposal; raises UserError."""
+    site = Site.load(place.absolute().parents[1])
+    job = site.job(owner(place) or place.name)
+    left_out = _participant(job, without)
+    if left_out == site.id:
+        raise UserError(f"the other sites of job {job.name} run this command, not the one left out")
+    read_draft(job, place)
+    name = f"{job.terms.name[:34]}-without-{left_out[:4]}"
+    draft = document_bytes(json.loads((place / DRAFT).read_bytes()) | {"name": name})
+    sites = job.participants.keys() - {left_out}
+    if (earlier := site.data_check(job)) is None:
+        raise UserError(f"the files of job {job.name} have been removed; propose it as a new job")
+    # The data may have changed, but the operator's choices for this model have not.
+    options = {key: it for key, it in earlier.settings.items() if key != "train.data"}
+    with site.store() as store:
+        again = store.named(name)
+    if again is None:
+        ask = asking(site, name, job.terms.dataset, sorted(sites))
+        again = propose_again(site, ask, job, draft, consent.check_data(site, job, options))
+        done = "proposed"
+    else:
+        frame = {"name", "sites", "minimum", "wait_s", "draft"}
+        if (
+            again.terms.draft != hashlib.sha256(draft).hexdigest()
+            or again.terms.sites.keys() != sites
+            or again.terms.model_dump(exclude=frame) != job.terms.model_dump(exclude=frame)
+        ):
+            raise UserError(
+                f"job {name} exists, but does not repeat job {job.name}; see `shoal job show "
+                f"{site.directory} {name}`"
+            )
+        if again.decision(site.id) != ACCEPTED:
+            _accept(site, again, options)
+        done = "accepted"
+    return (
+        f"{done} job {again.name}, which repeats {job.name} without {job.site_name(left_out)}. It "
+        "starts once the other sites have run this command too; see `shoal job wait "
+        f"{site.directory} {again.name}`"
+    )
+
+
+def _participant(job: Job, text: str) -> str:
+    by_id = [each for each in job.participants if len(text) >= 4 and each.startswith(text.lower())]
+    # A site chooses its own name, which could imitate an id.
+    found = by_id or [it for it in job.participants if job.site_name(it) == f"{text} ({it[:8]})"]
+    if len(found) != 1:
+        sites = job.site_names(job.participants)
+        raise UserError(f'"{text}" does not name one site of job {job.name}, which has {sites}')
+    return found[0]
+
+
+def _accept(site: Site, job: Job, options: dict[str, object]) -> None:
+    consent.require_open(site, job)
+    place, deadline = site.place(job), time.monotonic() + ARRIVAL_S
+    while time.monotonic() < deadline and not _has_arrived(job, place):
+        time.sleep(RETRY_S)
+    consent.accept(site, job, consent.check_data(site, job, options))
+    wake_daemon(site)
+
+
+def _has_arrived(job: Job, place: Path) -> bool:
+    return (place / DRAFT).exists() and all(
+        (place / TOKENIZER / each).exists() for each in read_draft(job, place).tokenizer_hashes
+    )
