@@ -55,7 +55,7 @@ def blockers(
 
 
 def waits_for(job: Job, ahead: list[Job]) -> Job:
-    """Return the one among a job's `blockers` whose end makes room for it."""
+    """Return the one among a job's `blockers` whose end lets it run."""
     return ahead[-SLOTS[_class_of(job)]]
 
 

@@ -1,6 +1,7 @@
 """Send a join request to the members of a mesh."""
 
-from collections.abc import Sequence
+import asyncio
+from collections.abc import Iterable, Sequence
 
 import grpc
 import structlog
@@ -9,6 +10,7 @@ from shoal.consensus.ledger.admission import NEEDS_APPROVAL
 from shoal.node.common.proxy import Proxy
 from shoal.node.network.channels import open_channel
 from shoal.node.network.checked_stubs import strict_stub
+from shoal.node.network.links import Links
 from shoal.proto.mesh_pb2 import JoinRequest
 
 log = structlog.get_logger()
@@ -41,3 +43,10 @@ async def ask_to_join(
         if reply.reason != NEEDS_APPROVAL:
             log.warning("join.refused", address=address, why=reply.reason)
     return replies
+
+
+async def pass_on(operation: bytes, members: Iterable[bytes], links: Links) -> None:
+    """As a member, show a newcomer's request to those of these members that are linked."""
+    request, linked = JoinRequest(operation=operation), {*members} & {*links.connected}
+    calls = (links.stub(each).Join(request, timeout=TIMEOUT_S) for each in linked)
+    await asyncio.gather(*calls, return_exceptions=True)

@@ -16,14 +16,13 @@ from shoal.consensus.ledger.ledger import Ledger
 from shoal.consensus.ledger.records import Join, parse_operation
 from shoal.consensus.replica import Replica
 from shoal.node.identity.identity import verify
+from shoal.node.membership.ask_to_join import pass_on
 from shoal.node.membership.invitations import REFUSALS, is_expired
 from shoal.node.network.links import Links
 from shoal.node.settings.parameters_in_force import ParametersInForce
-from shoal.proto.mesh_pb2 import JoinRequest
 
 # The newcomers that a node remembers as waiting for approval, and for how long after each request.
 APPLICANTS_MAX, APPLICANT_MS = 64, 300_000
-SHARE_S = 5.0
 
 
 def is_of_another_history(invitation: Invitation, chain: EpochChain) -> bool:
@@ -126,11 +125,7 @@ class Submissions:
     async def share_applicants(self, links: Links) -> None:
         """Pass such requests on until cancelled: a newcomer cannot reach validators behind NAT."""
         while True:
-            request = JoinRequest(operation=await self._unshared.get())
-            for peer in [each for each in self._replica.validators.keys if each in links.connected]:
-                # As a task, because gRPC cancels the calls of a channel that is closed.
-                call = links.stub(peer).Join(request, timeout=SHARE_S)
-                await asyncio.gather(call, return_exceptions=True)
+            await pass_on(await self._unshared.get(), self._replica.validators.keys, links)
 
     def _newcomers_reason(self, operation: bytes, now_ms: int) -> str | None:
         parsed = parse_operation(operation)
