@@ -109,7 +109,7 @@ class Score(Mapping[str, float]):
 
     def to_json(self) -> dict[str, Any]:
         """Return the JSON that `from_json` reads."""
-        sizes = {"count": self.count, "generated": self.generated, "weight": self.weight}
+        sizes = {"count": self.count, "generated": self.generated, "weight": [*self.weight]}
         return {"means": dict(self.means), "labels": dict(self.labels), **sizes}
 
     @classmethod
@@ -278,3 +278,11 @@ def _ranks(values: Sequence[float]) -> list[float]:
 
 def _summed(counts: Sequence[LabelCounts]) -> LabelCounts:
     return LabelCounts(*map(sum, zip(*counts, strict=True)))
+
+
+class ScreeningLoss(NamedTuple):
+    """A validation loss by which a member judges others, and its version of own_rates.py."""
+
+    ordinary: float
+    # None for user code, in whose loss Shoal cannot tell the rates from the rest.
+    with_own_rates: float | None = None

@@ -55,7 +55,7 @@ def blockers(
 
 
 def waits_for(job: Job, ahead: list[Job]) -> Job:
-    """Return the one among a job's `blockers` whose end makes room for it."""
+    """Return the one among a job's `blockers` whose end lets it run."""
     return ahead[-SLOTS[_class_of(job)]]
 
 
@@ -73,4 +73,4 @@ def patience_s(awaited: Iterable[str], reports: Collection[Report], pauses: int)
     conditions = {*awaited}
     is_comparable = any(each.done or each.condition == Condition.IDLE for each in reports)
     least_s = FAULT_S if conditions - BUSY else SLOW_S if is_comparable else UNKNOWN_S
-    return float(least_s * BACK_OFF**pauses)
+    return float(least_s * BACK_OFF ** min(pauses, 16))
