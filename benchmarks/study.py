@@ -167,7 +167,7 @@ def _hazards(rows: Any, terms: list[str], events: Any) -> Any:
     return sm.PHReg(*map(np.asarray, columns), strata=np.asarray(rows.stratum), ties="efron")
 
 
-def _trend_tests(rows: Any, terms: list[str], estimates: Any, degrees: Any) -> list[float]:
+def _trend_tests(rows: Any, terms: list[str], estimates: Any, degrees: Any) -> list[Any]:
     """Return the score tests of term * time, from statsmodels' derivatives in each risk set."""
     size = len(terms)
     score, information = np.zeros(2 * size), np.zeros((2 * size, 2 * size))

@@ -113,7 +113,7 @@ def _as_kept(rows: Any, mapping: dict[str, Any]) -> Any:
     """Return the rows with a site's own names, codes and units."""
     rows = rows.copy()
     for name, given in mapping.get("columns", {}).items():
-        own = {"column": given} if isinstance(given, str) else given
+        own: dict[str, Any] = {"column": given} if isinstance(given, str) else given
         if "codes" in own:
             codes = {
                 meaning: int(it) if it.isdigit() else it for it, meaning in own["codes"].items()
