@@ -31,7 +31,8 @@ def _of_shares(*pair: Statistics) -> float:
     gap = shares[0] - shares[1]
     if not covariance.any():
         return _without_spread(float(np.abs(gap).sum()))
-    return math.sqrt(max(0.0, gap @ np.linalg.pinv(covariance, 1e-12, hermitian=True) @ gap))
+    square = float(gap @ np.linalg.pinv(covariance, 1e-12, hermitian=True) @ gap)
+    return math.sqrt(max(0.0, square))
 
 
 def _without_spread(gap: float) -> float:
