@@ -54,7 +54,7 @@ class Axis(JsonForm):
 
     @property
     def chosen(self) -> list[bool]:
-        """Which cells a request has drawn. They can be aimed at one value, unlike a column's own."""
+        """Which cells a request has drawn, and so can have aimed at one value."""
         value = self.value.definition
         if value.operator == COLUMN or not self.is_categorical:
             return [bool(self.cuts)] * self.size

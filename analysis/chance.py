@@ -34,7 +34,7 @@ class Key:
     def uniform(self, *shape: int) -> Floats:
         """Return numbers between 0 and 1."""
         bits = self.words(int(np.prod(shape))) & (1 << 52) - 1
-        return ((bits + 0.5) * 2.0**-52).reshape(shape)
+        return np.ldexp(bits.astype(np.float64) + 0.5, -52).reshape(shape)
 
     def normal(self, *shape: int) -> Floats:
         """Return standard normal numbers."""

@@ -85,7 +85,7 @@ def clear(study: Study, design: Design, family: str) -> Steps[Clearance]:
         raise AnalysisError(f"this model is refused: {(yield from refusal(study, sums))}")
     # A site that is alone is the only one to see its sums.
     if sparse := sparse and len(study.sites) > 1:
-        fault = f"a combination of the model's categories and outcome has fewer than {study.least} people"
+        fault = f"a combination of categories or outcomes has fewer than {study.least} people"
         advice = "merge categories with --derive, or leave out a term"
         if not study.is_pooled:
             raise AnalysisError(

@@ -113,7 +113,7 @@ def _people(data: SiteData, name: str, names: list[str]) -> Integers:
             return people_in(data, (Axis.of(column(name), names),), WHOLE)
         values = _values(data, name)
         counts = np.searchsorted(values, _CODES, "right") - np.searchsorted(values, _CODES)
-        return counts // data.rows[WHOLE].rows_per_person * (counts.sum() == len(values))
+        return integers(counts // data.rows[WHOLE].rows_per_person * (counts.sum() == len(values)))
 
     return data.rows[WHOLE].cached((name, "people", *names), count)
 

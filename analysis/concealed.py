@@ -1,8 +1,8 @@
 """Solve for Newton's step without opening the derivatives, whose entries may be one person's.
 
-Three parties take roles. Two *holders* each add large secret noise to the sum of the derivatives, so
-that each knows one share of the truth. They turn their shares into a secret random basis and send
-them to the *solver*, which solves the system there without knowing what any entry means. The
+Three parties take roles. Two *holders* each add large secret noise to the sum of the derivatives,
+so that each knows one share of the truth. They turn their shares into a secret random basis and
+send them to the *solver*, which solves the system there without knowing what any entry means. The
 holders turn the step back, and evaluate the wanted forms on shares of the inverse. All sites learn
 only the log-likelihood, the step and those forms.
 """

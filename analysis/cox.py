@@ -146,7 +146,7 @@ class RiskSets:
                 if axis.are_steps
                 else reach
             )
-            return axis, reach, places % 1
+            return axis, reach, np.asarray(places % 1, np.float64)
 
         # A row is in the first `reach` risk sets. Its event counts at the last of them, apart from
         # the fraction `later`, which counts at the next.

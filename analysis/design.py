@@ -83,7 +83,7 @@ class Factor(JsonForm):
             return natural_spline(values, self.knots).T
         if self.knots:
             knots = np.array(self.knots)[:, None]
-            return np.clip((values - knots[:-1]) / np.diff(knots, axis=0), 0, 1)
+            return np.asarray(np.clip((values - knots[:-1]) / np.diff(knots, axis=0), 0, 1))
         return values[None]
 
 

@@ -297,7 +297,7 @@ class Parser:
                 )
             if _can_single_out(part, found):
                 raise AnalysisError(
-                    f'{self._what} has a curve that could single out a person, in "{part.name:.60}"; '
+                    f'{self._what} could single out a person, through "{part.name:.60}"; '
                     "a divisor, root or logarithm takes a product, a sum or a difference of columns"
                 )
         return found

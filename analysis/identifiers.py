@@ -28,7 +28,7 @@ def is_identifier(name: str, column: Column, *, is_declared: bool) -> bool:
         return False
     if column.kind is Kind.CATEGORY:
         rows = np.count_nonzero(~np.isnan(column.values))
-        return rows >= _ROWS_MIN and len(column.categories) > 0.9 * rows
+        return bool(rows >= _ROWS_MIN and len(column.categories) > 0.9 * rows)
     head = column.values[:2000]
     head = np.sort(head[~np.isnan(head)])
     if len(head) < _ROWS_MIN or head[0] < 1000 or (head % 1).any() or not np.diff(head).all():

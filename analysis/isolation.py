@@ -47,8 +47,8 @@ def refuse_spikes(
     if any(found):
         name = tested[found.index(True)].name.lstrip("`")
         raise AnalysisError(
-            f'fewer than {study.least} people make up most of the variance of "{name}", so a result '
-            "would describe them; correct its outliers, transform it, or divide it with cut()"
+            f'fewer than {study.least} people make up most of the variance of "{name}", so a '
+            "result would describe them; correct its outliers, transform it, or use cut()"
         )
 
 
@@ -97,7 +97,7 @@ def sparse_pair(study: Study, crossings: Sequence[Crossing]) -> Steps[bool]:
 
 
 def twin_cells(study: Study, tables: Sequence[Axes]) -> Steps[list[tuple[int, int]]]:
-    """Return the table and the index of each cell that differs from an earlier one by few people."""
+    """Return the table and the index of each cell that few people separate from another."""
     cells = [(table, at) for table, axes in enumerate(tables) for at in range(size_of(axes))]
     _, second = np.triu_indices(len(cells))
     blocks = np.append(np.full(len(second), -1), second)
@@ -214,7 +214,7 @@ def isolating_columns(data: SiteData, scaled: Scaled, products: Floats) -> Mask:
     for own, block in scaled.blocks(rows, data.place):
         leverages[own] = np.einsum("ij,ij->j", block, inverse @ block)
     if rows.people is None:
-        suspects = np.flatnonzero(leverages > _LEVERAGE_MAX)[:, None]
+        suspects = [*np.flatnonzero(leverages > _LEVERAGE_MAX)[:, None]]
     else:
         # The sum over a person's rows bounds the person's leverage.
         totals = np.bincount(rows.people, leverages)

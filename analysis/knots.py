@@ -54,9 +54,10 @@ def natural_knots(study: Study, profiles: Profiles, variable: Variable) -> Steps
         edge = max(_BOUNDARY, Fraction(2 * study.least, max(ranks.count, 4 * study.least)))
         outer = outer or (quantile(edge), quantile(1 - edge))
     if [*(knots := (outer[0], *inner, outer[1]))] != sorted({*knots}):
+        listed = ", ".join(f"{each:g}" for each in knots)
         raise AnalysisError(
-            f"the knots of ns({variable.name}) do not ascend: {', '.join(f'{it:g}' for it in knots)}"
-            "; use a lower df, or give knots and Boundary.knots"
+            f"the knots of ns({variable.name}) do not ascend: {listed}; "
+            "use a lower df, or give knots and Boundary.knots"
         )
     # Two splines can differ only beyond a knot, or between two.
     axes = (Axis(variable.value, cuts=(*knots[:-1], math.nextafter(knots[-1], math.inf))),)

@@ -93,7 +93,7 @@ def decimals_of(value: Expression, profiles: Profiles) -> int | None:
 
 
 def check_literals(study: Study, profiles: Profiles) -> None:
-    """Raise AnalysisError if a comparison names no category, or needs an order that is not given."""
+    """Raise AnalysisError if a comparison names no category, or needs their order."""
     request = study.request
     for value in (*request.conditions, *(each.value for each in request.variables)):
         for part in value.parts():

@@ -121,8 +121,8 @@ def describe_numbers(
         )
     moments: Sequence[Moments | None] = Moments.decode(sums) or [None] * len(found)
     of_groups = {
-        cell: _statistics(study, grid, Ranks(groups[cell].bins), *own)
-        for cell, *own in zip(groups, moments, extremes, strict=True)
+        cell: _statistics(study, grid, Ranks(groups[cell].bins), own, ends)
+        for cell, own, ends in zip(groups, moments, extremes, strict=True)
     }
     pooled = Ranks(it for each in found for it in each.bins)
     overall = _statistics(
@@ -189,11 +189,10 @@ def _statistics(
 def _histogram(grid: Grid, ranks: Ranks) -> tuple[HistogramBin, ...]:
     """Return the bins between the round thresholds that no group's bin straddles."""
     below = {each: ranks.exactly_below(each) for each in (-math.inf, *grid.inner, math.inf)}
+    ends = {each: grid.value(each) if math.isfinite(each) else None for each in below}
     edges = [(edge, count) for edge, count in below.items() if count is not None]
     return tuple(
-        HistogramBin(*(grid.value(it) if math.isfinite(it) else None for it in (a, b)), n - m)
-        for (a, m), (b, n) in pairwise(edges)
-        if n > m
+        HistogramBin(ends[a], ends[b], n - m) for (a, m), (b, n) in pairwise(edges) if n > m
     )
 
 

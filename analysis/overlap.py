@@ -80,7 +80,7 @@ def refusal(study: Study, wanted: Iterable[Wanted], kinds: tuple[str, ...] = ())
         f"its rows or groups differ by fewer than {study.least} people from those of "
         f"{earlier or 'another of its results'}, so the difference would describe those people. "
         f"Use that job's rows, or a cohort that differs by at least {study.least} people. To give "
-        "several analyses one cohort, pass --where 'complete(A, B)' with the columns of all of them, "
+        "several analyses one cohort, pass --where 'complete(A, B)' with all their columns, "
         "from the first one on"
     )
 
@@ -91,8 +91,8 @@ def check_sites(study: Study) -> Steps[None]:
         for name, sites in filter(None, (yield from announce(study, job_with_other_sites))):
             raise AnalysisError(
                 f"job {name} analysed the same people with other sites ({sites:.300}), so the "
-                "difference would be the sums of single sites. Ask the same sites; or add sites and "
-                "pass --no-secure-aggregation, with which each agrees to show its own sums"
+                "difference would be the sums of single sites. Ask the same sites; or add sites "
+                "and pass --no-secure-aggregation, with which each agrees to show its own sums"
             )
 
 
@@ -116,7 +116,7 @@ def _has_same_people(data: SiteData, release: Release) -> bool:
     # Rows of unrelated tables also agree in a few columns, but not nearly all of them.
     stored = len(data.memory.get(release.parts[0].cells))
     is_same = np.count_nonzero(matches >= 0) > 0.9 * max(stored, len(matches))
-    return is_same or bool(release.dataset and release.dataset == data.memory.own.dataset)
+    return bool(is_same) or bool(release.dataset and release.dataset == data.memory.own.dataset)
 
 
 def record(data: SiteData, wanted: tuple[Wanted, ...]) -> Integers:

@@ -20,7 +20,7 @@ from shoal.analysis.threshold import announce, anywhere
 from shoal.analysis.variables import BINARY, has_numbers, is_binary
 from shoal.tables.dictionary import Entry, Kind, plain_dictionary, toml_line
 from shoal.tables.spelling import find_name, name_key, tidy
-from shoal.tables.table import Integers, Mask
+from shoal.tables.table import Integers, Mask, Table
 
 DECIMALS_MAX = 6
 
@@ -117,7 +117,7 @@ def header(data: SiteData) -> dict[str, str]:
 def adopt_names(data: SiteData, names: list[str]) -> Integers:
     """Spell the common columns as the queries will, and drop all others."""
     own = [*data.rows[WHOLE].table.columns]
-    renamed = {}
+    renamed: dict[int, Table] = {}
     for rows in data.rows.values():
         columns = {name: rows.table.columns[own[find_name(name, own)[0]]] for name in names}
         rows.table = renamed.setdefault(id(rows.table.lines), replace(rows.table, columns=columns))

@@ -128,7 +128,7 @@ class Distribution:
         yield from self._adopt(study, dict(zip(grids, found, strict=True)))
 
     def halve(self, study: Study) -> Steps[None]:
-        """Cut each large bin in two wherever both sides have enough people, which a tree may miss."""
+        """Cut each large bin in two, also where a tree has no border."""
         large = [
             it for it in self.bins if it.count >= 2 * study.least and it.span[1] - it.span[0] > 1
         ]
@@ -143,7 +143,7 @@ class Distribution:
         ends = [end for cut in cuts for end in (parent.lower, cut, cut, parent.upper)]
         call = {"source": self.source, "ranges": self.grid.cuts(ends).reshape(-1, 2)}
         passes = yield from enough(study, people_between, 2 * len(cuts), **call)
-        if not (cuts := [*compress(cuts, passes.reshape(-1, 2).all(axis=1))]):
+        if not (cuts := [*compress(cuts, passes[::2] & passes[1::2])]):
             return [parent]
         cut = cuts[len(cuts) // 2]
         return [Bin(parent.lower, cut, (start, cut)), Bin(cut, parent.upper, (cut, end))]
@@ -209,7 +209,9 @@ class Distribution:
             ends = [each.upper for each in bins]
             dropped = {
                 it
-                for it, flag in zip(ends, are_near[:, len(bins) : -1].any(0), strict=False)
+                for it, flag in zip(
+                    ends, np.ravel(are_near[:, len(bins) : -1].any(0)), strict=False
+                )
                 if flag
             }
             for each in (each for each, flag in zip(unsure, are_few, strict=True) if flag):

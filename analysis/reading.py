@@ -95,7 +95,7 @@ def _spelled(numbers: Column, texts: Column) -> Column:
     """Return a column of numbers as the categories that its file spells."""
     codes = np.where(np.isnan(numbers.values), -1, codes_of(texts))
     used = np.flatnonzero(np.bincount(codes + 1)[1:])
-    names = [texts.categories[each] for each in used]
+    names = [texts.categories[each] for each in used.tolist()]
     column = Column(Kind.CATEGORY, np.searchsorted(used, codes) + 0 * numbers.values, names)
     # Next to missing values, pandas writes the codes 1 and 2 as 1.0 and 2.0.
     if all(each.endswith((".0", ",0")) for each in names):
@@ -161,7 +161,7 @@ def _rounded(times: Floats, step: float) -> Floats:
         times = np.ceil(np.round(times / step, 9)) * step
     scales = 10.0 ** np.clip(_TIME_DIGITS - np.ceil(np.log10(times + 1e-300)), 0, 22)
     # Adding zero turns -0.0 into 0.0, which has other bits.
-    return np.rint(times * scales) / scales + 0.0
+    return np.asarray(np.rint(times * scales) / scales + 0.0)
 
 
 def _refuse_products_of_flags(whole: Rows, value: Expression) -> None:

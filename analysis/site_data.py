@@ -77,7 +77,7 @@ class Rows:
 
     def people_among(self, mask: Mask) -> int:
         """Return the number of people with any of these rows."""
-        return np.count_nonzero(mask) if self.people is None else len(np.unique(self.people[mask]))
+        return int(mask.sum()) if self.people is None else len(np.unique(self.people[mask]))
 
     @cached_property
     def people_count(self) -> int:

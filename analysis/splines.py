@@ -19,7 +19,7 @@ def natural_spline(values: Floats, knots: tuple[float, ...]) -> Floats:
 
 @lru_cache(maxsize=256)
 def truncated_powers(knots: tuple[float, ...]) -> tuple[Floats, Floats]:
-    """Return the knots but the last, scaled to [0, 1], and the basis in terms of x and its cubes."""
+    """Return all but the last knot, scaled to [0, 1], and the basis in x and its cubes."""
     places = (np.array(knots) - knots[0]) / (knots[-1] - knots[0])
     padded = np.concatenate([[0.0] * 3, places, [1.0] * 3])
     # Four points in each piece determine a cubic spline.

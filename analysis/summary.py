@@ -68,7 +68,8 @@ def summarise(study: Study, profiles: Profiles, rows: int) -> Steps[Summary]:
         found.update(zip(turn, described, strict=True))
     if refused := [each for each in variables if found[each] is None]:
         wanted = [Wanted(SUMS, tuple(each.value.columns), groups.axes) for each in refused]
-        why = f'"{", ".join(each.name for each in refused):.200}": {(yield from refusal(study, wanted))}'
+        names = ", ".join(each.name for each in refused)
+        why = f'"{names:.200}": {(yield from refusal(study, wanted))}'
         if len(refused) == len(variables):
             raise AnalysisError(f"refused for {why}")
         study.warn(f"left out {why}")

@@ -58,7 +58,7 @@ def join_neighbours(
             return None
         # Each border that stays begins a new cell. A cell joins one neighbour in each round.
         stays = np.ones(len(flags) - 1, bool)
-        for index in np.flatnonzero(flags):
+        for index in np.flatnonzero(flags).tolist():
             if not index or stays[index - 1]:
                 stays[min(index, len(stays) - 1)] = False
         new = [0, *accumulate(map(int, stays))]

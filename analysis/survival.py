@@ -161,12 +161,12 @@ def _stepped_curves(
         ),
         both(near(study, cells), near(study, Wanted(SUMS, cells.subjects))),
     )
-    hidden = (are_few | are_near[:, : cells.size].any(0)).reshape(-1, 2).any(
-        1
-    ) | are_rows_near.any()
+    hidden = np.asarray(
+        (are_few | are_near[:, : cells.size].any(0)).reshape(-1, 2).any(1) | are_rows_near.any()
+    )
     if hidden.sum() == 1 < groups.size:
         # The events of all groups together may be known.
-        hidden[min(np.flatnonzero(~hidden), key=lambda each: groups.rows[each])] = True
+        hidden[min(np.flatnonzero(~hidden).tolist(), key=lambda each: groups.rows[each])] = True
     found = {
         (group, event): time_distribution(
             study,
@@ -261,9 +261,11 @@ class _Steps:
 
 def _product_limit(at_risk: Floats, events: Floats) -> tuple[Floats, Floats]:
     """Return the survival after each time, and the variance of its logarithm."""
-    risk = np.where(events > 0, np.maximum(at_risk, events), 1.0)
-    left = np.where(risk - events > 1e-6, risk - events, 0.0)
-    return np.cumprod(left / risk), np.cumsum(events / (risk * np.maximum(left, 1)))
+    risk: Floats = np.where(events > 0, np.maximum(at_risk, events), 1.0)
+    left: Floats = np.where(risk - events > 1e-6, risk - events, 0.0)
+    return np.cumprod(left / risk, dtype=np.float64), np.cumsum(
+        events / (risk * np.maximum(left, 1))
+    )
 
 
 def round_times(end: float) -> list[float]:

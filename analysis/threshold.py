@@ -31,7 +31,7 @@ Count = Callable[..., Any]
 
 
 def share_keys(study: Study) -> Steps[Integers]:
-    """Start to give the sites outside each party a common key. Pass the result to `receive_keys`."""
+    """Give the sites outside each party a common key, once `receive_keys` has the result."""
     length = len(study.leaders) * len(study.sites) * KEY_WORDS
     return (yield from ask(sealed_keys, length * study.is_pooled))
 
@@ -76,7 +76,7 @@ def anywhere(study: Study, flags: Count, length: int, /, **arguments: Any) -> St
 def random_if_set(data: SiteData, flags: Count, arguments: Any, nonce: int) -> Integers:
     """Answer `anywhere`."""
     is_set = np.ravel(flags(data, **arguments)) != 0
-    return data.secret.of(nonce).words(len(is_set)) * is_set
+    return np.where(is_set, data.secret.of(nonce).words(len(is_set)), 0)
 
 
 def few(study: Study, people: Count, length: int, /, **arguments: Any) -> Steps[Mask]:

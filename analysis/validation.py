@@ -94,7 +94,7 @@ def validate(study: Study, model: Model) -> Steps[Validation | None]:
 
 
 def _area(study: Study, model: Model, ranks: list[Moments]) -> Steps[dict[str, float]]:
-    """Return the AUROC from each class's ranks, unless the bins were too coarse to give true ones."""
+    """Return the AUROC from each class's ranks, unless the bins were too coarse for those."""
     negative, positive = ranks
     rows = (both_classes := negative + positive).count
     if abs(both_classes.mean / rows - 0.5) < 0.02 and both_classes.deviation() / rows < 0.3:
@@ -120,7 +120,7 @@ def _calibrate(
     study: Study, model: Model, ranks: Ranks, grid: Grid
 ) -> Steps[tuple[CalibrationGroup, ...]]:
     """Return groups of whole bins, in which no class has few people."""
-    passed, starts, share = 0, [], ranks.count / _CALIBRATION_GROUPS
+    passed, starts, share = 0, list[float](), ranks.count / _CALIBRATION_GROUPS
     for each in ranks.bins:
         if passed >= share * (len(starts) + 1) and ranks.count - passed >= share / 2:
             starts += [each.lower] * (int(passed / share) - len(starts))
@@ -134,7 +134,7 @@ def _calibrate(
     def are_small(cells: list[int]) -> Steps[Mask]:
         axes = (axis(cells), *classes)
         found = yield from few(study, people_in, size_of(axes), axes=axes, rows=HELD_OUT)
-        return found.reshape(cells[-1] + 1, -1).any(axis=1)
+        return np.asarray(found.reshape(cells[-1] + 1, -1).any(axis=1))
 
     groups = axis((yield from join_neighbours(len(cuts) + 1, are_small)) or [0] * (len(cuts) + 1))
     sums = yield from ask(

@@ -11,6 +11,7 @@ import argparse
 import json
 import statistics
 import subprocess
+import sys
 import tempfile
 import time
 from collections.abc import Iterator
@@ -30,6 +31,17 @@ from testing.processes import command
 
 AUTOMATIC = ("--set", "policy.accept_jobs=program,analysis")
 IDLE_S, POLL_S, REPEATS = 20.0, 0.05, 3
+# The same results from the pooled file. Arrays are faster than the formulas of statsmodels.
+_READ = "import sys, pandas; rows = pandas.read_csv(sys.argv[1]); "
+POOLED = {
+    "stats": _READ + "import numpy; numbers = rows[['a', 'b']]; "
+    "numbers.describe(percentiles=[0.05, 0.25, 0.75, 0.95]); "
+    "[numpy.histogram(numbers[each], 32) for each in numbers]; "
+    "rows.sex.value_counts(); rows.y.value_counts()",
+    "fit": _READ + "from statsmodels.discrete.discrete_model import Logit; "
+    "columns = rows[['a', 'b']].assign(male=1.0 * (rows.sex == 'm'), one=1.0); "
+    "Logit(rows.y, columns).fit(disp=0).bse",
+}
 STROKE_MODEL = "POOR ~ AGE + RSBP + SEX + RCONSC + STYPE + RXASP + AGE:SEX"
 
 
@@ -121,14 +133,35 @@ def tables(place: Path, data: Path) -> None:
             )
 
 
+def _pooled_seconds(verb: str, path: Path) -> float:
+    began = time.monotonic()
+    subprocess.run([sys.executable, "-c", POOLED[verb], path], check=True)
+    return round(time.monotonic() - began, 1)
+
+
 def rows(place: Path, sizes: list[int]) -> None:
-    """Time both commands on eight sites with generated tables."""
+    """Time both commands on eight sites with generated tables, and pandas on the pooled file."""
     for size in sizes:
         files = {f"site{n}": write_table(place / f"{n}.csv", n, size) for n in range(8)}
+        header, *_ = parts = [each.read_bytes().partition(b"\n") for each in files.values()]
+        (pooled := place / "pooled.csv").write_bytes(
+            b"".join([*header[:2], *(it[2] for it in parts)])
+        )
         with _sites_with(place / str(size), files) as sites:
             for words in (("stats",), ("fit", "y ~ a + b + sex", "--family", "binomial")):
-                seconds, megabytes = _timed(sites, *words)
-                _print(command=words[0], rows_per_site=size, seconds=seconds, peak_mb=megabytes)
+                pairs = [
+                    (*_timed(sites, *words), _pooled_seconds(words[0], pooled))
+                    for _ in range(REPEATS)
+                ]
+                seconds, megabytes, baseline = map(statistics.median, zip(*pairs, strict=True))
+                _print(
+                    command=words[0],
+                    rows_per_site=size,
+                    seconds=seconds,
+                    pooled_seconds=baseline,
+                    peak_mb=megabytes,
+                    runs=pairs,
+                )
 
 
 def main() -> None:

@@ -20,7 +20,7 @@ from shoal.node.jobs.board import Board
 from shoal.node.jobs.files import follow_summands
 from shoal.node.jobs.job import Job
 from shoal.node.jobs.parties import parties_of
-from shoal.node.jobs.processes import first_of
+from shoal.node.jobs.processes import exit_text, first_of
 from shoal.node.jobs.records import REASON_MAX, End
 from shoal.node.jobs.releases import timestamp
 from shoal.node.jobs.site import DataCheck
@@ -109,7 +109,9 @@ async def _drive(
                 await parts.wait(message["sum"])
                 if process.returncode is None:
                     process.stdin.write(b"\n")
-    raise UserError("its process ended repeatedly; see the node's log")
+    raise UserError(
+        f"its process {exit_text(await process.wait())}, repeatedly; see the node's log"
+    )
 
 
 class _Parts:

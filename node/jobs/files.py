@@ -60,7 +60,7 @@ async def serve(board: Board, caller: str, job_id: str, name: str) -> AsyncGener
                     raise PeerError("not-a-participant", "this site may not have that file")
             with path.open("rb") as file:
                 size = os.fstat(file.fileno()).st_size
-                # Most summands are small and just written, so a thread would cost more than it saves.
+                # Most summands are small and just written, so reading one needs no thread.
                 if summand:
                     yield size.to_bytes(_SIZE_BYTES) + file.read(DATA_BYTES_MAX - _SIZE_BYTES)
                 while file.tell() < size and (
@@ -78,7 +78,7 @@ async def follow_summands(
 
     They are not durable, so a job that starts again fetches them again.
     """
-    directory, number, pending = board.site.place(job), 0, bytearray()
+    directory, number, failures, pending = board.site.place(job), 0, 0, bytearray()
 
     async def take(data: bytes) -> None:
         nonlocal number, failures
@@ -91,7 +91,6 @@ async def follow_summands(
             number, failures = number + 1, 0
             stored(number)
 
-    failures = 0
     while True:
         pending.clear()
         with suppress(UnreachableError, PeerError):

@@ -32,7 +32,9 @@ class Standby:
         """Yield the job's waiting process, or else a new one, and end it afterwards."""
         process, stack = self._ready.pop(job.id, (None, AsyncExitStack()))
         async with stack.pop_all() as own:
-            yield process or await own.enter_async_context(running(MODULE, answers=True))
+            if process is None:
+                process = await own.enter_async_context(running(MODULE, answers=True))
+            yield process
 
     async def prepare(self, job: Job, decided: Decided | None = None) -> None:
         """Read a job's table. With `decided`, also accept or decline the job."""

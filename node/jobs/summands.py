@@ -1,8 +1,8 @@
 """One site's part in one sum of an analysis: a signed vector of integers modulo 2^64. No I/O.
 
 The parts of sum 0 are fresh public keys, from which each pair of sites derives a key for this run.
-With secure aggregation, each pair adds and subtracts one mask. The masks cancel only in the sum over
-all sites of the job, so a smaller set of sites can never be summed.
+With secure aggregation, each pair adds and subtracts one mask. The masks cancel only in the sum
+over all sites of the job, so a smaller set of sites can never be summed.
 """
 
 import hashlib

@@ -225,11 +225,11 @@ class PolicySettings(_Section):
     allowed_models: Annotated[list[str], NoDecode, BeforeValidator(_comma_separated)] = []
     """base models that jobs may use: absolute directories, or patterns of Hub names to download"""
     min_rows: Annotated[int, Field(ge=1, le=10**9)] = Limits.min_rows
-    """fewest usable rows with which this site takes part in an analysis"""
+    """fewest people with whom this site takes part in an analysis"""
     min_cell_count: Annotated[int, Field(ge=1, le=10**9)] = Limits.min_cell_count
-    """an analysis hides smaller counts, and the names of rarer categories"""
+    """an analysis sums nothing over fewer people; 1 turns disclosure control off"""
     max_parameters_per_row: Annotated[float, Field(gt=0, le=1e6)] = Limits.max_parameters_per_row
-    """most parameters of a regression for each of this site's rows"""
+    """most parameters of a regression for each of this site's people"""
     release_extremes: bool = Limits.release_extremes
     """whether an analysis may show a column's minimum and maximum"""
 

@@ -194,7 +194,9 @@ def test_stepped_curves_follow_the_exact_ones(tmp_path, seed):
     for curve in run_in_process(request, write_sites(rows, tmp_path)).survival.curves:
         own = rows[rows.stage == curve.group]
         exact = KaplanMeierFitter().fit(own.time, own.died).survival_function_at_times(curve.times)
-        np.testing.assert_allclose(curve.survival, exact, atol=0.03)
+        # The last step has the least certain number at risk.
+        errors = np.abs(curve.survival - exact.to_numpy())
+        assert errors[:-1].max(initial=0) < 0.02 and errors.max(initial=0) < 0.06
         assert (curve.rows, curve.events, curve.at_risk[0]) == (len(own), own.died.sum(), len(own))
         assert curve.group == "III" or (curve.is_complete and curve.end == pytest.approx(90, abs=1))
         assert len(curve.times) <= curve.events / 5

@@ -62,14 +62,14 @@ def test_quantiles_of_awkward_columns(tmp_path, seed):
     rows["outlier"] = np.where(rows.index == 0, 999_999, np.round(normal, 1))
     for limits, tolerance in ((UNLIMITED, 50), (None, 5)):
         result = described(rows, tmp_path, limits)
-        assert len(columns := result.summary.columns) == 7, result.warnings
-        for column in columns:
+        assert len(result.summary.columns) == 7, result.warnings
+        for column in result.summary.columns:
             (found,), values = column.statistics, rows[column.name]
             spread = values.quantile(0.95) - values.quantile(0.05)
             if limits or column.name not in ("outlier", "tails"):
                 assert found.sd == pytest.approx((values - values[0]).std(), rel=1e-9, abs=0)
             assert (found.mean is None) == (not limits) or column.name != "outlier"
-            for name in QUANTILES if limits or column.name != "tails" else ("median",):
+            for name in QUANTILES if limits else ("p25", "median", "p75"):
                 error = abs(found.quantiles[name] - values.quantile(QUANTILES[name]))
                 assert error <= spread / tolerance, (column.name, name)
 

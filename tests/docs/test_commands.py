@@ -50,7 +50,7 @@ ELSEWHERE = {
         "other pages need this mesh's checkpoints; tests/integration/test_harmful_members.py",
     ),
     "docker compose up --build --detach": "needs a container engine; make compose-test",
-    "docker compose exec node0 shoal status": "needs a container engine; make compose-test",
+    "docker compose exec node0 shoal status /data": "needs a container engine; make compose-test",
     'with shoal.join_training("runs/lab/node0", model) as mesh:': (
         "needs a program around it; tests/integration/test_own_programs.py"
     ),
