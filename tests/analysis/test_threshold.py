@@ -48,7 +48,7 @@ class Sites:
         return self.run(function(self.study, lambda site: counts[site.place], cells))
 
     def unpadded(self):
-        """Return the lanes of the last test, for each party, after site 0 has subtracted its own."""
+        """Return the lanes of the last test, for each party, without the answer of site 0."""
         rest = self.answers[0][1:].sum(axis=0).reshape(len(self.study.leaders), -1)
         return rest.view(threshold._lane(self.study))
 
