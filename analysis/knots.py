@@ -59,7 +59,9 @@ def natural_knots(study: Study, profiles: Profiles, variable: Variable) -> Steps
             f"the knots of ns({variable.name}) do not ascend: {listed}; "
             "use a lower df, or give knots and Boundary.knots"
         )
-    # Two splines can differ only beyond a knot, or between two.
+    if not (variable.knots or variable.boundary):
+        return knots
+    # Two splines with chosen knots can differ only beyond a knot, or between two.
     axes = (Axis(variable.value, cuts=(*knots[:-1], math.nextafter(knots[-1], math.inf))),)
     if (yield from any_few(study, people_in, np.zeros(axes[0].size, np.int64), axes=axes)).any():
         raise AnalysisError(

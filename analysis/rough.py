@@ -119,7 +119,10 @@ def outlying_people(
         return people_outside(data, source, [(mean - reach, mean + reach)])
 
     # A party knows its own rows, so their variance covers nobody from it.
-    own = rough_moments(data, sorted_values(data, source)[0])
+    own = rough_moments(data, values := sorted_values(data, source)[0])
+    if not own.count and len(values):
+        middle = float(np.median(values))
+        return integers(beyond(mean, deviation), beyond(middle, np.median(abs(values - middle))))
     if own.count and not 4 * own.deviation() >= deviation > 0:
         return integers(beyond(mean, deviation), beyond(own.mean, own.deviation()))
     return integers(beyond(mean, deviation), data.study.least * bool(own.count))
