@@ -93,6 +93,7 @@ def _rows(random, sites, has_visits):
             "diagnosis": random.choice(["asthma", "gout", "migraine"], count),
             "dose": random.uniform(1, 5, count).round(2),
             "cost": random.uniform(50, 150, count).round(2),
+            "bmi": random.uniform(18, 35, count).round(1),
             "visits": random.poisson(6, count),
             "ill": (random.random(count) < 0.4 + 0.2 * treated).astype(int),
             "died": (random.random(count) < 0.65).astype(int),
@@ -160,7 +161,7 @@ def draw(random, *, is_probing):
         "derive": (
             f"old = age >= {cut}",
             f"band = cut(age, c({cut}, {cut + pick((10,), (1, 8))}))",
-            'late = merge(stage, "late" = c("II", "III"))',
+            'late = merge(stage, "early" = c("I", "II"))',
             f"load = {pick(('marker * dose', 'log(marker)'), ('marker + 0 * age', 'marker / 1'))}",
         ),
         **sometimes(0.2, dictionary=_DICTIONARY),
@@ -177,9 +178,7 @@ def draw(random, *, is_probing):
     step = sometimes(0.3, time_step=pick((1.0, 7.0), (1e-7,)))
     if kind == "curves":
         return curves(f"{survival} ~ {pick((group + strata, group, '1'))}", **common, **step)
-    terms = some(3, (group, "age", "ns(age, df = 3)", "treated:age"), _TELLING_TERMS)
-    if "ns(age, df = 3)" in terms:
-        terms = [each for each in terms if each != "age"]
+    terms = some(3, (group, "age", "ns(bmi, df = 3)", "treated:age"), _TELLING_TERMS)
     options = (
         common
         | sometimes(0.2, validation=pick((0.3,), (0.005, 0.5)))
@@ -217,7 +216,18 @@ _NEAR_FILTERS = (
     'diagnosis %in% c("asthma", "gout", "migraine")',
 )
 _TELLING_COLUMNS = ("marker", "hiv", "sex", "diagnosis", "cost", "band", "old", "C(age)")
-_TELLING_TERMS = ("sex", "hiv", "sex * hiv", "dose", "stated_age", "diagnosis", "cost", "stage")
+_TELLING_TERMS = (
+    "sex",
+    "hiv",
+    "sex * hiv",
+    "dose",
+    "stated_age",
+    "diagnosis",
+    "cost",
+    "stage",
+    "ns(age, df = 3)",
+    "ns(age, knots = c(60), Boundary.knots = c(45, 90))",
+)
 
 
 @_valid
