@@ -20,12 +20,12 @@ from shoal.training.data.examples import Example
 PARTIAL_SHARE = 0.02
 # Further scripts without spaces between words, in which each token keeps its own tag.
 UNSPACED_SCRIPTS = ("THAI ", "LAO ", "KHMER ", "MYANMAR ")
-LINK, PREFIXES = "link", ("@", "#")
+LINK = "link"
 # What some datasets treat as one word, and others as several. The patterns also match the several,
 # with spaces. Apostrophes always split, since raw text attaches "'s" to names.
 FORMS = {
     LINK: re.compile(r"((?:https?://|www\.)[!-~]*[A-Za-z0-9/])"),
-    **{mark: re.compile(rf"({mark} ?\w+)") for mark in PREFIXES},
+    **{mark: re.compile(rf"({mark} ?\w+)") for mark in "@#"},
     **{mark: re.compile(rf"(?=(\w ?{re.escape(mark)} ?\w))") for mark in "-_./:,&"},
 }
 # A form is a word if it occurs this often, and at most this share of the entities ends inside it.
@@ -59,10 +59,10 @@ class WordRule(NamedTuple):
         for example in examples:
             text, edges = example.inputs, [at for _, *span in example.target for at in span]
             for form, start, end in _occurrences(text, FORMS):
-                has_space = " " in text[start:end]
-                (spaced if has_space else whole)[form] += 1
-                # "York - based" may be one word in raw text, but "live @ York" is no handle.
-                if not (has_space and form in PREFIXES):
+                if " " in text[start:end]:
+                    spaced[form] += 1
+                else:
+                    whole[form] += 1
                     partial[form] += any(start < at < end for at in edges)
         partial_max = FORM_PARTIAL_SHARE * sum(len(each.target) for each in examples)
         common = (each for each in FORMS if whole[each] >= max(FORM_COUNT_MIN, spaced[each]))

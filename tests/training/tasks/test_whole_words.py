@@ -155,7 +155,6 @@ def test_scores_count_exactly_the_entities_that_are_predicted(tmp_path, kind, ro
     [
         ("[@ann] , #fun in [Saint-Denis] .", ["@", "#", "-"], True),
         ("@ [ann] , e-mail [York] - based , [Ann] 's x - ray", [], True),
-        ("e-mail , x-ray , [York] - based , @ann @bob live @ [York]", ["@"], True),
         ("@ann, #[York] and [BRCA1]-linked www.a.org/b.", ["link", "@"], False),
     ],
 )
