@@ -71,6 +71,10 @@ class Axis(JsonForm):
 
     def cells(self, rows: Rows) -> Integers:
         """Return each row's cell, or -1."""
+        kind = np.min_scalar_type(-1 - self.size)
+        return rows.cached((self, "cells"), lambda: self._cells(rows).astype(kind)).astype(np.int64)
+
+    def _cells(self, rows: Rows) -> Integers:
         if self.is_categorical:
             return self.cells_of(rows.categories(self.value))
         values = rows.numbers(self.value) if self.cuts else rows.column(self.value).values

@@ -153,7 +153,10 @@ def _part(data: SiteData, wanted: Wanted) -> Part:
 
 def _cells(data: SiteData, wanted: Wanted) -> Integers:
     """Return the cell of each row of the whole table."""
-    cells, rows = np.full(len(data.rows[WHOLE]), -1), data.rows[wanted.rows]
+    rows, count = data.rows[wanted.rows], len(data.rows[WHOLE])
+    if len(rows) == count:
+        return cells_in(rows, wanted.axes)
+    cells = np.full(count, -1)
     cells[rows.places] = cells_in(rows, wanted.axes)
     return cells
 
@@ -244,14 +247,20 @@ def _compare(
 ) -> Integers | None:
     """Return the distances from one part, among the rows that have a value."""
     whole, least = data.rows[WHOLE], data.study.least
-    if (matches := _matches(data, release)) is None:
-        return None
-    stored = data.memory.get(part.cells)
-    is_gone = np.bincount(matches + 1, minlength=len(stored) + 1)[1:] == 0
+    old = stored = data.memory.get(part.cells)
+    new, is_gone = _cells(data, wanted), np.zeros(len(stored), bool)
+    if release.fingerprint != data.memory.own.fingerprint:
+        if (matches := _matches(data, release)) is None:
+            return None
+        is_gone = np.bincount(matches + 1, minlength=len(stored) + 1)[1:] == 0
+        old = np.append(np.append(stored, -1)[matches], stored[is_gone])
+        new = np.append(new, np.full(is_gone.sum(), -1))
+    new[: len(whole)][is_absent] = -1
     # A value that was summed then still counts if this job's dictionary calls it missing.
-    is_ignored = is_absent & (wanted.kind != SUMS)
-    old = np.append(np.where(is_ignored, -1, np.append(stored, -1)[matches]), stored[is_gone])
-    new = np.append(np.where(is_absent, -1, _cells(data, wanted)), np.full(is_gone.sum(), -1))
+    if wanted.kind != SUMS:
+        old[: len(whole)][is_absent] = -1
+    if np.array_equal(new, old):
+        return np.zeros(2 * wanted.size + 1, np.int64)
     # Models of clearly different rows differ in all their estimates, and not by one group's people.
     if wanted.kind == MODEL and wanted.size > 1 and ((old < 0) != (new < 0)).any():
         return None

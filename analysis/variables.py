@@ -137,7 +137,7 @@ def lookup(column: Column, values: Sequence[float] | Floats) -> Floats:
 
 def codes_of(column: Column) -> Integers:
     """Return the index of each cell's category, or -1."""
-    return np.fmax(column.values, -1).astype(np.int64)
+    return np.where(np.isnan(column.values), -1, column.values).astype(np.int64)
 
 
 def as_categories(column: Column) -> Column:
