@@ -194,7 +194,7 @@ def main() -> None:
     parser.add_argument("--results", type=Path, default=ROOT / "benchmarks/data/honest_sites.jsonl")
     arguments = parser.parse_args()
     natural = [*populations.natural(arguments.data, tuning=arguments.tuning)]
-    shifted = [partial(populations.generated, each) for each in populations.SHIFTS]
+    shifted: list[Maker] = [partial(populations.generated, each) for each in populations.SHIFTS]
     if not arguments.real:
         simulate([*natural, *shifted], TUNING_SEED * arguments.tuning)
         return

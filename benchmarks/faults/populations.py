@@ -114,7 +114,7 @@ class Program:
         width = self.features.shape[1]
         if self.kind != "network":
             return np.zeros(width)
-        return np.random.default_rng(0).normal(size=(width + 1) * HIDDEN) * 0.2
+        return np.asarray(np.random.default_rng(0).normal(size=(width + 1) * HIDDEN) * 0.2)
 
     def _forward(self, weights: Matrix, x: Matrix) -> tuple[Matrix, Matrix]:
         if self.kind != "network":

@@ -20,8 +20,6 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from shoal.compression.vectors import Array
-
 # Removing a whole contribution would leave the others' reaction to it, which is harmful too.
 REMOVED_SHARE = 0.25
 # The part that is removed must account for this share of the loss, and for at least LOSS_MIN.
@@ -146,8 +144,8 @@ def by_size(
 class Round(NamedTuple):
     """Some coordinates of the weights before a round, and of the members' updates in it."""
 
-    weights: Array
-    updates: Mapping[bytes, Array]
+    weights: NDArray[Any]
+    updates: Mapping[bytes, NDArray[Any]]
 
 
 def _unit(vector: NDArray[Any]) -> NDArray[Any]:
@@ -156,7 +154,7 @@ def _unit(vector: NDArray[Any]) -> NDArray[Any]:
     return values / length if 0 < length < math.inf else np.zeros_like(values)
 
 
-def by_direction(updates: Mapping[bytes, Array], judge: bytes, height: int) -> Results:
+def by_direction(updates: Mapping[bytes, NDArray[Any]], judge: bytes, height: int) -> Results:
     """Find the members whose updates agree with the judge's far less than the others' do."""
     own = _unit(updates[judge])
     cosines = {n: float(own @ _unit(each)) for n, each in updates.items() if n != judge}

@@ -13,6 +13,7 @@ from contextlib import suppress
 
 import numpy as np
 import structlog
+from numpy.typing import NDArray
 
 from shoal.compression.vectors import Array, norm
 from shoal.consensus.ledger.changes import Change, ChangeKind
@@ -85,7 +86,7 @@ class Screening:
         self._rounds: list[Round] = []
         self._rounds_left, self._restores = tests.RESPONSE_ROUNDS, 0
         self._senders: set[bytes] = set()
-        self._coordinates: Array | None = None
+        self._coordinates: NDArray[np.int64] | None = None
         # What this node has last measured of the members that differ.
         self._reports: dict[bytes, Report] = {}
         self._largest: dict[bytes, float] = {}

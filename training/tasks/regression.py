@@ -98,7 +98,8 @@ class TextRegressor(TableClassifier):
 
     def errors(self, logits: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
         """Return the errors of the predictions, in standard deviations of the targets."""
-        return (logits[:, 0] - targets) / self._deviation
+        errors: torch.Tensor = (logits[:, 0] - targets) / self._deviation
+        return errors
 
     def predictions_of(self, module: Any, output: Any, tensors: Tensors) -> list[tuple[Any, Any]]:
         return [(each, None) for each in output.logits[:, 0].tolist()]
