@@ -18,9 +18,9 @@ MAYBE_MISSING = DASHES | {"NA", "na", "Na", "N/a", "N.A.", "NAN", "null", "Null"
 ABSENT = MISSING | MAYBE_MISSING
 _TRUTH = {
     **dict.fromkeys(("yes", "y", "true", "t", "ja", "j", "wahr", "oui", "vrai", "sí", "si"), 1.0),
-    **dict.fromkeys(("sì", "sim", "tak", "да", "是", "はい"), 1.0),
+    **dict.fromkeys(("sì", "sim", "tak", "да", "是", "はい", "checked"), 1.0),
     **dict.fromkeys(("no", "n", "false", "f", "nein", "falsch", "non", "faux", "nee", "nej"), 0.0),
-    **dict.fromkeys(("não", "nie", "нет", "否", "いいえ"), 0.0),
+    **dict.fromkeys(("não", "nie", "нет", "否", "いいえ", "unchecked"), 0.0),
 }
 # Exports of fixed width pad with NUL, and copied text has invisible marks.
 _PADDING = " \t\n\r\v\f\0\ufeff\u200b\u200e\u200f"

@@ -239,10 +239,11 @@ def test_a_private_summary_spends_the_budget_and_hides_a_fault(sites, tmp_path):
 
 
 def test_a_site_learns_that_its_table_does_not_fit_and_a_result_names_absent_sites(sites):
-    wrong = sites.place / "wrong.csv"
-    wrong.write_text((sites.place / "site3.csv").read_text().replace("a,b,", "a,secret,", 1))
-    for index in range(4):
-        sites.register(index, "other", wrong if index == 3 else sites.place / f"site{index}.csv")
+    # Other people: the same ones without a site would give that site's values away.
+    tables = [write_table(sites.place / f"other{index}.csv", 50 + index) for index in range(4)]
+    tables[3].write_text(tables[3].read_text().replace("a,b,", "a,secret,", 1))
+    for index, table in enumerate(tables):
+        sites.register(index, "other", table)
     name = sites.jobs[0].propose_analysis("stats", dataset="other", columns=["a", "b"])["name"]
     sites.accept(name, 1, 2)
     sites.reach(name, "proposed")
