@@ -13,7 +13,7 @@ from shoal.analysis.variables import codes_of, is_binary, number_in, refuse_rows
 from shoal.tables.dictionary import Entry, Kind, toml_line
 from shoal.tables.errors import TableError
 from shoal.tables.read import read_table, record_column
-from shoal.tables.spelling import find_name, whole_spelling
+from shoal.tables.spelling import find_name, read_date, whole_spelling
 from shoal.tables.table import Column, Floats, Integers, Table
 
 # Times that agree in this many digits are tied, as the differences of two ages may be.
@@ -51,14 +51,20 @@ def read_rows(source: str, request: Request) -> Rows:
 
 def _refuse_ordinary_codes(name: str, column: Column, entry: Entry) -> None:
     """A job that calls an ordinary value missing would learn who has it."""
-    if column.kind is Kind.NUMBER and entry.missing:
-        lowest, highest = (each.reduce(column.values) for each in (np.fmin, np.fmax))
-        margin = (highest - lowest) / 20
-        if any(lowest - margin < number_in(each) < highest + margin for each in entry.missing):
-            raise TableError(
-                f'the dictionary has a missing code for "{name}" among its ordinary values; only a '
-                "site's own mapping can list such a code"
-            )
+    if column.kind not in (Kind.NUMBER, Kind.DATE) or not entry.missing:
+        return
+    lowest, highest = (each.reduce(column.values) for each in (np.fmin, np.fmax))
+    margin = (highest - lowest) / 20
+    values = [each for each in map(number_in, entry.missing) if not each < 0 <= lowest]
+    if column.kind is Kind.DATE:
+        # Other digits than an ISO date may be any day in the site's own format.
+        dates = [read_date(each) for each in entry.missing if any(map(str.isdigit, each))]
+        values = np.nan_to_num(dates, nan=(lowest + highest) / 2).tolist()
+    if any(lowest - margin < each < highest + margin for each in values):
+        raise TableError(
+            f'the dictionary has a missing code for "{name}" among its ordinary values; only a '
+            "site's own mapping can list such a code"
+        )
 
 
 def _identifies(name: str, column: Column) -> TableError:

@@ -32,7 +32,11 @@ CURVES = Request("survival", "Surv(days, died) ~ arm", dictionary=DICTIONARY, ep
 SELECTIVE = replace(
     SUMMARY,
     by="old",
-    derive=("old = cut(age, c(40, 65))", 'side = merge(arm, "x" = "a", "y")', "r = log(age - 30)"),
+    derive=(
+        "old = cut(age, c(40, 65))",
+        'side = merge(arm, "x" = "a", "y")',
+        "r = log(age - days)",
+    ),
     where=('seen >= "2020-01-01"', "r > 0"),
 )
 

@@ -36,6 +36,31 @@ def test_a_cohort_is_counted_step_by_step(tmp_path):
     assert_close(result, pooled.params, pooled.bse)
 
 
+@pytest.mark.parametrize(
+    ("column", "code", "is_ordinary"),
+    [
+        ("age", 61, True),
+        ("age", 999, False),
+        ("visits", -1, False),
+        ("born", "1950-03-04", True),
+        ("born", "04.03.1950", True),
+        ("born", "1900-01-01", False),
+        ("born", "unknown", False),
+    ],
+)
+def test_a_job_cannot_call_an_ordinary_value_missing(tmp_path, column, code, is_ordinary):
+    rows = cohort()
+    rows["born"] = pd.Timestamp("2010-01-01") - pd.to_timedelta(365 * rows.age, "D")
+    entry = {"type": "date" if column == "born" else "number", "missing": [code]}
+    request = Request("stats", columns=(column,), by="ill", dictionary={column: entry})
+    sites = write_sites(rows, tmp_path)
+    if is_ordinary:
+        with pytest.raises(AnalysisError, match="among its ordinary values"):
+            run_in_process(request, sites)
+    else:
+        assert run_in_process(request, sites).summary.columns[0].statistics[0].count == len(rows)
+
+
 def test_derived_variables_are_computed_at_each_site(tmp_path):
     rows = cohort()
     start = pd.Timestamp("2019-12-20") + pd.to_timedelta(rows.index % 400, unit="D")

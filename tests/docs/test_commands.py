@@ -51,9 +51,8 @@ ELSEWHERE = {
     ),
     "docker compose up --build --detach": "needs a container engine; make compose-test",
     "docker compose exec node0 shoal status /data": "needs a container engine; make compose-test",
-    'with shoal.join_training("runs/lab/node0", model, dataset_size=len(loader.dataset)) as mesh:': (
-        "needs a program around it; tests/integration/test_own_programs.py"
-    ),
+    'with shoal.join_training("runs/lab/node0", model, dataset_size=len(loader.dataset)) '
+    "as mesh:": ("needs a program around it; tests/integration/test_own_programs.py"),
     "grpcurl -plaintext 127.0.0.1:7600 shoal.v1.Inspect/Status": (
         "no program of Python's; tests/node/test_mesh.py asks by reflection"
     ),

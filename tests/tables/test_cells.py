@@ -36,7 +36,7 @@ def column(folder, cells, entry="", own="", **options):
         ("N|N", "yes_no", [0, 0]),
         ("F|F", "category", ["F", "F"]),
         ("N|S", "category", ["N", "S"]),
-        ("Checked|Unchecked", "category", ["Checked", "Unchecked"]),
+        ("Checked|Unchecked", "yes_no", [1, 0]),
         ("Aa|AA| AA |?", "category", ["Aa", "AA", "AA", None]),
         ("-|1+|2+", "category", ["-", "1+", "2+"]),
         ("e\N{COMBINING ACUTE ACCENT}|é", "category", ["é", "é"]),
