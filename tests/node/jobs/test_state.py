@@ -38,7 +38,7 @@ def state(job, *conditions, me=ME, overdue=(), **facts):
         (("idle", "queued"), (), "waiting", [1]),
     ],
 )
-@pytest.mark.parametrize("me", [ME, WATCHER])
+@pytest.mark.parametrize("me", [ME, WATCHER], ids=["participant", "watcher"])
 def test_a_job_runs_only_while_it_can_advance(conditions, overdue, expected, named, me):
     job = started(*range(len(conditions)))
     found = state(job, *conditions, me=me, overdue=overdue, done=2, total=6, moved_s=60)
