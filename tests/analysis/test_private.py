@@ -35,7 +35,7 @@ SELECTIVE = replace(
     derive=(
         "old = cut(age, c(40, 65))",
         'side = merge(arm, "x" = "a", "y")',
-        "r = log(age - days)",
+        "r = log(age * days)",
     ),
     where=('seen >= "2020-01-01"', "r > 0"),
 )
