@@ -454,7 +454,7 @@ class Ledger:
         if has_admissions:
             parts.append(self.admissions.to_bytes(self.members))
         if self.oversight:
-            parts.append(self.oversight.to_bytes())
+            parts.append(self.oversight.to_bytes(is_last=not self.inviters))
         if self.inviters:
             parts += [u16(len(self.inviters)), *map(b"".join, self.inviters.items())]
         return b"".join(parts)

@@ -147,16 +147,16 @@ class Oversight:
         self.term += 1
         self.objections = {}
 
-    def to_bytes(self) -> bytes:
-        """Encode the record; `read_oversight` is the inverse."""
+    def to_bytes(self, *, is_last: bool = True) -> bytes:
+        """Encode the record, which may end a snapshot; `read_oversight` is the inverse."""
         objections, suspended = self.objections.items(), self.suspended.items()
         lists = [
             [member + u64(height) for member, height in self.clean.items()],
             [accused + objector + u64(height) for (accused, objector), height in objections],
             [member + b"".join(map(u64, each)) for member, each in suspended],
         ]
-        # Left out if empty, so that the stored snapshots of earlier releases remain canonical.
-        if reports := self.reports.items():
+        # An empty list at the end is left out, so that older snapshots remain canonical.
+        if (reports := self.reports.items()) or not is_last:
             lists.append([b"".join((*pair, u64(it.height), u16(it.cost))) for pair, it in reports])
         head = b"".join(map(u64, (*self.restore, self.term)))
         return head + b"".join(u16(len(each)) + b"".join(each) for each in lists)

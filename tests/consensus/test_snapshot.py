@@ -162,3 +162,17 @@ def test_a_full_ledger_fits_where_it_has_to() -> None:
         VoteKind.STABLE, 0, 0, 4, bytes(32), tuple(range(VALIDATORS_MAX)), signatures
     )
     assert len(encode(Stability(stable, snapshot))) <= MESSAGE_BYTES_MAX <= CONSENSUS_BYTES_MAX
+
+
+@given(st.tuples(*[st.booleans()] * 4))
+def test_a_snapshot_is_restored_with_any_of_its_optional_parts(parts):
+    has_admissions, has_oversight, has_reports, has_inviters = parts
+    first, second = bytes(32), bytes(range(32))
+    ledger = Ledger.genesis(MESH_ID, [], [first])
+    if has_admissions:
+        ledger.admissions = Admissions(Approval.LIMITED, {}, {second: None})
+    reports = {(first, second): Report(1, 1)} if has_reports else {}
+    ledger.oversight = Oversight(reports=reports) if has_oversight else None
+    ledger.inviters = {second: first} if has_inviters else {}
+    restored = Ledger.restore(ledger.snapshot())
+    assert (restored.oversight, restored.inviters) == (ledger.oversight, ledger.inviters)
