@@ -188,7 +188,7 @@ class Auditor:
         size = len(self.outcomes[height - 1].settled.recent_terms[-1].members)
         enough = max(3, size - (size - 1) // 3)
         self.require(len(step.members) >= enough, "a sum of too few members is opened")
-        said = [self._said[each, height] for each in step.members]
+        said = [self._said[each, height][:2] for each in step.members]
         total = QuantizedUpdate(*(np.sum(parts, axis=0) for parts in zip(*said, strict=True)))
         right = sums.step_of([Sum(tuple(step.members), total)], limits, self._rule.schema)
         votes = 2 * total.levels.astype(int) - 3 * len(said)
