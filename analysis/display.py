@@ -96,7 +96,7 @@ def summary_sections(summary: Summary, by: str, rows: int, least: int) -> list[S
         lines += [[*first, smd.get(column.name, "")], *([*each, ""] for each in rest)]
     notes = _hidden_note(lines, least)
     if any(each.quantile_error for column in summary.columns for each in column.statistics):
-        notes.append("A quantile marked ~ is the middle of a narrow bin.")
+        notes.append("A quantile marked ~ is estimated from bins of several people.")
     if smd:
         pairs = ", averaged over the pairs of groups" * (len(summary.groups) > 2)
         notes.append(f"SMD is the standardised mean difference{pairs}.")

@@ -108,10 +108,9 @@ def find_steps(study: Study, distributions: Sequence[Distribution]) -> Steps[Non
 def _centre_spans(distribution: Distribution, least: int) -> Steps[None]:
     """Narrow each bin's span around the rough mean of its times, which matters in long bins."""
     wide = [each for each in distribution.counted if each.upper - each.lower > 1]
-    ends = [
-        (max(0, it.lower), it.upper if it.upper < math.inf else 3 * it.core[1] - 2 * it.core[0])
-        for it in wide
-    ]
+    last = distribution.bins[-1]
+    far = max(3 * last.core[1] - 2 * last.core[0], last.core[0] + 2 * distribution.grid.reach)
+    ends = [(max(0, it.lower), it.upper if it.upper < math.inf else far) for it in wide]
     bounds = [(it.lower, it.upper, *own) for it, own in zip(wide, ends, strict=True)]
     cuts = distribution.grid.cuts(it for each in bounds for it in each).reshape(-1, 4)
     sums = yield from ask(rough_places, len(wide), source=distribution.source, cuts=cuts)

@@ -172,11 +172,12 @@ def _statistics(
 ) -> Statistics:
     # In a small group, an outer quantile would be one of the extreme values.
     found = {
-        name: ranks.quantile(fraction)
+        name: ranks.quantile(fraction, study.least)
         for name, fraction in QUANTILES.items()
         if min(fraction, 1 - fraction) * (ranks.count - 1) >= max(1, study.least - 1)
         and ranks.bins[0].core != (grid.edges[0], grid.edges[-1])
     }
+    found = {name: each for name, each in found.items() if math.isfinite(each[1])}
     return Statistics(
         ranks.count,
         mean=moments.mean if moments else None,

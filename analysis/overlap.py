@@ -79,9 +79,9 @@ def refusal(study: Study, wanted: Iterable[Wanted], kinds: tuple[str, ...] = ())
     return (
         f"its rows or groups differ by fewer than {study.least} people from those of "
         f"{earlier or 'another of its results'}, so the difference would describe those people. "
-        f"Use that job's rows, or a cohort that differs by at least {study.least} people. To give "
-        "several analyses one cohort, pass --where 'complete(A, B)' with all their columns, "
-        "from the first one on"
+        f"Use that job's rows, or a cohort that differs by {study.least} people in each of its "
+        "groups. To give several analyses one cohort, pass --where 'complete(A, B)' with all their "
+        "columns, from the first one on"
     )
 
 
@@ -139,7 +139,7 @@ def _part(data: SiteData, wanted: Wanted) -> Part:
     values = [*conditions, *(each.value for each in wanted.axes)]
     definitions = (each.definition for each in values)
     drawn = {repr(each) for each in definitions if each.operator not in (COLUMN, COMPLETE)}
-    by = " and ".join(each.value.name for each in wanted.axes if each.size > 1)
+    by = " and ".join(each.value.name.lstrip("`") for each in wanted.axes if each.size > 1)
     return Part(
         wanted.kind,
         tuple(each.lower() for each in wanted.subjects),

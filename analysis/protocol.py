@@ -18,7 +18,7 @@ from shoal.analysis.query import SITES_MAX, Steps, three
 from shoal.analysis.regression import fit
 from shoal.analysis.request import FIT, STATS
 from shoal.analysis.result import Result
-from shoal.analysis.study import Study
+from shoal.analysis.study import PARTIES_MIN, Study
 from shoal.analysis.summary import summarise
 from shoal.analysis.survival import estimate_survival
 from shoal.analysis.threshold import anywhere, receive_keys, share_keys
@@ -33,7 +33,9 @@ def analyse(study: Study) -> Steps[Result]:
         raise AnalysisError(f"an analysis needs between 1 and {SITES_MAX} sites")
     try:
         result = yield from (_analyse_privately if study.request.epsilon else _analyse)(study)
-    except AnalysisError:
+    except AnalysisError as error:
+        if (note := _note_on_parties(study)) and f"than {study.least} people" in str(error):
+            raise AnalysisError(f"{error}. Note that {note}") from error
         raise
     except (ArithmeticError, LookupError, RecursionError, TypeError, ValueError) as error:
         # The sums are untrusted input, and no true data has, for example, a negative variance.
@@ -42,6 +44,16 @@ def analyse(study: Study) -> Steps[Result]:
         result,
         warnings=tuple(study.warnings),
         disclosures=(f"{protection(study).capitalize()}.", *disclosures(study)),
+    )
+
+
+def _note_on_parties(study: Study) -> str:
+    """Return why sites that could pool their people do not, or ""."""
+    if study.is_pooled or not study.is_secure or study.least == 1 or len(study.sites) < PARTIES_MIN:
+        return ""
+    return (
+        "invited sites count with their inviter, so the limits apply to each site's own people, "
+        "which hides and coarsens more; sites can vouch for each other in policy.independent_sites"
     )
 
 
@@ -65,6 +77,8 @@ def _analyse(study: Study) -> Steps[Result]:
         receive_keys(sealed), check_sites(study), agree_on_columns(study, names)
     )
     check_literals(study, profiles)
+    if note := _note_on_parties(study):
+        study.warn(note)
     cohort = yield from count_cohort(study)
     result = Result(
         request, tuple(study.sites), study.limits, cohort.used, cohort.incomplete, flow=cohort.flow

@@ -40,7 +40,7 @@ class Bin:
 
     lower: float
     upper: float
-    # The part of it that is known to hold enough people.
+    # The part of it that is known to hold enough people. That of a tail is empty.
     core: _Range
     count: int = 0
     # Whether the core could be divided further, and whether that may rest on a single site.
@@ -90,6 +90,11 @@ class Grid:
         """The thresholds that are evenly spaced."""
         return self.edges[_OUTER:-_OUTER]
 
+    @property
+    def reach(self) -> float:
+        """How far most values of an open bin lie from its closed end: about two deviations."""
+        return (self.inner[-1] - self.inner[0]) // 4
+
 
 @dataclass
 class Distribution:
@@ -137,6 +142,8 @@ class Distribution:
 
     def _halves(self, study: Study, parent: Bin) -> Steps[list[Bin]]:
         start, end = parent.span
+        if parent.upper == math.inf:
+            end = max(end, start + self.grid.reach)
         cuts = sorted(
             {start + (end - start) * part // _HALVES for part in range(1, _HALVES)} - {start}
         )
@@ -188,8 +195,8 @@ class Distribution:
         tails = []
         if is_first:
             start, end = bins[0].core[0], bins[-1].core[1]
-            tails = [Bin(-math.inf, start, (start - 1, start), is_lone=True)]
-            tails += [Bin(end, math.inf, (end, end + 1), is_lone=True)] * (not self.hides_total)
+            tails = [Bin(-math.inf, start, (start, start), is_lone=True)]
+            tails += [Bin(end, math.inf, (end, end), is_lone=True)] * (not self.hides_total)
             bins = [tails[0], replace(bins[0], lower=start), *bins[1:]]
             bins[-1:] = [replace(bins[-1], upper=end), tails[1]] if tails[1:] else bins[-1:]
         old, must_compare = {math.inf, *(each.upper for each in self.bins)}, True
@@ -245,15 +252,17 @@ def _joined(bins: Sequence[Bin], dropped: set[float], small: Sequence[Bin]) -> l
 
 def _with_count(bin_: Bin, count: int, least: int, grid: Grid) -> Bin:
     lower, upper = bin_.core
+    if lower == upper:
+        lower, upper = max(bin_.lower, lower - grid.reach), min(bin_.upper, upper + grid.reach)
     # A frequent value hardly changes if a few others share its bin.
-    if upper - lower > 1 or count < 2 * least * min(bin_.upper - bin_.lower, 10):
+    elif upper - lower > 1 or count < 2 * least * min(bin_.upper - bin_.lower, 10):
         reach = upper - lower
         lower, upper = max(bin_.lower, lower - reach), min(bin_.upper, upper + reach)
         lower = lower if math.isfinite(bin_.lower) else bin_.core[0]
         upper = upper if math.isfinite(bin_.upper) else bin_.core[1]
     # The grid's outer cells grow fast, and the values of several lie mostly in the nearest.
-    middle, half = grid.inner[_INNER // 2], (grid.inner[-1] - grid.inner[0]) // 4
-    near_side = max(lower - middle, middle - upper, half)
+    middle = grid.inner[_INNER // 2]
+    near_side = max(lower - middle, middle - upper, grid.reach)
     span = max(lower, middle - 4 * near_side), min(upper, middle + 4 * near_side)
     return replace(bin_, count=count, span=span)
 
@@ -321,24 +330,30 @@ class Ranks:
         before, after = self.below(start), self.below(end)
         return min(end - 1, start + (end - start) * (rank + 0.5 - before) // (after - before))
 
-    def error(self, rank: int) -> float:
-        """Return the most by which `value` can be wrong, if the rank is not an extreme one."""
+    def error(self, rank: int, least: int) -> float:
+        """Return the most by which `value` can be wrong, which is infinite in an open bin."""
         estimate, bounds = self.value(rank), []
         for side in (0, 1):
+            known = []
+            for each in self.bins:
+                end = (each.lower, each.upper)[side]
+                inside = 0
+                if math.isinf(end) and each.core[0] < each.core[1]:
+                    inside = min(least, each.count)
+                known += [(each.core[side], inside), (end, each.count - inside)]
             passed = 0
-            ends = [((each.lower, each.upper)[side], each) for each in self.bins]
-            for end, each in sorted(ends, key=lambda pair: pair[0]):
-                if (passed := passed + each.count) > rank:
-                    bounds.append((end if math.isfinite(end) else each.core[side]) - side)
+            for end, count in sorted(known):
+                if (passed := passed + count) > rank:
+                    bounds.append(end - side)
                     break
         return max(abs(estimate - each) for each in bounds)
 
-    def quantile(self, fraction: Fraction) -> tuple[float, float]:
+    def quantile(self, fraction: Fraction, least: int) -> tuple[float, float]:
         """Return a quantile as R and NumPy interpolate it by default, and its largest error."""
         place = fraction * (self.count - 1)
         ranks, share = (math.floor(place), math.ceil(place)), float(place % 1)
         first, second = map(self.value, ranks)
-        return first + share * (second - first), max(map(self.error, ranks))
+        return first + share * (second - first), max(self.error(each, least) for each in ranks)
 
 
 def find_extreme(study: Study, source: Source, grid: Grid, sign: int) -> Steps[float]:

@@ -1,7 +1,7 @@
 """Kaplan-Meier curves. Unless all sites allow exact times, each step has enough events."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from fractions import Fraction
 
 import numpy as np
@@ -217,15 +217,17 @@ class _Steps:
         if found[0].hides_total:
             return cls(rows, lost, died, max(0, min(it.bins[-1].core[0] for it in found)), False)
         if died.count and lost.count:
-            last = died.bins[-1]
+            last, (day, stop) = died.bins[-1], lost.bins[-1].span
+            # If follow-up ends on one day, the estimated span of the last events ends there too.
+            if stop - day == 1 and sum(last.span) / 2 < stop < last.span[1]:
+                last = replace(last, span=(last.span[0], stop))
+                died = Ranks([*died.bins[:-1], last])
             overlap = lost.count - (lost.exactly_below(last.lower) or 0) > 0
             is_wide = last.span[1] - last.span[0] > 1
             # The order in which the last few people leave decides that step, and is unknown.
             if is_wide and overlap and lost.count - lost.below(last.span[1] - 1) < study.least:
                 return cls(rows, lost, died, max(0, last.span[0]), False)
-        lasts = [each.bins[-1] for each in (lost, died) if each.count]
-        ends = (min(it.span[1], 2 * it.core[1] - it.core[0]) for it in lasts)
-        return cls(rows, lost, died, max(*ends, *died.breaks[-1:], 0), True)
+        return cls(rows, lost, died, max(*lost.breaks, *died.breaks, 0), True)
 
     def at_risk(self, threshold: float) -> float:
         return self.rows - self.censored.below(threshold) - self.events.below(threshold)

@@ -241,7 +241,9 @@ def _median(steps: Sequence[Row], key: str) -> float | None:
     before = 1.0
     for each in steps:
         if each[key] <= 0.5 + 1e-12:
-            share = min(1.0, (before - 0.5) / (before - each[key]))
+            # An interval covers the whole of a step, in which the events may lie anywhere.
+            within = min(1.0, (before - 0.5) / (before - each[key]))
+            share = {"lower": 0.0, "upper": 1.0}.get(key, within)
             return float(each["start"] + share * (each["time"] - each["start"]))
         before = each[key]
     return None

@@ -53,6 +53,8 @@ class Rule:
 
     def map(self, **settings: Any) -> str:
         """Return the advice to add a line to the mapping."""
+        if self.own.column not in ("", self.name):
+            settings = {"column": self.own.column, **settings}
         return f"add `{toml_line(self.name, settings)}` under [columns] in the site's mapping"
 
     def error(self, fault: str, advice: str, row: int, value: str) -> TableError:

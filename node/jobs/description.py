@@ -207,7 +207,7 @@ def _sites(job: Job, facts: Mapping[str, Any], inviters: Mapping[str, str]) -> I
             f"once it is accepted by {_counted(terms.minimum, 'site')} or more, and {when}",
         )
     if terms.kind == "analysis":
-        yield "faults", "every site computes the result, and the job stops if one drops out"
+        yield "faults", "the job waits for a site that is offline, and ends if one withdraws"
     elif count:
         yield "faults", f"its sites are its validators; with {count}, it tolerates {_faulty(count)}"
     else:
