@@ -35,6 +35,8 @@ log = structlog.get_logger()
 
 # The share of the training time that tests may take while no member is suspected.
 TIME_SHARE, PROGRAM_ALLOWANCE_S = 0.1, 2.0
+# A built-in task is tested at these checkpoints, whatever that costs.
+ALWAYS_TESTED = (4, 16, 64)
 # One test covers this many members, besides any suspects.
 MEMBERS_MAX = 6
 # After an update of absurd size, training waits this long for the other members' objections.
@@ -142,9 +144,13 @@ class Screening:
         cut = _Cut(state, found)
         if len(cut.deltas.keys() - {state.node_id}) < JUDGES_MIN:
             return
+        is_due = self._is_affordable or bool(self._suspects())
         if state.settings.train.program or state.genesis.workload.runs_user_code:
             self._follow(cut)
-        if found.height >= self._resumes_at and (self._is_affordable or self._suspects()):
+        else:
+            # At first a model learns only rates, in which wrong labels look like other people.
+            is_due |= found.height in ALWAYS_TESTED
+        if found.height >= self._resumes_at and is_due:
             self._queue(LOSS, cut)
 
     def _follow(self, cut: _Cut) -> None:
