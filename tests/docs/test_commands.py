@@ -49,6 +49,9 @@ ELSEWHERE = {
         ),
         "other pages need this mesh's checkpoints; tests/integration/test_harmful_members.py",
     ),
+    "shoal stats south --dataset patients --dictionary study.toml --by sex --epsilon 1": (
+        "needs a consortium with tables; tests/integration/test_jobs.py runs a private summary"
+    ),
     "docker compose up --build --detach": "needs a container engine; make compose-test",
     "docker compose exec node0 shoal status /data": "needs a container engine; make compose-test",
     'with shoal.join_training("runs/lab/node0", model, dataset_size=len(loader.dataset)) '

@@ -108,6 +108,7 @@ def test_the_first_checkpoint_follows_from_the_genesis(tmp_path: Path) -> None:
     mesh = CertifiedMesh("ABCD")
     mesh.height = 1
     directory = mesh.write(tmp_path)
+    mesh.recommit(directory, replace(mesh.record, parent=bytes(32)))
     assert refusal(directory, mesh.mesh_id).reason == "record-parent"
     mesh.recommit(directory, replace(mesh.record, parent=mesh.mesh_id))
     assert verify_checkpoint(directory, mesh.mesh_id).record.height == 1
