@@ -78,9 +78,7 @@ def draft_files(source: str, agreed: Mapping[str, Entry], *, lists_rare: bool = 
     used = {name_key(rule.own.column) for rule in stored.rules.values()}
     unused = {name_key(each): each for each in stored.header if name_key(each) not in used}
     for name in stored.faults:
-        # A looser match would offer the German "Tage", which are days, for "age".
-        close = get_close_matches(name_key(name), unused, 1)
-        similar = [unused[each] for each in close if each[0] == name_key(name)[0]]
+        similar = [unused[each] for each in get_close_matches(name_key(name), unused, 1)]
         draft.ask(name, "which single column holds it?", similar[0] if similar else "COLUMN")
     for name, rule in stored.rules.items():
         if not _is_printable(name):
