@@ -2,7 +2,8 @@
 
 gossip/weighting/screening.py judges the measurements, and consensus/ledger/oversight.py records the
 verdicts. Nothing here affects attestation. Losses are measured in the training process, and
-checkpoints are skipped as long as that would take more than a small share of the training time.
+checkpoints other than ALWAYS_TESTED are skipped as long as that would take more than a small share
+of the training time.
 """
 
 import asyncio
