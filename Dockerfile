@@ -47,13 +47,13 @@ COPY src src
 COPY proto proto
 COPY compression compression
 COPY gossip gossip
+COPY aggregation aggregation
 COPY consensus consensus
 COPY recipe recipe
 COPY tables tables
 COPY training training
 COPY analysis analysis
 COPY serving serving
-COPY export export
 COPY simulator simulator
 COPY cli cli
 COPY node node

@@ -125,6 +125,7 @@ nav:
       - Contributing: contributing.md
       - Compression: parts/compression.md
       - Gossip: parts/gossip.md
+      - Aggregation: parts/aggregation.md
       - Consensus: parts/consensus.md
       - Training: parts/training.md
       - Node: parts/node.md

@@ -28,9 +28,9 @@ import psutil
 import torch
 
 from benchmarks.sizes import shoal
-from shoal.export.compress_parent import open_parent
 from shoal.node.storage.checkpoint_dirs import GGUF_WEIGHTS
 from shoal.node.verify.compressed import FACTS
+from shoal.serving.export.compress_parent import open_parent
 from shoal.serving.llama_process import LlamaProcess
 from shoal.serving.open_model import open_model
 

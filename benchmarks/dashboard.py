@@ -19,8 +19,8 @@ from pathlib import Path
 
 import psutil
 
-from testing.mesh import found_mesh
-from testing.processes import command
+from tests.support.mesh import found_mesh
+from tests.support.processes import command
 
 VIEWERS, ROUNDS = 3, 64
 SETTLE_S = 10

@@ -23,8 +23,8 @@ from typing import Any
 
 from shoal.gossip.liveness.messages import State
 from shoal.gossip.relay.topology import is_large
-from testing.watching import WatchedMesh
 from tests.simulation.members.verdicts import LAN, IdleMesh
+from tests.support.watching import WatchedMesh
 
 SIZES = (4, 16, 60)
 # Fields of a simulated mesh's plan.

@@ -19,8 +19,8 @@ import numpy as np
 import torch
 from torch.nn.functional import cross_entropy
 
-from shoal.export.gguf_file import export
-from shoal.export.gguf_writer import PRECISIONS
+from shoal.serving.export.gguf_file import export
+from shoal.serving.export.gguf_writer import PRECISIONS
 from shoal.serving.llama_process import LlamaProcess
 from shoal.serving.open_model import open_model
 from shoal.training.lm.model import LanguageModel

@@ -22,8 +22,8 @@ from shoal.node.common.counters import Meters
 from shoal.node.common.token_bucket import TokenBucket
 from shoal.node.replication.fetch import fetch_checkpoint
 from shoal.proto.mesh_pb2_grpc import MeshStub
-from testing.fake_holders import MESH_ID, Holder, MadeUpCheckpoint
-from testing.tls import HOLDER, channel_to
+from tests.support.fake_holders import MESH_ID, Holder, MadeUpCheckpoint
+from tests.support.tls import HOLDER, channel_to
 
 MIB = 1 << 20
 CHUNKS = 64

@@ -46,9 +46,9 @@ from shoal.node.network.link_messages import (
 from shoal.node.settings.node_settings import load_settings
 from shoal.proto import mesh_pb2
 from shoal.proto.mesh_pb2_grpc import MeshStub
-from testing.hostile import Hostile, hostile_member
-from testing.mesh import found_mesh
-from testing.processes import Process, run_node, status, wait_until
+from tests.support.hostile import Hostile, hostile_member
+from tests.support.mesh import found_mesh
+from tests.support.processes import Process, run_node, status, wait_until
 
 # A node's ID, its address, and whether to present a member's certificate there.
 Target: TypeAlias = tuple[bytes, str, bool]

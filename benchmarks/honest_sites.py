@@ -27,8 +27,8 @@ from benchmarks.faults.words import Matrix
 from benchmarks.federated.nodes import Mesh
 from benchmarks.federated.processes import ROOT, exit_on_signals
 from benchmarks.federated.results import Result, Results, origin
+from shoal.aggregation.weighting import screening as tests
 from shoal.consensus.ledger.oversight import objections_needed
-from shoal.gossip.weighting import screening as tests
 from shoal.node.common.free_ports import free_ports
 
 ROUNDS, REAL_ROUNDS, TUNING_SEED = tests.RESPONSE_ROUNDS, 15, 1000

@@ -26,8 +26,8 @@ from benchmarks.tables import COMPARISONS, Sites, stroke_sites
 from shoal.analysis.request import Request
 from shoal.analysis.result import Result
 from shoal.node.settings.presets import Preset, apply_preset
-from testing.consortium import Consortium, write_table
-from testing.processes import command
+from tests.support.consortium import Consortium, write_table
+from tests.support.processes import command
 
 AUTOMATIC = ("--set", "policy.accept_jobs=program,analysis")
 IDLE_S, POLL_S, REPEATS = 20.0, 0.05, 3

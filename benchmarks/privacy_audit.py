@@ -2,10 +2,11 @@
 
     python -m benchmarks.privacy_audit [--epsilons none 2 50] [--seeds 0] [--adapters [--gentle]]
 
-Four node processes train a tiny model, each with its own canaries (testing/canaries.py), which are
-included in its records by a coin toss. An auditor then guesses the coins, and the number of correct
-guesses gives a lower bound on the mesh's epsilon (testing/one_run_audit.py). The audit is run once
-on the last certified model, and once as a member that kept every other member's updates.
+Four node processes train a tiny model, each with its own canaries (tests/support/canaries.py),
+which are included in its records by a coin toss. An auditor then guesses the coins, and the number
+of correct guesses gives a lower bound on the mesh's epsilon (tests/support/one_run_audit.py). The
+audit is run once on the last certified model, and once as a member that kept every other member's
+updates.
 
 With --adapters the model is a base model and `shoal init` plans the run: the last layer is trained
 on cached activations. --gentle changes the plan's learning rate to one that helps the auditor.
@@ -27,10 +28,10 @@ import numpy as np
 import torch
 
 from benchmarks.privacy import DELTA, NODES, NONE, mesh, preset
+from shoal.aggregation.weighting.density import budget_for
 from shoal.compression.codec import decode, max_frame_bytes
 from shoal.gossip.delta import BLOB_OVERHEAD_BYTES, Delta
 from shoal.gossip.schema import ModelSchema
-from shoal.gossip.weighting.density import budget_for
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.checkpoint_dirs import checkpoint_directories, newest_checkpoint
 from shoal.node.storage.checkpoints import read_list
@@ -38,8 +39,16 @@ from shoal.node.storage.genesis import load_genesis
 from shoal.serving.open_model import open_model
 from shoal.training.privacy.budget import noise_for
 from shoal.training.privacy.plan import ADAPTERS
-from testing.canaries import GENTLE, SEQUENCE, Canaries, learned, plant, write_base, write_model
-from testing.one_run_audit import audit
+from tests.support.canaries import (
+    GENTLE,
+    SEQUENCE,
+    Canaries,
+    learned,
+    plant,
+    write_base,
+    write_model,
+)
+from tests.support.one_run_audit import audit
 
 WORDS = 500
 LOT, STEPS = 60, 80

@@ -30,7 +30,7 @@ from benchmarks.common_work import BATCH, MODELS
 from benchmarks.loss_per_byte import DATA as CURVES
 from benchmarks.loss_per_byte import read_lines, run
 from benchmarks.network import Shape, enter
-from shoal.gossip.rule.mesh_parameters import MeshParameters
+from shoal.aggregation.rules.mesh_parameters import MeshParameters
 
 DATA = CURVES.with_name("shaped_link.jsonl")
 RATES_MBIT = (10.0, 50.0, 200.0, 1000.0)

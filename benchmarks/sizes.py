@@ -29,17 +29,17 @@ from typing import Any
 import psutil
 import torch
 
+from shoal.aggregation.rules.clear import ClearRule, weigh
+from shoal.aggregation.rules.mesh_parameters import MeshParameters
+from shoal.aggregation.rules.rule import Outcome, Roster
+from shoal.aggregation.rules.senders import sparsify
+from shoal.aggregation.weighting.contributions import first_terms
 from shoal.compression.codec import encode
 from shoal.compression.residual import Residual
 from shoal.compression.select import select
 from shoal.gossip.delta import Delta, make_delta
 from shoal.gossip.relay.delta_index import DeltaIndex
 from shoal.gossip.relay.settled import SettledState
-from shoal.gossip.rule.clear import ClearRule, weigh
-from shoal.gossip.rule.mesh_parameters import MeshParameters
-from shoal.gossip.rule.rule import Outcome, Roster
-from shoal.gossip.rule.senders import sparsify
-from shoal.gossip.weighting.delta_terms import first_terms
 from shoal.node.common.free_ports import free_ports
 from shoal.node.creation.measure import first_anchor
 from shoal.node.identity.identity import Identity, verify

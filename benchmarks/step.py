@@ -37,7 +37,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from benchmarks.adapters import RANK, facts, layer_count, tuning
 from benchmarks.common_work import BATCH, MODELS, SEQUENCE
-from shoal.gossip.rule.mesh_parameters import MeshParameters
+from shoal.aggregation.rules.mesh_parameters import MeshParameters
 from shoal.node.settings.hub import local_model
 from shoal.training.device import CPU, fastest_type
 from shoal.training.lm.build import build_model

@@ -36,16 +36,16 @@ from benchmarks.federated.results import Results
 from benchmarks.federated.rows import MINILM
 from benchmarks.federated.sources import fetch
 from benchmarks.federated.top_attention import FlatClassifier, TopAttentionClassifier
+from shoal.aggregation.rules.clear import ClearRule, weigh
+from shoal.aggregation.rules.mesh_parameters import USUAL_STEPS, MeshParameters
+from shoal.aggregation.rules.rule import Roster
+from shoal.aggregation.rules.senders import sparsify
+from shoal.aggregation.weighting.sample import DENSE_PARAMETERS
 from shoal.compression.codec import encode
 from shoal.compression.residual import Residual
 from shoal.gossip.anchor import Anchor
 from shoal.gossip.delta import Delta, make_delta
-from shoal.gossip.rule.clear import ClearRule, weigh
-from shoal.gossip.rule.mesh_parameters import USUAL_STEPS, MeshParameters
-from shoal.gossip.rule.rule import Roster
-from shoal.gossip.rule.senders import sparsify
-from shoal.gossip.weighting.delta_terms import DeltaTerms
-from shoal.gossip.weighting.sample import DENSE_PARAMETERS
+from shoal.gossip.terms import DeltaTerms
 from shoal.node.identity.identity import Identity, verify
 from shoal.training.data.partition import partition
 from shoal.training.optim.local_steps import GRADIENT_NORM_MAX

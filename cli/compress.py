@@ -93,9 +93,9 @@ def compress(
     # Read before torch is loaded, which takes seconds.
     target_size = None if to is None else parse_size(to)
     with progress_bar("loading"):
-        from shoal.export.compress import CompressOptions
-        from shoal.export.compress import compress as make
         from shoal.node.verify.verify import trusted_mesh
+        from shoal.serving.export.compress import CompressOptions
+        from shoal.serving.export.compress import compress as make
 
         made = make(
             directory,

@@ -89,10 +89,10 @@ def export(
     if gguf is None:
         raise UserError("no output was given; pass --gguf FILE or --transformers DIR")
     with progress_bar("loading"):
-        from shoal.export import gguf_file
         from shoal.node.storage.base_model import own_base
         from shoal.node.storage.checkpoint_dirs import reading
         from shoal.node.verify.verify import trusted_mesh
+        from shoal.serving.export import gguf_file
 
         mesh_id = trusted_mesh(trust) if trust is not None else None
         with reading(directory) as checkpoint:
@@ -113,9 +113,9 @@ def export(
 
 
 def _export_onnx(path: Path, file: Path, *, as_json: bool) -> None:
-    from shoal.export.onnx_model import write_onnx
     from shoal.node.common.terminal import printable
     from shoal.node.storage.results import open_fit
+    from shoal.serving.export.onnx_model import write_onnx
 
     request, fit = open_fit(path)
     inputs = write_onnx(fit.model, request.describe(), file)
@@ -132,11 +132,11 @@ def _export_whole(
     directory: Path, whole: Path, base: Path | None, trust: str | None, *, as_json: bool
 ) -> None:
     with progress_bar("loading"):
-        from shoal.export.whole_model import write_whole
         from shoal.node.daemon.model_card import CARD, for_merged_model
         from shoal.node.storage.base_model import own_base
         from shoal.node.storage.checkpoint_dirs import reading
         from shoal.node.verify.verify import trusted_mesh
+        from shoal.serving.export.whole_model import write_whole
 
         mesh_id = trusted_mesh(trust) if trust is not None else None
         with reading(directory) as checkpoint:

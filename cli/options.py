@@ -77,7 +77,7 @@ ProxyUrl = Annotated[
 def parse_overrides(pairs: Sequence[str]) -> dict[str, object]:
     """Parse ["train.batch=4"] to {"train.batch": 4}; a value that is not TOML is a string."""
     # Imported here, since `shoal verify` loads none of the code that it checks.
-    from shoal.gossip.rule.mesh_parameters import MeshParameters
+    from shoal.aggregation.rules.mesh_parameters import MeshParameters
 
     parsed: dict[str, object] = {}
     for pair in pairs:

@@ -105,9 +105,9 @@ def _verify_file(
             "with --checkpoint DIR"
         )
     with progress_bar("repeating the export"):
-        from shoal.export.gguf_file import matches
         from shoal.node.storage.base_model import own_base
         from shoal.node.storage.checkpoint_dirs import chosen_checkpoint
+        from shoal.serving.export.gguf_file import matches
 
         found = matches(file, checkpoint, base=own_base(checkpoint, base), trust=trust)
     facts = found.as_plain()
@@ -242,7 +242,7 @@ def average(
 
     mesh_id = trusted_mesh(trust) if trust is not None else None
     with progress_bar("loading"):
-        from shoal.export.average import average, facts_of
+        from shoal.serving.export.average import average, facts_of
 
         proofs = average(directory, target, last=last, trust=mesh_id, tell=report_progress)
     facts = facts_of(proofs)
@@ -266,7 +266,7 @@ def own(
     Example: shoal own runs/mesh/node0 runs/own
     """
     with progress_bar("loading"):
-        from shoal.export.export_local_average import own_model
+        from shoal.serving.export.export_local_average import own_model
 
         facts = own_model(directory, target)
     line = f"{target} is the mean of this node's own weights up to its round {facts['round']}"

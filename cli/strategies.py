@@ -30,8 +30,8 @@ def strategies(
 
     Example: shoal strategies my_strategy:ClippedMean --set radius=2
     """
-    from shoal.gossip.strategies.built_in import BUILT_IN
-    from shoal.gossip.strategies.strategy import needs_only_sum
+    from shoal.aggregation.strategies.built_in import BUILT_IN
+    from shoal.aggregation.strategies.strategy import needs_only_sum
     from shoal.node.settings import strategies as installed
     from shoal.recipe.recipe import DELTA_LOG
 

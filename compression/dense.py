@@ -2,10 +2,11 @@
 
     "D" | bits u8 | weight u56 | basis u8 | one scale f32 for each chunk (layout.py) | values
 
-All numbers are little-endian. The basis says what the weight counts (gossip/weighting/basis.py).
-With 32 bits, the values are float32 and the scales are 1. With 16 or 8, they are signed integers
-to multiply by their chunk's scale. A chunk of zeros has the scale 0 and no values, so weights that
-a member does not train cost almost nothing. Frames are encoded and decoded a piece at a time.
+All numbers are little-endian. The basis says what the weight counts
+(aggregation/weighting/basis.py). With 32 bits, the values are float32 and the scales are 1. With 16
+or 8, they are signed integers to multiply by their chunk's scale. A chunk of zeros has the scale 0
+and no values, so weights that a member does not train cost almost nothing. Frames are encoded and
+decoded a piece at a time.
 """
 
 from collections.abc import Iterator

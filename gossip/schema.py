@@ -23,7 +23,7 @@ from typing import Any, NamedTuple
 from shoal.compression.layout import Layout
 from shoal.gossip.errors import GossipError
 
-# Together with MEMBERS_MAX of delta_terms.py, keeps the terms of a height below 64 KiB.
+# Together with MEMBERS_MAX of terms.py, keeps the terms of a height below 64 KiB.
 TENSORS_MAX = 2048
 RANK_MAX = 8
 PARAMETERS_MAX = 1 << 36

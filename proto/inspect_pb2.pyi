@@ -813,7 +813,7 @@ Global___Answer: _TypeAlias = Answer  # noqa: Y015
 
 @_typing.final
 class MeshParameters(_message.Message):
-    """The parameters that all members share; gossip/rule/mesh_parameters.py defines each one."""
+    """The parameters that all members share; aggregation/rules/mesh_parameters.py defines each one."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple, TypeVar, cast
 
-from shoal.gossip.rule.mesh_parameters import USUAL_STEPS, MeshParameters
+from shoal.aggregation.rules.mesh_parameters import USUAL_STEPS, MeshParameters
 from shoal.recipe.next_round import (
     LARGE_MODEL_PARAMETERS,
     are_skewed,

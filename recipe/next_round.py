@@ -12,8 +12,8 @@ from dataclasses import dataclass, replace
 from enum import Flag, auto
 from typing import NamedTuple
 
-from shoal.gossip.rule.mesh_parameters import USUAL_STEPS, MeshParameters
-from shoal.gossip.weighting.batch_sizes import batch_factors
+from shoal.aggregation.rules.mesh_parameters import USUAL_STEPS, MeshParameters
+from shoal.aggregation.weighting.batch_sizes import batch_factors
 from shoal.recipe.recipe import Recipe
 from shoal.recipe.run_plan import CHECKPOINTS, Span, task_epochs
 
@@ -51,7 +51,7 @@ class Wait(Flag):
     """Whom a member waits for."""
 
     NOBODY = 0
-    # After a round, for the other members' deltas (gossip/weighting/barrier.py).
+    # After a round, for the other members' deltas (aggregation/weighting/barrier.py).
     DELTAS = auto()
     # Before a round, for slower members, which would otherwise miss the run (weighting/lead.py).
     SLOWER = auto()
@@ -91,7 +91,7 @@ class MeshView:
     step_tokens: int
     batch_bounds: Sequence[int] = ()
     is_program: bool = False
-    # Adapts a number of steps to this member's speed (gossip/weighting/pace.py).
+    # Adapts a number of steps to this member's speed (aggregation/weighting/pace.py).
     paced: Callable[[int], int] = int
 
 

@@ -11,9 +11,9 @@ import math
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from shoal.aggregation.rules.mesh_parameters import MeshParameters
 from shoal.gossip.delta import COUNTER_MAX
-from shoal.gossip.rule.mesh_parameters import MeshParameters
-from shoal.gossip.weighting.delta_terms import WHOLE_SHARE, DeltaTerms, Stage
+from shoal.gossip.terms import WHOLE_SHARE, DeltaTerms, Stage
 from shoal.recipe.recipe import Recipe
 
 # Without shuffled epochs, a dataset of at least TEXT_TOKENS gets this many epochs. A smaller one

@@ -4,8 +4,8 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
-from shoal.gossip.rule.mesh_parameters import OF_DELTA_LOG, OF_EXACT_ROUNDS, USUAL_STEPS
-from shoal.gossip.strategies.built_in import BUILT_IN
+from shoal.aggregation.rules.mesh_parameters import OF_DELTA_LOG, OF_EXACT_ROUNDS, USUAL_STEPS
+from shoal.aggregation.strategies.built_in import BUILT_IN
 from shoal.recipe.choose import BY_USER, USUAL_MOMENTUM, Choices
 from shoal.recipe.recipe import ARITHMETIC, DELTA_LOG, Recipe, RecipeError
 

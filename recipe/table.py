@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from dataclasses import asdict, fields
 from typing import Any, NamedTuple
 
-from shoal.gossip.rule.mesh_parameters import MeshParameters
+from shoal.aggregation.rules.mesh_parameters import MeshParameters
 from shoal.recipe.recipe import Recipe
 
 

@@ -1,7 +1,8 @@
 """Write the table of damaged files into docs/operate.md: `make damaged-files`.
 
-Creates a small node, damages each of its files in three ways, and starts it. testing/damage.py has
-the rules. A start here does everything that `shoal run` does before it listens.
+Creates a small node, damages each of its files in three ways, and starts it.
+tests/support/damage.py has the rules. A start here does everything that `shoal run` does before it
+listens.
 """
 
 import re
@@ -11,7 +12,7 @@ from collections import defaultdict
 from collections.abc import Iterable
 from pathlib import Path
 
-from testing.damage import DAMAGES, Outcome, outcomes, require_recovery
+from tests.support.damage import DAMAGES, Outcome, outcomes, require_recovery
 
 PAGE = Path(__file__).parent.parent / "docs" / "operate.md"
 MARKED = re.compile(r"(<!-- damaged files -->\n).*?(<!-- end -->)", re.DOTALL)

@@ -19,7 +19,7 @@ from mkdocs.structure.files import File, Files
 from mkdocs.structure.pages import Page
 
 ROOT = Path(__file__).parent.parent
-FOLDERS = ("compression", "gossip", "consensus", "training", "node", "proto")
+FOLDERS = ("compression", "gossip", "aggregation", "consensus", "training", "node", "proto")
 # Site pages that are outside docs/, with their paths in the repository.
 ELSEWHERE = {
     "security.md": "SECURITY.md",

@@ -96,9 +96,9 @@ async def _export(node: Path, turn: asyncio.Lock, request: Request) -> Response:
 
 def _write(node: Path) -> list[str]:
     """Export the best checkpoint, unless already done; returns instructions for using the file."""
-    from shoal.export.gguf_file import export, how_to_use
-    from shoal.export.modelfile import MODELFILE
     from shoal.node.storage.base_model import own_base
+    from shoal.serving.export.gguf_file import export, how_to_use
+    from shoal.serving.export.modelfile import MODELFILE
 
     with reading(node) as checkpoint:
         file = node.absolute() / EXPORTS / checkpoint.name / f"shoal-{checkpoint.name}.gguf"

@@ -19,15 +19,15 @@ from typing import Any
 
 import httpx
 
-from shoal.export.gguf_writer import (
+from shoal.node.common.errors import UserError
+from shoal.serving.errors import RequestError
+from shoal.serving.export.gguf_writer import (
     ENDS_MAX,
     Label,
     Source,
     architecture_of,
     write_gguf,
 )
-from shoal.node.common.errors import UserError
-from shoal.serving.errors import RequestError
 from shoal.serving.llama_process import LlamaProcess
 from shoal.serving.sampling import TEMPERATURE_MIN, Sampling
 from shoal.serving.text_format import Finish, Piece, TextFormat

@@ -6,11 +6,11 @@ The model's tensors go into a GGUF file one by one, and llama.cpp maps that file
 from collections.abc import Sequence
 from pathlib import Path
 
-from shoal.export.gguf_writer import Label, Source, label_of
 from shoal.node.storage.checkpoints import ADAPTER_CONFIG
 from shoal.node.storage.genesis import parse_document
 from shoal.node.verify.verify import Proof
 from shoal.serving.checkpoint_watcher import Opened, chat_format
+from shoal.serving.export.gguf_writer import Label, Source, label_of
 from shoal.serving.llama_engine import EngineSettings, start_engine
 from shoal.serving.model_files import (
     by_usual_names,

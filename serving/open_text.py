@@ -7,13 +7,13 @@ from pathlib import Path
 import structlog
 import torch
 
-from shoal.export.average import mean
-from shoal.export.gguf_file import source_of
-from shoal.export.gguf_writer import Label, label_of
 from shoal.node.common.errors import UserError
 from shoal.node.storage.checkpoint_dirs import GGUF_WEIGHTS
 from shoal.node.verify.verify import Proof
 from shoal.serving.checkpoint_watcher import Opened, chat_format
+from shoal.serving.export.average import mean
+from shoal.serving.export.gguf_file import source_of
+from shoal.serving.export.gguf_writer import Label, label_of
 from shoal.serving.generate import text_model, use_float32_if_it_fits
 from shoal.serving.llama_engine import EngineSettings, start_engine
 from shoal.serving.offload import offload

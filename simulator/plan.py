@@ -3,13 +3,13 @@
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 
+from shoal.aggregation.rules.mesh_parameters import MeshParameters
+from shoal.aggregation.strategies.built_in import BUILT_IN
+from shoal.aggregation.strategies.strategy import Strategy
+from shoal.aggregation.weighting.contributions import first_terms
 from shoal.compression.layout import CHUNK
 from shoal.gossip.relay.topology import GRAPHS
-from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.gossip.schema import ModelSchema
-from shoal.gossip.strategies.built_in import BUILT_IN
-from shoal.gossip.strategies.strategy import Strategy
-from shoal.gossip.weighting.delta_terms import first_terms
 from shoal.node.common.errors import UserError
 from shoal.simulator.strategies.attacks import ATTACKS
 from shoal.simulator.strategies.choco import Choco

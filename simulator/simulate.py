@@ -4,7 +4,7 @@ Strategies, codec, anchor, mixing weights and aggregation parameters are the rea
 state per peer. Only training is batched over all peers (simulator/stacked_models.py),
 and only the network is simulated (delivery.py). A round lasts as long as a peer of normal speed
 needs for its local steps. In delta-log no peer waits, and a straggler runs shorter rounds, as a
-real node would (gossip/weighting/pace.py); in all other strategies every peer waits for it.
+real node would (aggregation/weighting/pace.py); in all other strategies every peer waits for it.
 
 In delta-log all peers that hold the same deltas share one anchor. Peers that only mix with
 neighbours continue from one agreed model after each epoch. Every cut checks that all roots are
@@ -20,11 +20,11 @@ from typing import Any
 import numpy as np
 import torch
 
+from shoal.aggregation.weighting.pace import FACTOR_MAX
+from shoal.aggregation.weighting.weights import MemberShare, objective_weights
 from shoal.gossip.anchor import Anchor
 from shoal.gossip.relay.topology import graph, matching
 from shoal.gossip.schema import ModelSchema, TensorSchema, choose_fraction_bits
-from shoal.gossip.weighting.pace import FACTOR_MAX
-from shoal.gossip.weighting.weights import MemberShare, objective_weights
 from shoal.simulator.cuts import Adopting, Cuts, LogCuts, SnapshotCuts
 from shoal.simulator.delivery import Post
 from shoal.simulator.plan import (

@@ -12,7 +12,7 @@ from uuid import uuid4
 import pytest
 
 from shoal.node.common.grpc_environment import configure_grpc
-from testing.forks.server import forking_python
+from tests.support.forks.server import forking_python
 
 # Models are tiny and tests run side by side, so further threads would only spin.
 os.environ.setdefault("OMP_NUM_THREADS", "1")

@@ -33,8 +33,7 @@ READERS = {
         "relay/delta_index",
         "delta",
         "liveness/messages",
-        "masking/messages",
-        "weighting/delta_terms",
+        "terms",
         "liveness/probes",
         "relay/relay",
         "liveness/broadcast_queue",
@@ -42,6 +41,7 @@ READERS = {
         "relay/settled",
         "liveness/suspicion",
     ),
+    "aggregation": ("sums/messages",),
     "node": (
         "network/address_limits",
         "network/transfer_messages",

@@ -17,22 +17,31 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 ROOT = Path(__file__).parent.parent
-CORE = {"proto", "compression", "gossip", "consensus", "recipe", "tables", "training", "analysis"}
+CORE = {
+    "proto",
+    "compression",
+    "gossip",
+    "aggregation",
+    "consensus",
+    "recipe",
+    "tables",
+    "training",
+    "analysis",
+}
 ALLOWED = {
     "proto": {"proto"},
     "compression": set(),
     "gossip": {"compression"},
+    "aggregation": {"compression", "gossip"},
     "consensus": set(),
-    "recipe": {"gossip"},
+    "recipe": {"gossip", "aggregation"},
     "tables": set(),
-    "training": {"compression", "gossip", "recipe", "tables"},
+    "training": {"compression", "gossip", "aggregation", "recipe", "tables"},
     "analysis": {"tables"},
     "node": CORE,
     "simulator": {*CORE, "node"},
-    # These two use each other, because llama.cpp serves what is exported.
-    "serving": {*CORE, "node", "export"},
-    "export": {*CORE, "node", "serving"},
-    "cli": {*CORE, "node", "simulator", "serving", "export"},
+    "serving": {*CORE, "node"},
+    "cli": {*CORE, "node", "simulator", "serving"},
 }
 FOLDERS = tuple(ALLOWED)
 # The subpackages of node/, from the ground up: each may import those on the lines above its own.
@@ -55,11 +64,11 @@ CORE_FLOORS = {
         {"schema", "delta"},
         {"chunks"},
         {"anchor"},
-        {"manifest", "weighting", "strategies"},
-        {"masking", "relay"},
-        {"rule"},
+        {"manifest", "terms"},
+        {"relay"},
         {"liveness"},
     ),
+    "aggregation": ({"weighting", "strategies"}, {"sums"}, {"rules"}),
     "training": (
         {"errors", "task"},
         {"data", "device", "lora", "process", "scores", "task_name"},
@@ -177,7 +186,7 @@ def folder_of(module: str) -> str | None:
 
 
 ALL_SOURCES = [*sources(*FOLDERS)]
-EVERYTHING = [*ALL_SOURCES, *sources("tests", "testing", "benchmarks", "scripts", "examples")]
+EVERYTHING = [*ALL_SOURCES, *sources("tests", "benchmarks", "scripts", "examples")]
 
 
 @for_each(ALL_SOURCES)
@@ -213,7 +222,7 @@ def floor_of(floors: Sequence[Collection[str]], module: str) -> int:
     return next(height for height, packages in enumerate(floors) if package in packages)
 
 
-@for_each(sources("node", "consensus", "gossip", "training"))
+@for_each(sources("node", "consensus", "gossip", "aggregation", "training"))
 def test_subpackages_import_only_what_lies_below(path: Path) -> None:
     module = "shoal." + relative(path).removesuffix(".py").replace("/", ".")
     folder, package = module.split(".")[1:3]
@@ -227,7 +236,7 @@ def test_subpackages_import_only_what_lies_below(path: Path) -> None:
             assert floor_of(floors, target) < floor_of(floors, module), f"may not import {target}"
 
 
-@for_each(sources(*FOLDERS, "testing", "benchmarks", "scripts", "examples"))
+@for_each(sources(*FOLDERS, "tests/support", "benchmarks", "scripts", "examples"))
 def test_the_optional_parts_are_reached_only_through_the_seam(path: Path) -> None:
     if path.parent != ROOT / "training" / "optional":
         for module in imported_modules(ast.parse(path.read_text())):
@@ -346,7 +355,7 @@ def unsafe(tree: ast.AST) -> Iterator[str]:
 @for_each(EVERYTHING)
 def test_nothing_runs_code_that_came_from_outside(path: Path) -> None:
     # That one is the Python of the tests, and runs their scripts.
-    allowed = ["runpy.run_path"] if relative(path) == "testing/forks/server.py" else []
+    allowed = ["runpy.run_path"] if relative(path) == "tests/support/forks/server.py" else []
     assert list(unsafe(ast.parse(path.read_text()))) == allowed
 
 

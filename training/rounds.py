@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from shoal.gossip.weighting.basis import Weight
+from shoal.aggregation.weighting.basis import Weight
 from shoal.training.optim.schedule import Schedule
 from shoal.training.privacy.budget import Spent
 

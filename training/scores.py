@@ -12,7 +12,7 @@ from operator import mul
 from statistics import StatisticsError, correlation, fmean
 from typing import Any, NamedTuple, TypeVar
 
-from shoal.gossip.weighting.basis import Weight, comparable
+from shoal.aggregation.weighting.basis import Weight, comparable
 from shoal.training.errors import TrainingError
 
 T = TypeVar("T")

@@ -25,8 +25,8 @@ from benchmarks.faults.words import FEATURES, Matrix, Table
 from benchmarks.federated import datasets
 from benchmarks.federated.processes import ROOT
 from benchmarks.federated.sources import fetch
+from shoal.aggregation.weighting import screening
 from shoal.consensus.ledger.oversight import objections_needed
-from shoal.gossip.weighting import screening
 from shoal.training.own_rates import loss_among_own_labels
 
 CHECKPOINTS, ROUNDS, STEPS, CLIP = 8, 3, 10, 2.0

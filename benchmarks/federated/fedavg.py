@@ -10,7 +10,7 @@ import torch
 
 from benchmarks.federated.learner import Learner, Tensors
 from benchmarks.federated.trainer import Trainer, set_weights, trainable
-from shoal.gossip.weighting.batch_sizes import batch_factors
+from shoal.aggregation.weighting.batch_sizes import batch_factors
 
 
 def factors_of(clients: Sequence[Sequence[Tensors]]) -> list[float]:

@@ -153,7 +153,7 @@ def stop_demo(directory: Path) -> int:
 def _make_mesh(plan: DemoPlan) -> list[str]:
     """Create the nodes' directories; returns their Inspect addresses."""
     # These load torch, which `shoal demo --stop` does not need.
-    from shoal.gossip.weighting.density import budget_for
+    from shoal.aggregation.weighting.density import budget_for
     from shoal.node.common.free_ports import free_ports
     from shoal.node.creation.create import create_mesh
     from shoal.node.creation.request import MeshRequest

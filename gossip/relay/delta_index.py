@@ -23,7 +23,7 @@ from shoal.gossip.delta import DeltaHeader, DeltaKey, DeltaReference, Equivocati
 from shoal.gossip.errors import DeltaError
 from shoal.gossip.relay.due import is_due
 from shoal.gossip.relay.settled import CUT_MAX, SettledState
-from shoal.gossip.weighting.delta_terms import DeltaTerms
+from shoal.gossip.terms import DeltaTerms
 
 # Per member. An honest one has at most E for each of staleness + 1 checkpoints.
 PENDING_MAX = 1024

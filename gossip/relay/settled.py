@@ -24,7 +24,7 @@ from struct import Struct, error, pack, unpack_from
 
 from shoal.gossip.delta import COUNTER_MAX, DeltaKey
 from shoal.gossip.errors import DeltaError, GossipError
-from shoal.gossip.weighting.delta_terms import MEMBERS_MAX, TERMS_BYTES_MAX, DeltaTerms
+from shoal.gossip.terms import MEMBERS_MAX, TERMS_BYTES_MAX, DeltaTerms
 
 CUT_MAX = 4096
 STALENESS_MAX = 16

@@ -11,9 +11,9 @@ import torch
 from safetensors import deserialize
 from safetensors.torch import save
 
+from shoal.aggregation.rules.mesh_parameters import OF_DELTA_LOG, USUAL_STEPS, MeshParameters
 from shoal.gossip.anchor import Anchor
 from shoal.gossip.errors import GossipError
-from shoal.gossip.rule.mesh_parameters import OF_DELTA_LOG, USUAL_STEPS, MeshParameters
 from shoal.gossip.schema import FRACTION_BITS_BELOW, TensorSchema
 from shoal.node.common.errors import UserError
 from shoal.node.common.own_address import own_address

@@ -4,9 +4,9 @@ import json
 from dataclasses import replace
 from typing import NamedTuple
 
+from shoal.aggregation.strategies.built_in import BUILT_IN
+from shoal.aggregation.strategies.strategy import needs_only_sum
 from shoal.gossip.anchor import Anchor
-from shoal.gossip.strategies.built_in import BUILT_IN
-from shoal.gossip.strategies.strategy import needs_only_sum
 from shoal.node.common.errors import PeerError, UserError
 from shoal.node.common.owner import make_private
 from shoal.node.creation.data_budget import require_disjoint, with_earlier_spending

@@ -11,10 +11,10 @@ import re
 from collections.abc import Mapping
 from dataclasses import replace
 
-from shoal.gossip.masking.messages import GROUP_MAX
-from shoal.gossip.masking.ring import packed_bytes, width_for
-from shoal.gossip.rule.mesh_parameters import USUAL_STEPS, MeshParameters
-from shoal.gossip.weighting.density import LEVELS, budget_for
+from shoal.aggregation.rules.mesh_parameters import USUAL_STEPS, MeshParameters
+from shoal.aggregation.sums.messages import GROUP_MAX
+from shoal.aggregation.sums.ring import packed_bytes, width_for
+from shoal.aggregation.weighting.density import LEVELS, budget_for
 from shoal.node.common.errors import UserError
 
 # Use half of a link: votes, checkpoints and other traffic need the rest, and a node could never

@@ -5,7 +5,7 @@ from dataclasses import asdict, dataclass, field, fields, replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from shoal.gossip.rule.mesh_parameters import OF_DELTA_LOG, MeshParameters
+from shoal.aggregation.rules.mesh_parameters import OF_DELTA_LOG, MeshParameters
 from shoal.gossip.schema import ModelSchema
 from shoal.node.common.addresses import bracketed, everywhere
 from shoal.node.common.errors import UserError

@@ -5,8 +5,8 @@ from dataclasses import asdict
 from functools import partial
 from typing import Any
 
-from shoal.gossip.masking.ring import WIDE
-from shoal.gossip.rule.mesh_parameters import MeshParameters
+from shoal.aggregation.rules.mesh_parameters import MeshParameters
+from shoal.aggregation.sums.ring import WIDE
 from shoal.node.common.addresses import is_loopback
 from shoal.node.common.memory import gib, needed_bytes
 from shoal.node.creation.create import CreatedMesh

@@ -15,8 +15,8 @@ from typing import NamedTuple
 
 import structlog
 
-from shoal.gossip.weighting.basis import Weight, comparable
-from shoal.gossip.weighting.weights import MemberShare, objective_weights
+from shoal.aggregation.weighting.basis import Weight, comparable
+from shoal.aggregation.weighting.weights import MemberShare, objective_weights
 from shoal.node.daemon.member_scores import VALUE_MAX
 from shoal.node.storage.checkpoint_dirs import best_height, checkpoint_directories, name_best
 from shoal.node.storage.database import Database

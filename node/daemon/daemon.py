@@ -23,12 +23,12 @@ import structlog
 import uvloop
 
 from shoal import __version__
+from shoal.aggregation.rules.exact import ExactRule
 from shoal.consensus.ledger.ledger import Ledger
 from shoal.consensus.ledger.members import MemberRecord
 from shoal.gossip.anchor import Anchor
 from shoal.gossip.delta import COUNTER_MAX
 from shoal.gossip.relay.settled import SettledState
-from shoal.gossip.rule.exact import ExactRule
 from shoal.node.common.addresses import is_loopback
 from shoal.node.common.disk_fault import disk_fault
 from shoal.node.common.errors import NO_SPACE, OK, UserError

@@ -12,11 +12,11 @@ from struct import Struct, error
 
 import structlog
 
+from shoal.aggregation.rules.exact_senders import ExactSender
+from shoal.aggregation.rules.rule import Draft, RollCall
+from shoal.aggregation.sums.messages import is_keys
 from shoal.compression.frame import FrameError
 from shoal.gossip.delta import HEADER_BYTES, DeltaHeader, DeltaReference
-from shoal.gossip.masking.messages import is_keys
-from shoal.gossip.rule.exact_senders import ExactSender
-from shoal.gossip.rule.rule import Draft, RollCall
 from shoal.node.common.atomic_files import write_durably
 from shoal.node.daemon.publisher import Publisher
 from shoal.node.daemon.slow_members import Presence, named

@@ -4,10 +4,10 @@ from collections import Counter
 from collections.abc import Mapping
 from statistics import median_low
 
+from shoal.aggregation.weighting.screening import STRIKES, Finding
 from shoal.consensus.ledger.ledger import Ledger
 from shoal.consensus.ledger.oversight import COST_UNKNOWN, WHOLE_LOSS, objections_needed
-from shoal.gossip.weighting.delta_terms import Restored
-from shoal.gossip.weighting.screening import STRIKES, Finding
+from shoal.gossip.terms import Restored
 from shoal.proto import inspect_pb2
 
 HARMS_SHOWN = 64

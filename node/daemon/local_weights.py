@@ -5,8 +5,8 @@ from pathlib import Path
 
 import numpy as np
 
+from shoal.aggregation.rules.senders import Sender
 from shoal.compression.vectors import Array
-from shoal.gossip.rule.senders import Sender
 from shoal.node.daemon.shared_model import SharedModel
 from shoal.node.daemon.trainer import TrainerProcess
 from shoal.node.settings.node_settings import TrainSettings

@@ -8,7 +8,7 @@ including those that joined later. The one with the fewest never waits, so there
 from collections import defaultdict
 from collections.abc import Collection, Container
 
-from shoal.gossip.weighting.lead import Wait
+from shoal.aggregation.weighting.lead import Wait
 from shoal.node.settings.node_settings import TrainSettings
 
 # A privacy budget cannot be spent again, so the default limits are this many times the usual ones.

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable
 
-from shoal.gossip.weighting.basis import MIXED
+from shoal.aggregation.weighting.basis import MIXED
 from shoal.node.daemon.round_facts import RoundFacts
 from shoal.node.daemon.trainer import TrainerProcess
 

@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
 from typing import NamedTuple
 
-from shoal.gossip.weighting.basis import Weight
+from shoal.aggregation.weighting.basis import Weight
 from shoal.node.common.errors import PeerError
 from shoal.node.storage.genesis import Genesis
 from shoal.node.telemetry.run_events import other_metrics

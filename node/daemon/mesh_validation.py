@@ -18,9 +18,9 @@ from typing import NamedTuple
 
 import structlog
 
-from shoal.gossip.masking.groups import MEMBERS_MIN
-from shoal.gossip.masking.messages import GROUP_MAX
-from shoal.gossip.weighting.basis import comparable
+from shoal.aggregation.sums.groups import MEMBERS_MIN
+from shoal.aggregation.sums.messages import GROUP_MAX
+from shoal.aggregation.weighting.basis import comparable
 from shoal.node.common.cancellation import raise_if_cancelled
 from shoal.node.common.errors import PeerError, UnreachableError
 from shoal.node.common.signals import Signal, Watch

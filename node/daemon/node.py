@@ -16,17 +16,17 @@ from typing import Any
 
 import structlog
 
+from shoal.aggregation.rules.senders import sender_of
+from shoal.aggregation.rules.shrinkage import is_relearning
+from shoal.aggregation.sums import member as masking
+from shoal.aggregation.weighting.basis import Weight
 from shoal.compression.blob import Blob
 from shoal.consensus.ledger.changes import Change
 from shoal.consensus.ledger.epochs import join_links
 from shoal.consensus.replica import Replica
 from shoal.gossip.delta import DeltaReference
-from shoal.gossip.masking import member as masking
 from shoal.gossip.relay.relay_events import Held, LinkDown, LinkUp
-from shoal.gossip.rule.senders import sender_of
-from shoal.gossip.rule.shrinkage import is_relearning
-from shoal.gossip.weighting.basis import Weight
-from shoal.gossip.weighting.delta_terms import Stage
+from shoal.gossip.terms import Stage
 from shoal.node.common.addresses import split_peer
 from shoal.node.common.clock import now_ms
 from shoal.node.common.counters import LoopLag, Meters

@@ -8,11 +8,11 @@ from functools import partial
 
 import structlog
 
+from shoal.aggregation.rules.exact_senders import ExactSender
+from shoal.aggregation.rules.rule import Draft
+from shoal.aggregation.rules.senders import Sender
 from shoal.gossip.delta import DeltaHeader, make_delta
 from shoal.gossip.errors import DeltaError
-from shoal.gossip.rule.exact_senders import ExactSender
-from shoal.gossip.rule.rule import Draft
-from shoal.gossip.rule.senders import Sender
 from shoal.node.daemon.round_facts import RoundFacts
 from shoal.node.daemon.shared_model import SharedModel
 from shoal.node.identity.identity import Identity

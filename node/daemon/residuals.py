@@ -1,9 +1,9 @@
 """Where the error-feedback residual is kept: in the node's memory or on the trainer's GPU."""
 
+from shoal.aggregation.rules.rule import Change, Draft, Expired
+from shoal.aggregation.rules.senders import Sender, sparse_draft
 from shoal.compression.vectors import Array, norm
-from shoal.gossip.rule.rule import Change, Draft, Expired
-from shoal.gossip.rule.senders import Sender, sparse_draft
-from shoal.gossip.weighting.delta_terms import DeltaTerms
+from shoal.gossip.terms import DeltaTerms
 from shoal.node.daemon.shared_model import SharedModel
 from shoal.node.daemon.trainer import RoundResult, TrainerProcess
 from shoal.node.telemetry.run_events import Stages

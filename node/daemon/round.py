@@ -21,18 +21,18 @@ from pathlib import Path
 import psutil
 import structlog
 
+from shoal.aggregation.rules.exact_senders import ExactSender
+from shoal.aggregation.rules.rule import KEYS_TOKENS, Change, Closed, Expired, Summed
+from shoal.aggregation.sums.groups import MEMBERS_MIN
+from shoal.aggregation.sums.wide import OutOfRange
+from shoal.aggregation.weighting.barrier import Barrier
+from shoal.aggregation.weighting.basis import Basis
+from shoal.aggregation.weighting.batch_sizes import applied_factors, batch_factors
+from shoal.aggregation.weighting.pace import Pace
 from shoal.compression.select import NonFiniteError
 from shoal.gossip.delta import DeltaHeader
 from shoal.gossip.errors import DeltaError
-from shoal.gossip.masking.groups import MEMBERS_MIN
-from shoal.gossip.masking.wide import OutOfRange
-from shoal.gossip.rule.exact_senders import ExactSender
-from shoal.gossip.rule.rule import KEYS_TOKENS, Change, Closed, Expired, Summed
-from shoal.gossip.weighting.barrier import Barrier
-from shoal.gossip.weighting.basis import Basis
-from shoal.gossip.weighting.batch_sizes import applied_factors, batch_factors
-from shoal.gossip.weighting.delta_terms import Restored
-from shoal.gossip.weighting.pace import Pace
+from shoal.gossip.terms import Restored
 from shoal.node.daemon.exact_rounds import ExactRounds
 from shoal.node.daemon.local_weights import LocalWeights
 from shoal.node.daemon.lost_updates import LostUpdates

@@ -1,6 +1,6 @@
 """The members' combined score of a run's last checkpoint under secure aggregation. No network I/O.
 
-Members publish their totals only under masks (gossip/masking/single_sum.py). Like other scores,
+Members publish their totals only under masks (aggregation/sums/single_sum.py). Like other scores,
 the result is not verified and is only displayed.
 """
 
@@ -8,8 +8,14 @@ import json
 import os
 from collections.abc import Awaitable, Callable, Collection, Mapping
 
-from shoal.gossip.masking.groups import Group
-from shoal.gossip.masking.single_sum import NONCE_BYTES, Summand, is_large_enough, masked, unmasked
+from shoal.aggregation.sums.groups import Group
+from shoal.aggregation.sums.single_sum import (
+    NONCE_BYTES,
+    Summand,
+    is_large_enough,
+    masked,
+    unmasked,
+)
 from shoal.node.daemon.member_scores import TOKENS_MAX
 from shoal.node.identity.identity import Identity
 from shoal.node.telemetry.status_client import StatusReply

@@ -1,9 +1,9 @@
 """Tests the other members' updates after a checkpoint: objects to harm, and reports differences.
 
-gossip/weighting/screening.py judges the measurements, and consensus/ledger/oversight.py records the
-verdicts. Nothing here affects attestation. Losses are measured in the training process, and
-checkpoints other than ALWAYS_TESTED are skipped as long as that would take more than a small share
-of the training time.
+aggregation/weighting/screening.py judges the measurements, and consensus/ledger/oversight.py
+records the verdicts. Nothing here affects attestation. Losses are measured in the training process,
+and checkpoints other than ALWAYS_TESTED are skipped as long as that would take more than a small
+share of the training time.
 """
 
 import asyncio
@@ -16,14 +16,14 @@ import numpy as np
 import structlog
 from numpy.typing import NDArray
 
+from shoal.aggregation.rules.exact import ExactTally
+from shoal.aggregation.weighting import screening as tests
+from shoal.aggregation.weighting.screening import HARMFUL, STRIKES, Effect, Finding, Results, Round
 from shoal.compression.vectors import Array, norm
 from shoal.consensus.ledger.changes import Change, ChangeKind
 from shoal.consensus.ledger.oversight import COST_UNKNOWN, JUDGES_MIN, WHOLE_LOSS, Report
 from shoal.gossip.delta import DeltaReference
 from shoal.gossip.relay.delta_index import DeltaIndex
-from shoal.gossip.rule.exact import ExactTally
-from shoal.gossip.weighting import screening as tests
-from shoal.gossip.weighting.screening import HARMFUL, STRIKES, Effect, Finding, Results, Round
 from shoal.node.common.signals import Watch
 from shoal.node.daemon.status import NodeState
 from shoal.node.daemon.trainer import TrainingFailed

@@ -1,7 +1,7 @@
 """The shared model on this node: the committed anchor, the live one, and the deltas between them.
 
-The mesh's aggregation rule (gossip/rule/) does the arithmetic; this module adds storage, threads
-and locking. The live anchor changes on one thread, so the event loop never waits for it and
+The mesh's aggregation rule (aggregation/rules/) does the arithmetic; this module adds storage,
+threads and locking. The live anchor changes on one thread, so the event loop never waits for it and
 changes never overlap. Cuts are computed on another, so that they do not delay this node's own
 deltas. A lock serialises adding deltas and committing cuts.
 """
@@ -16,6 +16,10 @@ from typing import Any, NamedTuple, TypeVar
 
 import structlog
 
+from shoal.aggregation.rules.mesh_parameters import MeshParameters, most_kept_per_chunk
+from shoal.aggregation.rules.outer_step import STRATEGY_FAILED
+from shoal.aggregation.rules.restoring import restored_outcome, restored_terms, source_of
+from shoal.aggregation.rules.rule import Change, Cut, Earlier, Outcome, Roster, Rule
 from shoal.compression.blob import Blob
 from shoal.compression.codec import SparseDelta
 from shoal.compression.frame import FrameError
@@ -26,14 +30,8 @@ from shoal.gossip.errors import DeltaError, GossipError
 from shoal.gossip.relay.delta_index import DeltaIndex
 from shoal.gossip.relay.settled import SettledState
 from shoal.gossip.relay.topology import is_large
-from shoal.gossip.rule.mesh_parameters import MeshParameters, most_kept_per_chunk
-from shoal.gossip.rule.outer_step import STRATEGY_FAILED
-from shoal.gossip.rule.restoring import restored_outcome, restored_terms, source_of
-from shoal.gossip.rule.rule import Change, Cut, Earlier, Outcome, Roster, Rule
 from shoal.gossip.schema import ModelSchema
-from shoal.gossip.weighting.delta_terms import (
-    DeltaTerms,
-)
+from shoal.gossip.terms import DeltaTerms
 from shoal.node.common.errors import PeerError
 from shoal.node.identity.identity import verify
 from shoal.node.member.jobs import MissingDeltas

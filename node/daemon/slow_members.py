@@ -1,4 +1,4 @@
-"""Waits for slower members (gossip/weighting/lead.py, lockstep.py), and tells the user."""
+"""Waits for slower members (aggregation/weighting/lead.py, lockstep.py), and tells the user."""
 
 import math
 from collections.abc import Callable, Collection, Mapping
@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 import structlog
 
-from shoal.gossip.weighting.lead import Lead, Wait
+from shoal.aggregation.weighting.lead import Lead, Wait
 from shoal.node.daemon.lockstep import Lockstep
 from shoal.node.daemon.round_facts import RoundFacts
 from shoal.node.identity.identity import short

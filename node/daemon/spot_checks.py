@@ -1,9 +1,9 @@
 """After each committed cut, measure whether one member's deltas made the model worse.
 
-gossip/weighting/spot_check.py selects the member and judges the result. The measurement runs in the
-training process, between two steps, on this node's validation data. After two harmful results in a
-row, a validator submits an objection to the ledger (consensus/ledger/changes.py). It repeats the
-objection in each new term and epoch while the result stands.
+aggregation/weighting/spot_check.py selects the member and judges the result. The measurement runs
+in the training process, between two steps, on this node's validation data. After two harmful
+results in a row, a validator submits an objection to the ledger (consensus/ledger/changes.py). It
+repeats the objection in each new term and epoch while the result stands.
 
 Spot checks run only if the mesh parameter evict_harmful is set. Cuts are skipped during a
 measurement, in the pause after it, and while this node is behind.
@@ -18,15 +18,8 @@ import numpy as np
 import structlog
 from numpy.typing import NDArray
 
-from shoal.compression.codec import SparseDelta
-from shoal.consensus.ledger.changes import objection
-from shoal.consensus.replica import Replica
-from shoal.gossip.anchor import Anchor
-from shoal.gossip.delta import Delta, DeltaReference
-from shoal.gossip.relay.settled import SettledState
-from shoal.gossip.rule.clear import weigh
-from shoal.gossip.schema import ModelSchema
-from shoal.gossip.weighting.spot_check import (
+from shoal.aggregation.rules.clear import weigh
+from shoal.aggregation.weighting.spot_check import (
     HARMLESS,
     Comparison,
     Strikes,
@@ -35,6 +28,13 @@ from shoal.gossip.weighting.spot_check import (
     draw,
     others_progressed,
 )
+from shoal.compression.codec import SparseDelta
+from shoal.consensus.ledger.changes import objection
+from shoal.consensus.replica import Replica
+from shoal.gossip.anchor import Anchor
+from shoal.gossip.delta import Delta, DeltaReference
+from shoal.gossip.relay.settled import SettledState
+from shoal.gossip.schema import ModelSchema
 from shoal.node.daemon.shared_model import Before, SharedModel
 from shoal.node.daemon.trainer import TrainerProcess
 from shoal.node.identity.identity import Identity, short

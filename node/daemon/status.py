@@ -14,16 +14,16 @@ from typing import Literal
 import psutil
 
 from shoal import __version__
+from shoal.aggregation.rules.exact import ExactTally
+from shoal.aggregation.rules.mesh_parameters import MeshParameters
+from shoal.aggregation.weighting.basis import Basis, Weight
+from shoal.aggregation.weighting.screening import Finding
+from shoal.aggregation.weighting.spot_check import Strikes
 from shoal.compression.layout import CHUNK
 from shoal.consensus.ledger.records import Join
 from shoal.consensus.quorum import quorum
 from shoal.gossip.delta import COUNTER_MAX
 from shoal.gossip.liveness.messages import Opinion, State
-from shoal.gossip.rule.exact import ExactTally
-from shoal.gossip.rule.mesh_parameters import MeshParameters
-from shoal.gossip.weighting.basis import Basis, Weight
-from shoal.gossip.weighting.screening import Finding
-from shoal.gossip.weighting.spot_check import Strikes
 from shoal.node.common.counters import LoopLag, Meters
 from shoal.node.common.owner import mode_warnings
 from shoal.node.common.signals import Signal, scaled

@@ -24,13 +24,13 @@ from typing import Any, cast
 
 import structlog
 
+from shoal.aggregation.rules.mesh_parameters import MeshParameters
+from shoal.aggregation.weighting.basis import Weight
 from shoal.compression.codec import SparseDelta
 from shoal.compression.layout import Layout
 from shoal.compression.select import NonFiniteError
 from shoal.compression.vectors import Array
-from shoal.gossip.rule.mesh_parameters import MeshParameters
-from shoal.gossip.weighting.basis import Weight
-from shoal.gossip.weighting.delta_terms import DeltaTerms
+from shoal.gossip.terms import DeltaTerms
 from shoal.node.common.errors import UserError
 from shoal.node.daemon.trainer_process import LINE_BYTES_MAX, ProgramThread, Trainer, command_line
 from shoal.training.scores import Score, ScreeningLoss

@@ -11,11 +11,11 @@ from typing import Any
 
 import structlog
 
+from shoal.aggregation.rules.rule import Outcome
 from shoal.compression.blob import Blob
 from shoal.consensus.pbft.effects import Decided
 from shoal.gossip.delta import BLOB_OVERHEAD_BYTES, Delta, DeltaReference
 from shoal.gossip.relay.relay_events import Arriving
-from shoal.gossip.rule.rule import Outcome
 from shoal.node.common.errors import DamagedError
 from shoal.node.daemon.cut_timing import CutTimes
 from shoal.node.daemon.shared_model import SharedModel

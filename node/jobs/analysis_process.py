@@ -17,6 +17,7 @@ from itertools import count
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from shoal.aggregation.sums.ciphers import KEY_BYTES, derived_key, public_key
 from shoal.analysis.chance import Key
 from shoal.analysis.errors import AnalysisError
 from shoal.analysis.memory import Memory, Release
@@ -28,7 +29,6 @@ from shoal.analysis.result_file import RESULT_FILE
 from shoal.analysis.site import answer_query, check_table, usable_rows
 from shoal.analysis.site_data import Rows, SiteData
 from shoal.analysis.study import Study
-from shoal.gossip.masking.ciphers import KEY_BYTES, derived_key, public_key
 from shoal.node.common.atomic_files import write_durably
 from shoal.node.common.errors import PeerError
 from shoal.node.identity.identity import Identity

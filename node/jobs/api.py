@@ -8,7 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
-from shoal.gossip.masking.groups import MEMBERS_MIN
+from shoal.aggregation.sums.groups import MEMBERS_MIN
 from shoal.node.common.errors import UserError
 from shoal.node.common.grpc_environment import configure_grpc
 from shoal.node.jobs import analyses, consent, release_log

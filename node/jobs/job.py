@@ -5,8 +5,8 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import TypeVar, cast
 
+from shoal.aggregation.sums.groups import MEMBERS_MIN
 from shoal.consensus.quorum import quorum
-from shoal.gossip.masking.groups import MEMBERS_MIN
 from shoal.node.common.terminal import printable
 from shoal.node.jobs.records import Accept, Body, Decline, End, Propose, Record, Start, Stop
 

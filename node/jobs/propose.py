@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar
 
+from shoal.aggregation.sums.groups import MEMBERS_MIN
 from shoal.analysis.request import Request
-from shoal.gossip.masking.groups import MEMBERS_MIN
 from shoal.node.common.atomic_files import settle, write_durably
 from shoal.node.common.errors import UnreachableError, UserError
 from shoal.node.common.memory import needed_bytes

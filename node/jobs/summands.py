@@ -12,8 +12,8 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from shoal.aggregation.sums.ciphers import KEY_BYTES, derived_key, is_sound, key_stream, shared_key
 from shoal.analysis.query import LENGTH_MAX
-from shoal.gossip.masking.ciphers import KEY_BYTES, derived_key, is_sound, key_stream, shared_key
 from shoal.node.common.errors import PeerError
 from shoal.node.identity.identity import SIGNATURE_BYTES, Identity, verify
 

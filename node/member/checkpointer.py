@@ -14,14 +14,13 @@ from typing import TypeVar
 
 import structlog
 
+from shoal.aggregation.rules.restoring import source_of
+from shoal.aggregation.rules.rule import Cut, Outcome, Roster
 from shoal.compression.frame import FrameError
 from shoal.consensus.ledger.records import CheckpointRecord, CutEntry
 from shoal.consensus.pbft.effects import CandidateReady, Checked, Propose
 from shoal.gossip.errors import GossipError
-from shoal.gossip.rule.restoring import source_of
-from shoal.gossip.rule.rule import Cut, Outcome, Roster
-from shoal.gossip.weighting.contribution_trust import FULL_PERMILLE
-from shoal.gossip.weighting.delta_terms import DeltaTerms
+from shoal.gossip.terms import FULL_PERMILLE, DeltaTerms
 from shoal.node.identity.identity import short
 from shoal.node.member.closing import Closing
 from shoal.node.member.events import StageEnded

@@ -9,10 +9,10 @@ import math
 from collections.abc import Callable, Collection
 from functools import partial
 
+from shoal.aggregation.rules.mesh_parameters import MeshParameters
+from shoal.aggregation.rules.rule import Cut, RollCall
 from shoal.consensus.pbft.effects import CutDue
 from shoal.consensus.replica import Replica
-from shoal.gossip.rule.mesh_parameters import MeshParameters
-from shoal.gossip.rule.rule import Cut, RollCall
 from shoal.node.member.cut_history import CutHistory
 from shoal.node.member.cut_trigger import IDLE_S, MembershipChange, run_span
 from shoal.node.member.liveness import Liveness

@@ -6,10 +6,10 @@ disagree, and it may depend on the local clock. closing.py does the same for exa
 
 from collections.abc import Callable, Iterator
 
+from shoal.aggregation.weighting.lead import SLOWDOWN_MAX
 from shoal.consensus.pbft.effects import CutDue
 from shoal.consensus.replica import Replica
 from shoal.gossip.relay.topology import is_large
-from shoal.gossip.weighting.lead import SLOWDOWN_MAX
 from shoal.node.member.cut_history import CutHistory
 from shoal.node.member.liveness import Liveness
 from shoal.node.member.procedures import Procedure, Procedures

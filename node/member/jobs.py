@@ -7,9 +7,9 @@ from collections.abc import Generator
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
+from shoal.aggregation.rules.rule import Cut, Outcome, Roster
 from shoal.gossip.delta import Delta, DeltaReference
-from shoal.gossip.rule.rule import Cut, Outcome, Roster
-from shoal.gossip.weighting.delta_terms import DeltaTerms
+from shoal.gossip.terms import DeltaTerms
 from shoal.node.network.transfer_messages import Recalled
 from shoal.node.storage.certified_checkpoint import CertifiedCheckpoint
 

@@ -3,11 +3,11 @@
 from collections.abc import Callable
 from typing import Protocol
 
+from shoal.aggregation.rules.mesh_parameters import MeshParameters
+from shoal.aggregation.rules.rule import Rule, Tally
 from shoal.gossip.relay.delta_index import DeltaIndex
-from shoal.gossip.rule.mesh_parameters import MeshParameters
-from shoal.gossip.rule.rule import Rule, Tally
 from shoal.gossip.schema import ModelSchema
-from shoal.gossip.weighting.delta_terms import DeltaTerms
+from shoal.gossip.terms import DeltaTerms
 from shoal.recipe.run_plan import RunPlan
 
 

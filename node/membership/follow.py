@@ -24,12 +24,12 @@ from typing import TYPE_CHECKING
 
 import structlog
 
+from shoal.aggregation.rules.rule import Deltas
 from shoal.compression.frame import FrameError
 from shoal.consensus.errors import ConsensusError
 from shoal.consensus.ledger.invitations import Invitation
 from shoal.gossip.delta import BLOB_OVERHEAD_BYTES
 from shoal.gossip.errors import GossipError
-from shoal.gossip.rule.rule import Deltas
 from shoal.node.common.addresses import split_peer
 from shoal.node.common.atomic_files import write_durably
 from shoal.node.common.errors import PeerError, UnreachableError, UserError

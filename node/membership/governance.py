@@ -14,10 +14,10 @@ from typing import NoReturn
 
 import grpc
 
+from shoal.aggregation.rules.mesh_parameters import MeshParameters
 from shoal.consensus.ledger.changes import Change, ChangeKind
 from shoal.consensus.ledger.records import Leave, operation_bytes
 from shoal.consensus.quorum import quorum
-from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.node.common.addresses import parse_node_id
 from shoal.node.common.clock import now_ms
 from shoal.node.common.counters import Meters

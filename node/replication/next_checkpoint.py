@@ -10,11 +10,11 @@ from pathlib import Path
 
 import numpy as np
 
+from shoal.aggregation.rules.rule import Deltas, Earlier
+from shoal.aggregation.rules.shrinkage import removed_share
 from shoal.gossip.anchor import Anchor
 from shoal.gossip.relay.delta_index import DeltaIndex
 from shoal.gossip.relay.settled import SettledState
-from shoal.gossip.rule.rule import Deltas, Earlier
-from shoal.gossip.rule.shrinkage import removed_share
 from shoal.gossip.schema import ModelSchema
 from shoal.node.common.errors import PeerError
 from shoal.node.network.transfer_messages import Description

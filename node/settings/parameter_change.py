@@ -1,6 +1,6 @@
 """Parse a change of the mesh parameters from the command line, and format the current ones.
 
-gossip/rule/mesh_parameters.py defines which ones can change, and parameters_in_force.py how.
+aggregation/rules/mesh_parameters.py defines which ones can change, and parameters_in_force.py how.
 """
 
 import tomllib
@@ -9,7 +9,7 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from typing import Any
 
-from shoal.gossip.rule.mesh_parameters import CHANGEABLE, FIXED, MeshParameters
+from shoal.aggregation.rules.mesh_parameters import CHANGEABLE, FIXED, MeshParameters
 from shoal.node.common.errors import UserError
 from shoal.node.settings.node_settings import nearest
 from shoal.node.settings.parameters_in_force import differences

@@ -13,11 +13,11 @@ from struct import Struct, error
 
 import structlog
 
+from shoal.aggregation.rules.mesh_parameters import CHANGEABLE, DECLARED, FIXED, MeshParameters
 from shoal.consensus.ledger.changes import Approve, Change, ChangeKind
 from shoal.consensus.ledger.ledger import Ledger
 from shoal.consensus.ledger.records import parse_operation
 from shoal.consensus.replica import Replica
-from shoal.gossip.rule.mesh_parameters import CHANGEABLE, DECLARED, FIXED, MeshParameters
 from shoal.node.common.errors import PeerError
 
 log = structlog.get_logger()

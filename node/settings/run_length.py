@@ -1,6 +1,6 @@
 """When a finite run needs a checkpoint. No I/O. Lengths are in tokens of the whole mesh."""
 
-from shoal.gossip.rule.mesh_parameters import MeshParameters
+from shoal.aggregation.rules.mesh_parameters import MeshParameters
 from shoal.node.common.clock import CHECKPOINT_S
 from shoal.recipe import next_round
 from shoal.recipe.run_plan import CHECKPOINTS

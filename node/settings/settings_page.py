@@ -12,8 +12,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import fields
 from typing import Any
 
-from shoal.gossip.rule.mesh_parameters import FIXED, RANGES, MeshParameters
-from shoal.gossip.strategies.built_in import BUILT_IN
+from shoal.aggregation.rules.mesh_parameters import FIXED, RANGES, MeshParameters
+from shoal.aggregation.strategies.built_in import BUILT_IN
 from shoal.node.settings.access import Access
 from shoal.node.settings.node_settings import SECTIONS, Settings
 from shoal.node.settings.presets import SECURE_AGGREGATION

@@ -15,10 +15,10 @@ from typing import Any
 
 import numpy as np
 
-from shoal.gossip.strategies import determinism
-from shoal.gossip.strategies.built_in import BUILT_IN
-from shoal.gossip.strategies.strategy import Strategy, Values, require_range
-from shoal.gossip.strategies.trimmed_mean import FirstTrimmedMean, TrimmedMean
+from shoal.aggregation.strategies import determinism
+from shoal.aggregation.strategies.built_in import BUILT_IN
+from shoal.aggregation.strategies.strategy import Strategy, Values, require_range
+from shoal.aggregation.strategies.trimmed_mean import FirstTrimmedMean, TrimmedMean
 from shoal.node.common.errors import UserError
 from shoal.recipe.recipe import Recipe
 

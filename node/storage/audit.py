@@ -14,6 +14,10 @@ from dataclasses import asdict, dataclass, fields, replace
 from pathlib import Path
 from typing import Any
 
+from shoal.aggregation.rules.mesh_parameters import MeshParameters
+from shoal.aggregation.rules.restoring import restored_outcome, restored_terms, source_of
+from shoal.aggregation.rules.rule import Deltas, Outcome, Roster, Rule
+from shoal.aggregation.rules.shrinkage import removed_share
 from shoal.compression.frame import FrameError
 from shoal.consensus.errors import ConsensusError
 from shoal.consensus.ledger.epochs import LINK_BYTES_MAX, parse_link
@@ -23,11 +27,7 @@ from shoal.gossip.delta import BLOB_OVERHEAD_BYTES, Delta
 from shoal.gossip.errors import DeltaError, GossipError
 from shoal.gossip.relay.delta_index import DeltaIndex
 from shoal.gossip.relay.settled import SettledState
-from shoal.gossip.rule.mesh_parameters import MeshParameters
-from shoal.gossip.rule.restoring import restored_outcome, restored_terms, source_of
-from shoal.gossip.rule.rule import Deltas, Outcome, Roster, Rule
-from shoal.gossip.rule.shrinkage import removed_share
-from shoal.gossip.weighting.delta_terms import WHOLE_SHARE, DeltaTerms
+from shoal.gossip.terms import WHOLE_SHARE, DeltaTerms
 from shoal.node.common.errors import DamagedError, PeerError, UserError
 from shoal.node.common.progress import report_progress
 from shoal.node.identity.identity import verify

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from threading import Lock
 
+from shoal.aggregation.rules.rule import Outcome
 from shoal.compression.blob import Blob
 from shoal.consensus.errors import ConsensusError
 from shoal.consensus.ledger.certificate import Certificate, parse_certificate, verify_certificate
@@ -28,9 +29,8 @@ from shoal.gossip.delta import DeltaReference
 from shoal.gossip.errors import GossipError
 from shoal.gossip.manifest import Manifest
 from shoal.gossip.relay.settled import SettledState
-from shoal.gossip.rule.rule import Outcome
 from shoal.gossip.schema import ModelSchema
-from shoal.gossip.weighting.delta_terms import DeltaTerms
+from shoal.gossip.terms import DeltaTerms
 from shoal.node.common.errors import PeerError
 from shoal.node.identity.identity import verify
 from shoal.node.network.transfer_messages import Description

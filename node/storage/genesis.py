@@ -16,25 +16,25 @@ from typing import Any
 
 import numpy as np
 
+from shoal.aggregation.rules.clear import ClearRule
+from shoal.aggregation.rules.exact import ExactRule
+from shoal.aggregation.rules.exact_masked import ExactMaskedRule
+from shoal.aggregation.rules.masked import MaskedRule
+from shoal.aggregation.rules.mesh_parameters import (
+    MeshParameters,
+)
+from shoal.aggregation.rules.rule import Roster, Rule
+from shoal.aggregation.rules.shrinkage import Initial, ReadInitial, no_initial_weights
+from shoal.aggregation.strategies.built_in import BUILT_IN
+from shoal.aggregation.strategies.strategy import Strategy, needs_only_sum
+from shoal.aggregation.weighting import sample
 from shoal.consensus.ledger.epochs import EpochRecord, first_epoch
 from shoal.gossip.anchor import STATE_PREFIX, Anchor
 from shoal.gossip.delta import BLOB_OVERHEAD_BYTES
 from shoal.gossip.errors import GossipError
 from shoal.gossip.relay.settled import SettledState
-from shoal.gossip.rule.clear import ClearRule
-from shoal.gossip.rule.exact import ExactRule
-from shoal.gossip.rule.exact_masked import ExactMaskedRule
-from shoal.gossip.rule.masked import MaskedRule
-from shoal.gossip.rule.mesh_parameters import (
-    MeshParameters,
-)
-from shoal.gossip.rule.rule import Roster, Rule
-from shoal.gossip.rule.shrinkage import Initial, ReadInitial, no_initial_weights
 from shoal.gossip.schema import FLOAT32, ModelSchema
-from shoal.gossip.strategies.built_in import BUILT_IN
-from shoal.gossip.strategies.strategy import Strategy, needs_only_sum
-from shoal.gossip.weighting import sample
-from shoal.gossip.weighting.delta_terms import DeltaTerms
+from shoal.gossip.terms import DeltaTerms
 from shoal.node.common.atomic_files import write_durably
 from shoal.node.common.errors import DamagedError, PeerError, UserError
 from shoal.node.identity.identity import verify
@@ -53,7 +53,7 @@ from shoal.training.workloads import Description, describe
 
 GENESIS_DOMAIN = b"SHOAL-GENESIS\x01"
 FORMAT = 2
-# Adds sampling, for models too large for gossip/weighting/sample.py to measure in full.
+# Adds sampling, for models too large for aggregation/weighting/sample.py to measure in full.
 FORMAT_SAMPLED = 3
 # Adds differential privacy and secure aggregation.
 FORMAT_PRIVATE = 4

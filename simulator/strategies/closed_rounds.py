@@ -21,14 +21,9 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from shoal.aggregation.weighting.contributions import median_clip
 from shoal.compression.codec import SparseDelta
-from shoal.gossip.weighting.delta_terms import (
-    DeltaTerms,
-    clip_scales,
-    median_clip,
-    message_norms,
-)
-from shoal.gossip.weighting.weights import step_factor
+from shoal.gossip.terms import DeltaTerms, clip_scales, message_norms, step_factor
 
 DECAY = 0.9
 LEAST = 1e-3

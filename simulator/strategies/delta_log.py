@@ -5,7 +5,7 @@
     A    <- A - round(alpha w_i s q 2^f)                   for every q, in any order
     x    = A 2^-f - share e                                where the next steps start
 
-This is the rule that nodes run (gossip/rule/), for many members in one process.
+This is the rule that nodes run (aggregation/rules/), for many members in one process.
 
 With `closed` a round's set is agreed on first, and closed_rounds.py weighs it.
 
@@ -22,21 +22,18 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from shoal.aggregation.rules.clear import ClearRule, weigh
+from shoal.aggregation.rules.mesh_parameters import MeshParameters
+from shoal.aggregation.rules.rule import Roster
+from shoal.aggregation.rules.senders import sparsify
 from shoal.compression.codec import encode
 from shoal.compression.residual import Residual
 from shoal.compression.select import NonFiniteError
 from shoal.gossip.anchor import Anchor, increments
 from shoal.gossip.delta import Delta, DeltaHeader
 from shoal.gossip.errors import DeltaError
-from shoal.gossip.rule.clear import ClearRule, weigh
-from shoal.gossip.rule.mesh_parameters import MeshParameters
-from shoal.gossip.rule.rule import Roster
-from shoal.gossip.rule.senders import sparsify
 from shoal.gossip.schema import ModelSchema
-from shoal.gossip.weighting.delta_terms import (
-    DeltaTerms,
-    clip_scales,
-)
+from shoal.gossip.terms import DeltaTerms, clip_scales
 from shoal.simulator.strategies.closed_rounds import Heading, Voice, close_round
 from shoal.simulator.strategies.mixing import Row
 from shoal.simulator.strategies.shared import Shared

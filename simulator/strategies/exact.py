@@ -1,4 +1,4 @@
-"""Exact rounds: all members apply a strategy of gossip/strategies/ to the same updates.
+"""Exact rounds: all members apply a strategy of aggregation/strategies/ to the same updates.
 
 Members must agree on the set of each round, so no message may be lost.
 """
@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 import numpy as np
 import torch
 
-from shoal.gossip.strategies.strategy import Strategy, Values
+from shoal.aggregation.strategies.strategy import Strategy, Values
 from shoal.simulator.strategies.mixing import Row
 from shoal.simulator.strategies.shared import Shared
 from shoal.simulator.strategies.strategy import Dense, Reach, Work, dense

@@ -17,7 +17,7 @@ from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from shoal.gossip.strategies.strategy import Strategy
+    from shoal.aggregation.strategies.strategy import Strategy
     from shoal.node.common.errors import UserError
     from shoal.node.creation.api import create_mesh, found_mesh
     from shoal.node.jobs.api import Jobs
@@ -51,7 +51,7 @@ _MODULES = {
     "Jobs": "node.jobs.api:Jobs",
     "LightningCallback": "training.client.lightning_callback:LightningCallback",
     "MeshCallback": "training.client.trainer_callback:MeshCallback",
-    "Strategy": "gossip.strategies.strategy:Strategy",
+    "Strategy": "aggregation.strategies.strategy:Strategy",
     "Task": "training.task:Task",
     "UserError": "node.common.errors:UserError",
     "create_mesh": "node.creation.api:create_mesh",

@@ -16,10 +16,10 @@ from shoal.node.network.link_messages import Announced
 from shoal.node.network.peer_limits import STRIKES_MAX
 from shoal.proto import mesh_pb2
 from shoal.proto.mesh_pb2_grpc import MeshStub
-from testing.fake_holders import HEIGHT, MESH_ID, Holder, MadeUpCheckpoint
-from testing.mesh import found_mesh, running, until, until_rebuilt
-from testing.tls import HOLDER, channel_to
 from tests.abuse.test_hostile_member import besieged
+from tests.support.fake_holders import HEIGHT, MESH_ID, Holder, MadeUpCheckpoint
+from tests.support.mesh import found_mesh, running, until, until_rebuilt
+from tests.support.tls import HOLDER, channel_to
 
 
 class HolderOfALog(Holder):

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from shoal.gossip.delta import Delta
-from testing.hostile import Hostile, hostile_member, with_nan, with_shifted_gaps
-from testing.mesh import RunningNode, found_mesh, running, until, until_rebuilt
+from tests.support.hostile import Hostile, hostile_member, with_nan, with_shifted_gaps
+from tests.support.mesh import RunningNode, found_mesh, running, until, until_rebuilt
 
 
 def _garbage(evil: Hostile, victim: bytes) -> None:

@@ -8,9 +8,9 @@ import pytest
 
 from shoal.gossip.delta import Delta
 from shoal.node.network.link_messages import ConsensusMessages
-from testing.hostile import Hostile
-from testing.mesh import RunningNode, found_mesh, until
 from tests.abuse.test_hostile_member import besieged
+from tests.support.hostile import Hostile
+from tests.support.mesh import RunningNode, found_mesh, until
 
 ROUNDS = 16
 FRAME_MESSAGES = 64

@@ -11,8 +11,8 @@ from shoal.node.identity.identity import Identity
 from shoal.node.network.link_messages import PROTOCOL_VERSION
 from shoal.proto import mesh_pb2
 from shoal.proto.mesh_pb2_grpc import MeshStub
-from testing.mesh import RunningNode, found_mesh, running, until
-from testing.tls import channel_to, identity_of, make_links
+from tests.support.mesh import RunningNode, found_mesh, running, until
+from tests.support.tls import channel_to, identity_of, make_links
 
 
 async def _refusal(

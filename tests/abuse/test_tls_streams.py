@@ -16,8 +16,8 @@ from shoal.node.network.transfer_messages import WantDelta, make_fetch
 from shoal.proto.inspect_pb2 import WatchRequest
 from shoal.proto.inspect_pb2_grpc import InspectStub
 from shoal.proto.mesh_pb2_grpc import MeshStub
-from testing.tls import make_links
 from tests.abuse.tls_table import MEMBER, MESH_ID, OWN, Clock, Place, leaf_of, place
+from tests.support.tls import make_links
 
 # The goal; what is measured is about half a second, which is how often the list is looked at.
 CUT_WITHIN_S = 2.0

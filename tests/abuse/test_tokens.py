@@ -17,9 +17,9 @@ from shoal.node.membership import membership
 from shoal.node.membership.invitations import INVITATION_NAME, as_line, parse_line
 from shoal.node.membership.join import join_mesh
 from shoal.node.settings.node_settings import load_settings
-from testing.mesh import QUICK, RunningNode, any_address, found_mesh, running, until
 from tests.abuse.token_table import Town, town
 from tests.node.inviting import now_ms
+from tests.support.mesh import QUICK, RunningNode, any_address, found_mesh, running, until
 
 MemberState: TypeAlias = Callable[[Town], Awaitable[None]]
 MEMBER, VALIDATOR = InvitedRole.MEMBER, InvitedRole.VALIDATOR

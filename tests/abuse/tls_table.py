@@ -20,7 +20,7 @@ from shoal.node.network.server import Server
 from shoal.node.network.transfer_messages import Contact
 from shoal.proto import inspect_pb2
 from shoal.proto.inspect_pb2_grpc import InspectStub
-from testing.tls import identity_of, make_links
+from tests.support.tls import identity_of, make_links
 
 OWN, MEMBER, OTHER, NEWCOMER, STRANGER = map(
     identity_of, ("own", "member", "other", "newcomer", "stranger")

@@ -17,8 +17,8 @@ from shoal.node.membership.invitations import sign_invitation
 from shoal.node.membership.membership import approval
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.settings.parameters_in_force import change_to
-from testing.mesh import QUICK, RunningNode, found_mesh, until
 from tests.node.inviting import invitation_by
+from tests.support.mesh import QUICK, RunningNode, found_mesh, until
 
 SECONDS = 20.0
 

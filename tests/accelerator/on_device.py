@@ -34,10 +34,12 @@ from shoal.training.optim import loss_scaling
 from shoal.training.rounds import RoundOrder
 from shoal.training.session import SessionConfig, TrainingSession
 from shoal.training.user.installed_tasks import task_config
-from testing import emulated_gpu
-from testing.forks.python import PYTHON
-from testing.mesh import TEXT, found_mesh
-from testing.processes import (
+from tests.node.serving_fixtures import ENDLESS, certify
+from tests.serving.test_compact_base import write_rounded
+from tests.support import emulated_gpu
+from tests.support.forks.python import PYTHON
+from tests.support.mesh import TEXT, found_mesh
+from tests.support.processes import (
     Process,
     invite,
     materialised_height,
@@ -46,8 +48,6 @@ from testing.processes import (
     status,
     wait_until,
 )
-from tests.node.serving_fixtures import ENDLESS, certify
-from tests.serving.test_compact_base import write_rounded
 from tests.training.example_tasks import write_line
 from tests.training.tasks.test_builtin_tasks import Member
 from tests.training.tasks.tiny import examples, init
@@ -55,7 +55,7 @@ from tests.training.worker_process import TINY_BERT, tiny_settings
 
 emulated_gpu.install()
 DEVICE = accelerator()
-WITH_GPU = (PYTHON, "-m", "testing.emulated_gpu")
+WITH_GPU = (PYTHON, "-m", "tests.support.emulated_gpu")
 AMPERE, TURING, PASCAL = (8, 6), (7, 5), (6, 1)
 MODEL = {**ENDLESS, "intermediate_size": 256, "max_position_embeddings": 64}
 LORA, PRIVATE = "LoRA", "LoRA, DP-SGD"

@@ -19,7 +19,7 @@ from shoal.analysis.in_process import run_in_process
 from shoal.analysis.request import Limits, Request
 from shoal.analysis.stored import read_fit
 from shoal.cli.main import main
-from shoal.export.onnx_model import write_onnx
+from shoal.serving.export.onnx_model import write_onnx
 from shoal.serving.serve_table import make_app
 from tests.analysis.cohort import cohort, fitted, write_sites
 

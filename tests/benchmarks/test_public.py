@@ -34,7 +34,7 @@ from benchmarks.federated.rows import FOUNDER, LATE, ROWS, TOGETHER, Row, Worklo
 from benchmarks.federated.table import table
 from benchmarks.federated.text_tasks import Regression
 from benchmarks.federated.trainer import ONE_LABEL_LOSS, Trainer
-from testing.processes import SHOAL
+from tests.support.processes import SHOAL
 from tests.training.tasks.tiny import PHRASES, THINGS, pretrained
 
 EXAMPLES = [Example(" ".join(words), words[2], words[2]) for words in PHRASES]

@@ -12,8 +12,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from shoal.aggregation.weighting.density import budget_for
 from shoal.cli.demo.processes import clean_environment
-from shoal.gossip.weighting.density import budget_for
 from shoal.node.common.free_ports import free_ports
 from shoal.node.creation.create import create_mesh
 from shoal.node.creation.request import MeshRequest
@@ -21,9 +21,9 @@ from shoal.node.identity.identity import Identity
 from shoal.node.identity.key_backup import KEY_NAME
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.settings.presets import Preset, apply_preset
-from testing.forks.python import pid_of, send_signal
-from testing.mesh import TEXT, TINY_MODEL
-from testing.processes import SHOAL
+from tests.support.forks.python import pid_of, send_signal
+from tests.support.mesh import TEXT, TINY_MODEL
+from tests.support.processes import SHOAL
 
 # A round of training takes about a second beside four others on two cores.
 LOCAL_STEPS = 60

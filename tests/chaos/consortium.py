@@ -16,9 +16,9 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from shoal.node.settings.hub import local_model
-from testing.consortium import PROGRAM, write_table
 from tests.chaos.firewalls import NO_ENTRY, Mesh
 from tests.chaos.netns import PORT, made_spaces, node_host
+from tests.support.consortium import PROGRAM, write_table
 
 SITES, ROWS = 4, 300
 OPEN = [*NO_ENTRY[:-2], "-m", "multiport", "--dports", f"{PORT},{PORT + 100}", "-j", "ACCEPT"]

@@ -16,8 +16,8 @@ from tempfile import TemporaryDirectory
 
 from shoal.cli.demo.processes import clean_environment
 from shoal.node.storage.checkpoint_dirs import checkpoint_directories
-from testing.mesh import TEXT
 from tests.chaos.netns import PORT, Spaces, made_spaces, node_host
+from tests.support.mesh import TEXT
 
 PRESET = """
 [mesh]

@@ -12,7 +12,6 @@ from typing import Any
 
 from shoal.node.common.errors import UserError
 from shoal.node.common.free_ports import free_ports
-from testing.processes import SHOAL, SLOW, SLOW_STEPS
 from tests.chaos import netns
 from tests.chaos.audit import Findings, audit
 from tests.chaos.cluster import LOCAL_STEPS, Cluster, found_nodes, node_id_of
@@ -22,6 +21,7 @@ from tests.chaos.observer import Observer
 from tests.chaos.proxy import ProxyNetwork
 from tests.chaos.resumption import resumed_after
 from tests.chaos.schedule import REPLACED_S, Fault, draw_schedule
+from tests.support.processes import SHOAL, SLOW, SLOW_STEPS
 
 MARKER = "chaos.marker"
 START_SECONDS = 180.0

@@ -19,8 +19,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from shoal.node.settings.node_settings import load_settings
-from testing.mesh import any_address, found_mesh
-from testing.processes import Process, command, run_node, status, wait_until
+from tests.support.mesh import any_address, found_mesh
+from tests.support.processes import Process, command, run_node, status, wait_until
 
 # Until the tools have noticed.
 SEEN_S = 12.0

@@ -25,8 +25,8 @@ from shoal.consensus.pbft.messages import (
 from shoal.node.daemon.message_capture import Capture, Direction
 from shoal.node.identity.identity import Identity
 from shoal.node.storage.genesis import parse_document
-from testing.mesh import found_mesh
 from tests.chaos import audit
+from tests.support.mesh import found_mesh
 
 A, B = bytes([1]) * 32, bytes([2]) * 32
 

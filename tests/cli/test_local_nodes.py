@@ -15,8 +15,8 @@ from shoal.cli.main import main
 from shoal.node.common.addresses import split_address
 from shoal.node.common.log import configure_logging
 from shoal.node.settings.node_settings import load_settings, node_directories
-from testing.mesh import found_mesh
-from testing.processes import SHOAL, materialised_height, run_node, wait_until
+from tests.support.mesh import found_mesh
+from tests.support.processes import SHOAL, materialised_height, run_node, wait_until
 
 pytestmark = pytest.mark.xdist_group("processes")
 
@@ -55,7 +55,7 @@ def stopped_nodes(command):
     return sorted(each["node"] for each in command.events("node.stopping"))
 
 
-@pytest.mark.parametrize("module", ["shoal.node", "testing.like_macos"])
+@pytest.mark.parametrize("module", ["shoal.node", "tests.support.like_macos"])
 def test_forked_and_spawned_nodes_train_with_several_threads_and_stop(tmp_path, module):
     with training(tmp_path, "train.threads=2", program=(sys.executable, "-m", module)) as command:
         assert command.stop() == 0

@@ -11,8 +11,8 @@ from structlog.testing import capture_logs
 from shoal.cli.main import main
 from shoal.node.common.free_ports import free_ports
 from shoal.node.storage.genesis import load_document
-from testing.forks.python import PYTHON
-from testing.mesh import running
+from tests.support.forks.python import PYTHON
+from tests.support.mesh import running
 from tests.training.tasks import tiny
 
 

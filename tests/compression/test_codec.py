@@ -18,7 +18,7 @@ from shoal.compression.frame import Frame, FrameError, pack_frame, parse_frame
 from shoal.compression.layout import CHUNK, Layout
 from shoal.compression.select import select
 from shoal.compression.streams import compress, gaps_to_bytes
-from testing.deltas import tensor_ids
+from tests.support.deltas import tensor_ids
 
 MEBIBYTE = 1 << 20
 LAYOUT = Layout((5000, 3))

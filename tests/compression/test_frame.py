@@ -18,7 +18,7 @@ from shoal.compression.frame import (
 )
 from shoal.compression.layout import Layout
 from shoal.compression.select import select
-from testing.deltas import tensor_ids
+from tests.support.deltas import tensor_ids
 
 # Two tensors, 64 of 4096 kept: 79 + 1 values. Magnitudes start at byte 16, lo before hi; counts
 # take 3 * (7 + 1) bits, so 3 bytes from byte 32.

@@ -10,7 +10,7 @@ from shoal.compression.codec import decode, encode
 from shoal.compression.layout import Layout
 from shoal.compression.residual import Residual
 from shoal.compression.select import select
-from testing.deltas import tensor_ids
+from tests.support.deltas import tensor_ids
 
 
 def random_vector(size: int, seed: int) -> torch.Tensor:

@@ -14,7 +14,7 @@ from shoal.compression import select as select_module
 from shoal.compression.codec import encode
 from shoal.compression.layout import CHUNK, Layout
 from shoal.compression.select import ONE_MAGNITUDE_MAX, NonFiniteError, select
-from testing.deltas import tensor_ids
+from tests.support.deltas import tensor_ids
 
 sizes = st.lists(
     st.one_of(st.integers(1, 40), st.integers(1, 2 * CHUNK + 100)), min_size=1, max_size=4

@@ -6,10 +6,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from shoal.aggregation.sums.groups import groups_of, summands_min
 from shoal.consensus.ledger.admission import NEEDS_APPROVAL, Approval, sponsored_max
 from shoal.consensus.ledger.changes import Change, ChangeKind
 from shoal.consensus.ledger.ledger import MEMBERS_MAX, Executed, Ledger, Rejected
-from shoal.gossip.masking.groups import groups_of, summands_min
 from tests.consensus.mesh import MESH_ID
 from tests.consensus.test_invitations import MESH, execute, joins
 

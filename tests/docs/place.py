@@ -8,9 +8,9 @@ import sys
 from pathlib import Path
 
 from shoal.node.common.free_ports import free_ports
-from testing.forks.python import PYTHON
-from testing.mesh import TEXT, any_address
 from tests.docs.blocks import ROOT
+from tests.support.forks.python import PYTHON
+from tests.support.mesh import TEXT, any_address
 from tests.training.base_models import write_base
 from tests.training.worker_process import TINY_MODEL
 

@@ -17,10 +17,10 @@ from urllib.request import urlopen
 from shoal.node.common.errors import UserError
 from shoal.node.identity.identity import Identity
 from shoal.node.settings.node_settings import load_settings
-from testing.forks.python import PYTHON
-from testing.processes import status
 from tests.docs.blocks import Block, without_comment
 from tests.docs.place import Place
+from tests.support.forks.python import PYTHON
+from tests.support.processes import status
 
 COMMAND_S_MAX = 180
 PASSPHRASE = "a shoal has no leader"

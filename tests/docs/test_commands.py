@@ -12,9 +12,9 @@ import pytest
 from typer.main import get_command
 
 from shoal.cli.main import app
-from testing.consortium import write_table
 from tests.docs.blocks import LANGUAGES, PAGES, ROOT, Block, read_blocks, without_comment
 from tests.docs.reader import Reader
+from tests.support.consortium import write_table
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.xdist_group("docs")]
 
@@ -65,7 +65,7 @@ UNTYPED = {
     "docs/deploy.md": "needs root, containers or a cluster; tests/deploy reads what it starts, and "
     "make compose-test starts the containers",
     "docs/compress.md": "the reader's model is too small to lose anything; "
-    "tests/export/test_compress.py types these commands",
+    "tests/serving/export/test_compress.py types these commands",
     "docs/notebook.md": "its model needs a chat template; tests/serving/test_notebook.py "
     "runs this page",
     "docs/your-program.md": "needs programs of one's own; tests/integration/test_own_programs.py "

@@ -14,9 +14,9 @@ from shoal.node.common.errors import UserError
 from shoal.node.jobs import job, model_run, propose, records, scheduling, store
 from shoal.node.jobs.draft import TOKENIZER, read_draft
 from shoal.node.settings.node_settings import load_settings
-from testing.processes import status, wait_until
 from tests.docs.blocks import ROOT, read_blocks
 from tests.docs.reader import Reader, Terminal
+from tests.support.processes import status, wait_until
 from tests.training.tasks.tiny import PHRASES, pretrained
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.xdist_group("consortium")]

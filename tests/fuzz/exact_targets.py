@@ -4,14 +4,14 @@ import random
 
 import numpy as np
 
+from shoal.aggregation.sums.member import Masker
+from shoal.aggregation.sums.messages import Keys, Update, parse_wide_message
+from shoal.aggregation.sums.ring import WIDE
+from shoal.aggregation.sums.wide import Mean, quantize
 from shoal.compression.dense import TYPES, DenseFrame, encode_dense, pieces
 from shoal.compression.frame import FrameError
 from shoal.gossip.anchor import Anchor
 from shoal.gossip.errors import DeltaError
-from shoal.gossip.masking.member import Masker
-from shoal.gossip.masking.messages import Keys, Update, parse_wide_message
-from shoal.gossip.masking.ring import WIDE
-from shoal.gossip.masking.wide import Mean, quantize
 from shoal.gossip.schema import FLOAT32, ModelSchema, TensorSchema
 from tests.gossip.builders import member
 

@@ -12,7 +12,7 @@ from typing import TypeVar
 
 from shoal.gossip.errors import GossipError
 from shoal.gossip.relay.settled import SettledState
-from shoal.gossip.weighting.delta_terms import DeltaTerms
+from shoal.gossip.terms import DeltaTerms
 from shoal.node.common.errors import PeerError, UserError
 from shoal.node.identity.identity import Identity
 from shoal.node.settings.node_settings import SECTIONS, Settings, document_settings, load_settings

@@ -7,14 +7,15 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from shoal.aggregation.rules.mesh_parameters import MeshParameters
+from shoal.aggregation.rules.next_terms import next_terms
+from shoal.aggregation.rules.rule import Roster
+from shoal.aggregation.weighting.contributions import first_terms
 from shoal.compression.codec import SparseDelta
 from shoal.gossip.anchor import Anchor
 from shoal.gossip.delta import DeltaHeader
-from shoal.gossip.rule.mesh_parameters import MeshParameters
-from shoal.gossip.rule.next_terms import next_terms
-from shoal.gossip.rule.rule import Roster
 from shoal.gossip.schema import ModelSchema, TensorSchema
-from shoal.gossip.weighting.delta_terms import DeltaTerms, first_terms
+from shoal.gossip.terms import DeltaTerms
 
 MESH = b"M" * 32
 # Two chunks, two scales, a tensor shorter than a chunk and a scalar.

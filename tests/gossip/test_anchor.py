@@ -21,8 +21,8 @@ from shoal.gossip.chunks.tree import (
 )
 from shoal.gossip.errors import DeltaError
 from shoal.gossip.schema import ModelSchema, TensorSchema
-from testing.deltas import table_ids
 from tests.gossip.builders import SCHEMA, hashed_anchor, hashed_delta, hashed_weights
+from tests.support.deltas import table_ids
 
 Step = tuple[SparseDelta, np.ndarray]
 

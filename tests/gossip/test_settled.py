@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from shoal.gossip.delta import DeltaKey
 from shoal.gossip.errors import DeltaError, GossipError
 from shoal.gossip.relay.settled import SettledState
-from shoal.gossip.weighting.delta_terms import DeltaTerms
+from shoal.gossip.terms import DeltaTerms
 from tests.gossip.builders import epoch, member
 
 

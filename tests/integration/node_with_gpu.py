@@ -3,7 +3,7 @@
 import sys
 
 from shoal.node.daemon import daemon
-from testing.slow_node import main
+from tests.support.slow_node import main
 
 if __name__ == "__main__":
     daemon.place_of_residual = lambda train, genesis: "trainer"

@@ -8,7 +8,7 @@ from pathlib import Path
 from shoal.cli.options import parse_overrides
 from shoal.node.daemon.trainer_process import TrainerChild, training_child
 from shoal.node.settings.node_settings import Settings, load_settings
-from testing.processes import QUICK
+from tests.support.processes import QUICK
 
 
 def _run(settings: Settings, child: TrainerChild | None, seconds: float, every_s: float) -> int:

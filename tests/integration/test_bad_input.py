@@ -13,15 +13,15 @@ import pytest
 from shoal.node.identity.identity import Identity
 from shoal.node.membership.invitations import as_line
 from shoal.node.settings.node_settings import load_settings
-from testing.mesh import found_mesh
-from testing.processes import (
+from tests.node.inviting import invitation_of_nobody
+from tests.support.mesh import found_mesh
+from tests.support.processes import (
     command,
     invite,
     materialised_height,
     run_node,
     wait_until,
 )
-from tests.node.inviting import invitation_of_nobody
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.xdist_group("bad-input")]
 

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import Browser, expect
 
-from testing.processes import command
 from tests.integration.watched import Watched
 from tests.node.chat_model import MODEL, chat_files
 from tests.node.serving_fixtures import certify
+from tests.support.processes import command
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.xdist_group("processes")]
 

@@ -11,15 +11,15 @@ from playwright.sync_api import Browser, Page, expect
 
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.checkpoint_dirs import name_best
-from testing.consortium import PROGRAM, Consortium, say
-from testing.mesh import found_mesh
-from testing.processes import SLOW, SLOW_STEPS, Process, run_node, status, wait_until
 from tests.integration.watched import Watched
 from tests.node.chat_model import MODEL, chat_files
 from tests.node.example_runs import keep, whole_run
 from tests.node.fake_node import example_reply, example_validation, fake_node
 from tests.node.serving_fixtures import certify
 from tests.node.telemetry.test_dashboard import dashboard
+from tests.support.consortium import PROGRAM, Consortium, say
+from tests.support.mesh import found_mesh
+from tests.support.processes import SLOW, SLOW_STEPS, Process, run_node, status, wait_until
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.xdist_group("processes")]
 

@@ -16,7 +16,7 @@ from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.audit import audit_all
 from shoal.node.storage.checkpoint_dirs import newest_checkpoint
 from shoal.node.verify.verify import verify_checkpoint
-from testing.processes import Process, command, invite, run_node, status, wait_until
+from tests.support.processes import Process, command, invite, run_node, status, wait_until
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.xdist_group("processes")]
 

@@ -12,8 +12,8 @@ import shoal
 from shoal.node.daemon.until_done import run_summary
 from shoal.node.storage.audit import audit_all
 from shoal.node.verify.verify import verify_checkpoint
-from testing.processes import command, wait_until
 from tests.integration.test_exact_rounds import add, lab  # noqa: F401 - a fixture
+from tests.support.processes import command, wait_until
 
 # ruff: noqa: F811
 pytestmark = [pytest.mark.timeout(120), pytest.mark.xdist_group("processes")]

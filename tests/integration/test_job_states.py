@@ -21,7 +21,7 @@ from shoal.node.settings.node_settings import KEPT_NAME, load_settings
 from shoal.node.telemetry.job_poller import JobWatch
 from shoal.proto.inspect_pb2 import ListJobsRequest
 from shoal.proto.inspect_pb2_grpc import InspectStub
-from testing.consortium import Consortium, say
+from tests.support.consortium import Consortium, say
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.xdist_group("job states")]
 

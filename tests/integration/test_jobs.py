@@ -22,7 +22,7 @@ from shoal.node.verify.agreement import agreement_in
 from shoal.node.verify.formats import Refused
 from shoal.proto.inspect_pb2 import ListJobsRequest
 from shoal.proto.inspect_pb2_grpc import InspectStub
-from testing.consortium import Consortium, say, write_table
+from tests.support.consortium import Consortium, say, write_table
 from tests.training.base_models import write_base
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.xdist_group("jobs")]

@@ -10,7 +10,7 @@ import pytest
 import shoal
 from shoal.node.common.free_ports import free_ports
 from shoal.node.settings.presets import Preset, apply_preset
-from testing.consortium import Consortium, say, write_table
+from tests.support.consortium import Consortium, say, write_table
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.xdist_group("job faults")]
 

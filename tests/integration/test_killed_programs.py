@@ -15,8 +15,8 @@ import shoal
 from shoal.node.common.free_ports import free_ports
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.checkpoint_dirs import newest_checkpoint
-from testing.forks.python import PYTHON
-from testing.processes import materialised_height, run_node, wait_until
+from tests.support.forks.python import PYTHON
+from tests.support.processes import materialised_height, run_node, wait_until
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.xdist_group("processes")]
 

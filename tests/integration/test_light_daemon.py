@@ -12,7 +12,7 @@ import pytest
 import shoal
 from shoal.node.common.free_ports import free_ports
 from shoal.node.settings.node_settings import load_settings
-from testing.processes import Process, command, invite, run_node, wait_until
+from tests.support.processes import Process, command, invite, run_node, wait_until
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.xdist_group("processes")]
 

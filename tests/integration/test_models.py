@@ -24,8 +24,8 @@ from shoal.training.lm.build import load_model
 from shoal.training.lm.corpus import Corpus, load
 from shoal.training.lm.evaluation import validation_batches
 from shoal.training.lm.model import LanguageModel
-from testing.mesh import found_mesh
-from testing.processes import (
+from tests.support.mesh import found_mesh
+from tests.support.processes import (
     Process,
     command,
     materialised_height,

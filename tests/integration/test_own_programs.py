@@ -18,8 +18,8 @@ from shoal.node.storage.checkpoint_dirs import newest_checkpoint
 from shoal.node.telemetry.run_events import RoundDone
 from shoal.node.telemetry.run_store import rows_of, runs_of
 from shoal.training.errors import TrainingError
-from testing.forks.python import PYTHON
-from testing.processes import command, run_node, wait_until
+from tests.support.forks.python import PYTHON
+from tests.support.processes import command, run_node, wait_until
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.xdist_group("processes")]
 

@@ -14,11 +14,11 @@ from shoal.node.settings.node_settings import load_settings
 from shoal.node.telemetry.status_client import fetch_status
 from shoal.training.privacy.budget import Steps, epsilon_of, noise_for
 from shoal.training.privacy.settings import Privacy, coarse
-from testing.forks.python import PYTHON
-from testing.mesh import QUICK, RunningNode, found_mesh, until
-from testing.processes import SLOW, run_node, status, wait_until
 from tests.node.test_masked_mesh import MASKED, MESH
 from tests.serving.models import SMALL
+from tests.support.forks.python import PYTHON
+from tests.support.mesh import QUICK, RunningNode, found_mesh, until
+from tests.support.processes import SLOW, run_node, status, wait_until
 from tests.training.base_models import write_base
 
 KILLS = int(os.environ.get("SHOAL_TEST_KILLS", "1"))

@@ -16,8 +16,8 @@ from shoal.node.common.addresses import INSPECT_PORT_ABOVE, port_above
 from shoal.node.common.errors import OK, PROBLEMS
 from shoal.node.membership.invitations import INVITATION_NAME
 from shoal.node.settings.node_settings import load_settings
-from testing.mesh import any_address, found_mesh
-from testing.processes import (
+from tests.support.mesh import any_address, found_mesh
+from tests.support.processes import (
     SLOW,
     SLOW_STEPS,
     Process,
@@ -29,7 +29,7 @@ from testing.processes import (
     status,
     wait_until,
 )
-from testing.watching import WatchedMesh
+from tests.support.watching import WatchedMesh
 
 # One of them works as on a GPU, and loads its libraries by itself.
 WITH_GPU = (sys.executable, "-m", "tests.integration.node_with_gpu")

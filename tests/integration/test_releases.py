@@ -3,7 +3,7 @@
 import pytest
 
 import shoal
-from testing.consortium import Consortium, say
+from tests.support.consortium import Consortium, say
 
 
 @pytest.mark.timeout(600)

@@ -10,8 +10,8 @@ import openai
 import pytest
 
 from shoal.training.models.config import default_config
-from testing.mesh import found_mesh
-from testing.processes import command, run_node, wait_until
+from tests.support.mesh import found_mesh
+from tests.support.processes import command, run_node, wait_until
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.xdist_group("processes")]
 

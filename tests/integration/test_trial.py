@@ -11,7 +11,7 @@ from shoal.node.common.free_ports import free_ports
 from shoal.node.settings.node_settings import load_settings
 from shoal.training.tasks.classification import TextClassifier
 from shoal.training.tasks.dataset import read_examples
-from testing.processes import command
+from tests.support.processes import command
 from tests.training.tasks.tiny import examples, init
 
 pytestmark = [pytest.mark.timeout(900), pytest.mark.xdist_group("processes")]

@@ -14,6 +14,7 @@ import pytest
 import torch
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
+from shoal.aggregation.rules.mesh_parameters import MeshParameters
 from shoal.consensus.ledger.certificate import Certificate
 from shoal.consensus.ledger.fields import blob, u8, u64
 from shoal.consensus.ledger.records import (
@@ -30,9 +31,8 @@ from shoal.gossip.anchor import Anchor
 from shoal.gossip.delta import Delta, make_delta
 from shoal.gossip.manifest import Manifest
 from shoal.gossip.relay.settled import SettledState
-from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.gossip.schema import ModelSchema, TensorSchema
-from shoal.gossip.weighting.delta_terms import DeltaTerms
+from shoal.gossip.terms import DeltaTerms
 from shoal.node.common.errors import DAMAGED
 from shoal.node.identity.identity import Identity
 from shoal.node.storage.checkpoints import CheckpointFiles, CheckpointStore

@@ -8,8 +8,8 @@ from typing import Any
 from shoal.node.common.counters import Meters
 from shoal.node.replication.fetch import fetch_checkpoint
 from shoal.proto.mesh_pb2_grpc import MeshStub
-from testing.fake_holders import MESH_ID, MadeUpCheckpoint
-from testing.tls import HOLDER, channel_to
+from tests.support.fake_holders import MESH_ID, MadeUpCheckpoint
+from tests.support.tls import HOLDER, channel_to
 
 
 async def fetch(directory: Path, address: str, chunks: int) -> None:

@@ -12,7 +12,7 @@ from shoal.node.membership.invitations import sign_invitation
 from shoal.node.membership.issue_invitation import make_invitation, next_number
 from shoal.node.membership.join import join_mesh
 from shoal.node.settings.node_settings import load_settings
-from testing.mesh import RunningNode, any_address
+from tests.support.mesh import RunningNode, any_address
 
 HOUR_MS = 3_600_000
 

@@ -7,11 +7,11 @@ from typing import Any
 import pytest
 import torch
 
+from shoal.aggregation.rules.senders import sparsify
+from shoal.aggregation.weighting.contributions import first_terms
 from shoal.compression.codec import encode
 from shoal.compression.residual import Residual
 from shoal.gossip.anchor import Anchor
-from shoal.gossip.rule.senders import sparsify
-from shoal.gossip.weighting.delta_terms import first_terms
 from shoal.node.common.errors import DamagedError, PeerError, UserError
 from shoal.node.creation.measure import first_anchor
 from shoal.node.settings.node_settings import load_settings

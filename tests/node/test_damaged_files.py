@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from testing.damage import outcomes, require_recovery
+from tests.support.damage import outcomes, require_recovery
 
 pytestmark = pytest.mark.timeout(600)
 

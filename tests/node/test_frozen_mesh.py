@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 from structlog.testing import capture_logs
 
+from shoal.aggregation.rules.senders import MaskedSender
 from shoal.cli.main import main
-from shoal.gossip.rule.senders import MaskedSender
 from shoal.node.common.errors import PeerError
 from shoal.node.common.free_ports import free_ports
 from shoal.node.daemon.model_card import CARD
@@ -19,7 +19,7 @@ from shoal.node.storage.genesis import load_genesis, parse_document
 from shoal.node.telemetry.validation_text import validation_state
 from shoal.node.verify.verify import verify_checkpoint
 from shoal.training.scores import LabelCounts, Score
-from testing.mesh import MadeUpTraining, running, until, until_rebuilt
+from tests.support.mesh import MadeUpTraining, running, until, until_rebuilt
 from tests.training.tasks.tiny import examples, pretrained
 
 SECURE = ("--set", "privacy.mode=none", "--set", "privacy.secure_aggregation=true")

@@ -17,8 +17,10 @@ from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.checkpoint_dirs import newest_checkpoint
 from shoal.node.storage.genesis import parse_document
 from shoal.node.verify.verify import verify_checkpoint
-from testing import mesh
-from testing.mesh import (
+from tests.chaos.audit import audit
+from tests.node.inviting import joined
+from tests.support import mesh
+from tests.support.mesh import (
     QUICK,
     RunningNode,
     found_mesh,
@@ -26,8 +28,6 @@ from testing.mesh import (
     until,
     until_rebuilt,
 )
-from tests.chaos.audit import audit
-from tests.node.inviting import joined
 
 # Seven nodes share one event loop here, on a machine that runs other tests too. Each change of the
 # view doubles the timeout, so with short ones a busy minute becomes a long pause.

@@ -21,8 +21,8 @@ from shoal.node.storage.served_genesis import ServedGenesis
 from shoal.node.verify.verify import verify_checkpoint
 from shoal.proto.mesh_pb2_grpc import MeshStub
 from shoal.training.lm.tokenizer import TOKENIZER_FILE
-from testing.mesh import TINY_MODEL, RunningNode, found_mesh, running, until
 from tests.node.membership.test_join import is_killed, join, joined
+from tests.support.mesh import TINY_MODEL, RunningNode, found_mesh, running, until
 from tests.training.base_models import write_base
 
 ENTRIES, CHARACTERS = 20_000, 1_000

@@ -15,12 +15,20 @@ from shoal.node.storage.genesis import load_document
 from shoal.node.telemetry.validation_text import advice_to_continue
 from shoal.node.verify.verify import verify_checkpoint
 from shoal.recipe.choose import STAGE_SHRINK
-from testing.mesh import QUICK, TINY_MODEL, MadeUpTraining, RunningNode, found_mesh, running, until
 from tests.node.inviting import joined
 from tests.node.membership.test_follow import advanced, followed
 from tests.node.membership.test_issue_invitation import shoal
 from tests.node.test_growth import leave
 from tests.node.test_run_end import is_done
+from tests.support.mesh import (
+    QUICK,
+    TINY_MODEL,
+    MadeUpTraining,
+    RunningNode,
+    found_mesh,
+    running,
+    until,
+)
 from tests.training.base_models import write_base
 from tests.training.tasks import tiny
 

@@ -10,7 +10,7 @@ from grpc.aio._server import Server as Listener
 from shoal.node.common.errors import UserError
 from shoal.node.common.listening import Port
 from shoal.node.network import server
-from testing.mesh import found_mesh, running, until, until_rebuilt
+from tests.support.mesh import found_mesh, running, until, until_rebuilt
 
 
 class Machine:

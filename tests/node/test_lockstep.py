@@ -16,7 +16,7 @@ from shoal.node.membership.governance import approve_parameters
 from shoal.node.membership.issue_invitation import risk_of_forgetting
 from shoal.node.settings.node_settings import TrainSettings
 from shoal.node.telemetry.mesh_state import mesh_state
-from testing.mesh import MadeUpTraining, found_mesh, running, until
+from tests.support.mesh import MadeUpTraining, found_mesh, running, until
 from tests.training.tasks import tiny
 
 STEPS = 6

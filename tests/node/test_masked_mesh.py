@@ -8,8 +8,8 @@ from structlog.testing import capture_logs
 from shoal.node.storage.audit import audit_checkpoint
 from shoal.node.verify.verify import verify_checkpoint
 from shoal.training.privacy.settings import Privacy, coarse
-from testing.mesh import RunningNode, found_mesh, running, until
 from tests.node.settings.test_mesh_parameters_story import joined
+from tests.support.mesh import RunningNode, found_mesh, running, until
 
 MASKED = Privacy(mode="none", aggregation="masked")
 MESH = {"local_steps": 4, "rounds_per_checkpoint": 1, "trust": False}

@@ -27,7 +27,8 @@ from shoal.node.storage.audit import audit_checkpoint
 from shoal.node.storage.checkpoint_dirs import newest_checkpoint
 from shoal.node.telemetry.status_client import fetch_status
 from shoal.node.verify.verify import verify_checkpoint
-from testing.mesh import (
+from tests.node.inviting import invitation_by
+from tests.support.mesh import (
     QUICK,
     ROUND_SECONDS,
     RunningNode,
@@ -37,7 +38,6 @@ from testing.mesh import (
     until,
     until_rebuilt,
 )
-from tests.node.inviting import invitation_by
 
 
 def test_four_nodes_commit_checkpoints_with_equal_roots(tmp_path: Path) -> None:
@@ -247,7 +247,7 @@ def test_a_mesh_lives_through_new_leaves_of_all_its_nodes(
 
 
 def test_a_long_first_round_lengthens_the_pause_that_causes_a_checkpoint(tmp_path, monkeypatch):
-    monkeypatch.setattr("testing.mesh.ROUND_SECONDS", 1000.0)
+    monkeypatch.setattr("tests.support.mesh.ROUND_SECONDS", 1000.0)
 
     async def story() -> None:
         async with running(found_mesh(tmp_path, nodes=1), rounds=0) as nodes:

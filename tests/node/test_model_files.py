@@ -8,11 +8,11 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM
 
-from shoal.export.average import average
-from shoal.export.export_local_average import own_model
 from shoal.node.common.terminal import printable
 from shoal.node.creation.measure import first_anchor
 from shoal.node.storage.local_average import OwnMean
+from shoal.serving.export.average import average
+from shoal.serving.export.export_local_average import own_model
 from shoal.serving.generate import continue_text
 from shoal.training.lm.build import adapted_model, build_model
 from shoal.training.lm.model import LanguageModel

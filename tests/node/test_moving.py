@@ -6,7 +6,15 @@ from pathlib import Path
 from shoal.node.common.addresses import is_wildcard
 from shoal.node.common.free_ports import free_ports
 from shoal.node.settings.node_settings import load_settings
-from testing.mesh import QUICK, RunningNode, any_address, found_mesh, running, until, until_rebuilt
+from tests.support.mesh import (
+    QUICK,
+    RunningNode,
+    any_address,
+    found_mesh,
+    running,
+    until,
+    until_rebuilt,
+)
 
 
 def _address_of(node: RunningNode, member: bytes) -> str:

@@ -12,7 +12,7 @@ from shoal.node.common.errors import PeerError
 from shoal.node.network import nat_relay as relay_module
 from shoal.node.network.nat_relay import CONNECTIONS_OF_ONE_MAX, NatRelay, Read
 from shoal.node.network.tunnels import Tunnels, is_tunnel
-from testing.mesh import RunningNode, any_address, found_mesh, running, until, until_rebuilt
+from tests.support.mesh import RunningNode, any_address, found_mesh, running, until, until_rebuilt
 
 # Types of TLS records, and the versions that TLS 1.3 writes in their headers.
 RECORD_TYPES, RECORD_VERSIONS = {20, 21, 22, 23}, {b"\x03\x01", b"\x03\x03"}

@@ -11,7 +11,7 @@ from shoal.node.common.owner import TOKEN_NAME, make_private, mode_warnings
 from shoal.node.network.public_replies import PUBLIC, public
 from shoal.node.telemetry.status_client import fetch_status, watch_status
 from shoal.proto import inspect_pb2
-from testing.mesh import found_mesh, running
+from tests.support.mesh import found_mesh, running
 
 CANARY = "Erika Muster"
 # Fields that may quote a cell, a path or an error.

@@ -7,8 +7,8 @@ from typing import Any
 from shoal.node.common.free_ports import free_ports
 from shoal.node.membership.join import join_mesh
 from shoal.node.settings.node_settings import load_settings
-from testing.mesh import QUICK, RunningNode, found_mesh, until
 from tests.node.inviting import invitation_by
+from tests.support.mesh import QUICK, RunningNode, found_mesh, until
 
 RETENTION: dict[str, object] = {"retention.keep_every": 2, "retention.archived_max": 2}
 

@@ -17,8 +17,8 @@ import typer
 from transformers import AutoModelForCausalLM
 
 import shoal
+from shoal.aggregation.rules.mesh_parameters import MeshParameters
 from shoal.cli.main import app
-from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.node.identity.identity import Identity
 from shoal.node.identity.key_backup import import_key
 from shoal.node.membership.invitations import parse_line
@@ -27,7 +27,7 @@ from shoal.node.settings.presets import SECURE_AGGREGATION
 from shoal.node.telemetry.run_store import read_run, runs_of
 from shoal.node.verify import verify_checkpoint
 from shoal.training.privacy.settings import Privacy
-from testing.mesh import any_address, running, until
+from tests.support.mesh import any_address, running, until
 
 ROOT = Path(__file__).parents[2]
 RELEASED = ROOT / "tests" / "data" / "released"

@@ -20,11 +20,11 @@ from typing import Any
 import grpc
 import pytest
 
+from shoal.aggregation.rules.rule import Roster
 from shoal.consensus.ledger.records import parse_operation
 from shoal.gossip.relay.delta_index import DeltaIndex
 from shoal.gossip.relay.settled import SettledState
-from shoal.gossip.rule.rule import Roster
-from shoal.gossip.weighting.delta_terms import DeltaTerms
+from shoal.gossip.terms import DeltaTerms
 from shoal.node.daemon.daemon import worker_configuration
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.audit import audit_checkpoint
@@ -33,7 +33,7 @@ from shoal.node.storage.genesis import Genesis, load_genesis
 from shoal.node.verify import verify_checkpoint
 from shoal.training.session import TrainingSession, read_data
 from shoal.training.settings import SessionConfig
-from testing.mesh import QUICK, MadeUpTraining, RunningNode, any_address, until
+from tests.support.mesh import QUICK, MadeUpTraining, RunningNode, any_address, until
 
 RELEASED = Path(__file__).parents[1] / "data" / "released"
 MESHES = json.loads((RELEASED / "meshes.json").read_text())

@@ -11,9 +11,9 @@ from shoal.node.common.errors import UserError
 from shoal.node.membership.change_voters import promote_enough, replace
 from shoal.node.membership.issue_invitation import invite
 from shoal.node.telemetry.voters import voters
-from testing.mesh import QUICK, RunningNode, found_mesh, running, until
 from tests.node.inviting import joined
 from tests.node.test_masked_mesh import MASKED, MESH
+from tests.support.mesh import QUICK, RunningNode, found_mesh, running, until
 
 HOUR_MS = 3_600_000
 

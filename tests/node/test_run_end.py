@@ -9,8 +9,8 @@ from shoal.node.daemon.trainer import Evaluated
 from shoal.node.storage.checkpoint_dirs import best_height, checkpoint_directories
 from shoal.recipe.run_plan import CHECKPOINTS
 from shoal.training.scores import Score
-from testing.mesh import MadeUpTraining, RunningNode, found_mesh, running, until
 from tests.node.settings.test_mesh_parameters_story import joined
+from tests.support.mesh import MadeUpTraining, RunningNode, found_mesh, running, until
 
 # Of the 130,000 tokens that two initial members have.
 EPOCHS = 0.02

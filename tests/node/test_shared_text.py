@@ -14,9 +14,9 @@ from shoal.training.lm.corpus import Corpus, load
 from shoal.training.lm.encoding import FIRST
 from shoal.training.lm.shared_corpus import part_of
 from shoal.training.lm.tokenizer import ByteTokenizer
-from testing.mesh import MadeUpTraining, RunningNode, found_mesh, running, until
 from tests.node.settings.test_mesh_parameters_story import joined
 from tests.node.test_growth import leave
+from tests.support.mesh import MadeUpTraining, RunningNode, found_mesh, running, until
 
 
 class ReadsText(MadeUpTraining):

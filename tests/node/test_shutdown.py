@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from shoal.node.network.small_deltas import SmallDeltas
-from testing.mesh import found_mesh, running, until
+from tests.support.mesh import found_mesh, running, until
 
 
 def test_a_delta_that_arrives_while_the_node_stops_is_dropped(

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from shoal.gossip.weighting.lead import Lead
+from shoal.aggregation.weighting.lead import Lead
 from shoal.node.daemon.round_facts import RoundFacts
 from shoal.node.daemon.slow_members import SUMS_MISSED_MAX, Presence, SlowMembers, has_stopped
 from shoal.node.daemon.until_done import run_summary
@@ -12,9 +12,9 @@ from shoal.node.member.cut_trigger import QUIET_S
 from shoal.node.settings.node_settings import TrainSettings
 from shoal.node.telemetry.learning_state import learning_state
 from shoal.proto import inspect_pb2
-from testing.mesh import found_mesh, running, until
 from tests.node.test_frozen_mesh import SECURE, create
 from tests.node.test_run_end import EPOCHS, is_done
+from tests.support.mesh import found_mesh, running, until
 
 
 def test_a_member_that_starts_alone_leaves_a_slower_one_its_share_of_the_run(tmp_path):

@@ -2,7 +2,7 @@
 
 import asyncio
 
-from testing.mesh import ROUND_SECONDS, found_mesh, running, until
+from tests.support.mesh import ROUND_SECONDS, found_mesh, running, until
 
 
 def test_fast_members_wait_for_a_slow_one(tmp_path):

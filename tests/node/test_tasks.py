@@ -29,8 +29,8 @@ from shoal.training.session import TrainingSession
 from shoal.training.settings import SessionConfig
 from shoal.training.task_name import TaskName
 from shoal.training.user.installed_tasks import installed_task
-from testing.mesh import MadeUpTraining, RunningNode, running, until_rebuilt
 from tests.node.creation.test_create_mesh import make
+from tests.support.mesh import MadeUpTraining, RunningNode, running, until_rebuilt
 from tests.training.example_tasks import DIGITS, DIGITS_TASK, offer
 
 HEIGHTS = 5

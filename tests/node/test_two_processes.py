@@ -10,7 +10,7 @@ from shoal.node.common.errors import DamagedError
 from shoal.node.daemon.daemon import open_node
 from shoal.node.membership import membership
 from shoal.node.settings.node_settings import load_settings
-from testing.mesh import QUICK, RunningNode, any_address, found_mesh, running, until
+from tests.support.mesh import QUICK, RunningNode, any_address, found_mesh, running, until
 
 
 @pytest.fixture(autouse=True)

@@ -7,9 +7,9 @@ import pytest
 
 from shoal.node.storage.audit import audit_checkpoint
 from shoal.node.storage.genesis import load_genesis, parse_document
-from testing.mesh import MadeUpTraining, running, until, until_rebuilt
 from tests.node.test_frozen_mesh import SECURE, create
 from tests.node.test_run_end import is_done
+from tests.support.mesh import MadeUpTraining, running, until, until_rebuilt
 from tests.training.tasks import tiny
 
 

@@ -5,16 +5,16 @@ from collections import defaultdict
 
 import pytest
 
-from shoal.gossip.rule.mesh_parameters import MeshParameters
+from shoal.aggregation.rules.mesh_parameters import MeshParameters
 from shoal.node.storage.audit import audit_checkpoint
 from shoal.node.storage.genesis import load_genesis
 from shoal.recipe.next_round import MeshView, next_round, schedule, warmup_end
 from shoal.recipe.recipe import Recipe
 from shoal.recipe.run_plan import Span
 from shoal.training.optim.schedule import Schedule
-from testing.mesh import MadeUpTraining, running, until, until_rebuilt
 from tests.node.test_frozen_mesh import SECURE, create
 from tests.node.test_run_end import is_done
+from tests.support.mesh import MadeUpTraining, running, until, until_rebuilt
 from tests.training.tasks import tiny
 
 

@@ -4,7 +4,7 @@ from dataclasses import asdict, replace
 
 import pytest
 
-from shoal.gossip.rule.mesh_parameters import USUAL_STEPS, MeshParameters
+from shoal.aggregation.rules.mesh_parameters import USUAL_STEPS, MeshParameters
 from shoal.recipe.choose import (
     BY_USER,
     SECURE_PARAMETERS,

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from shoal.gossip.rule.mesh_parameters import USUAL_STEPS, MeshParameters
+from shoal.aggregation.rules.mesh_parameters import USUAL_STEPS, MeshParameters
 from shoal.recipe.next_round import (
     LATE_WARMUP_STEPS,
     ROUND_WAIT_S,

@@ -10,7 +10,7 @@ from shoal.node.storage.genesis import parse_document
 from shoal.recipe.older_formats import KEYS, recipe_of
 from shoal.recipe.recipe import DEFAULT, FIXED, SEPARATE, STOCK, Recipe, RecipeError
 from shoal.training.privacy.settings import Privacy
-from testing.mesh import found_mesh
+from tests.support.mesh import found_mesh
 
 BEFORE_7 = Recipe(name=DEFAULT, augment=True, replay=0.2, legacy_data_rules=True)
 FINE_TUNING = Recipe(name=DEFAULT, fine_tunes=True, momentum=0.5, augment=True)

@@ -6,7 +6,7 @@ from dataclasses import fields
 
 import pytest
 
-from shoal.gossip.strategies.built_in import BUILT_IN
+from shoal.aggregation.strategies.built_in import BUILT_IN
 from shoal.recipe.recipe import (
     EXACT_STRATEGIES,
     RANGES,

@@ -4,9 +4,9 @@ from dataclasses import replace
 
 import pytest
 
+from shoal.aggregation.rules.mesh_parameters import MeshParameters
 from shoal.gossip.delta import COUNTER_MAX
-from shoal.gossip.rule.mesh_parameters import MeshParameters
-from shoal.gossip.weighting.delta_terms import DeltaTerms
+from shoal.gossip.terms import DeltaTerms
 from shoal.recipe.run_plan import RunPlan, Span
 from tests.gossip.builders import member
 

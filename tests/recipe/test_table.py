@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from shoal.gossip.rule.mesh_parameters import MeshParameters
+from shoal.aggregation.rules.mesh_parameters import MeshParameters
 from shoal.recipe.recipe import Recipe
 from shoal.recipe.table import Row, rows_of, table_lines
 

@@ -11,11 +11,11 @@ import torch
 from transformers import AutoModelForCausalLM
 
 from shoal.cli.main import main
-from shoal.export.average import average
 from shoal.node.common.errors import OK, UserError
 from shoal.node.common.memory import MemoryFacts
 from shoal.node.common.terminal import printable
 from shoal.serving.beside import open_beside, places
+from shoal.serving.export.average import average
 from shoal.serving.generate import continue_text
 from shoal.serving.llama_engine import EngineSettings
 from shoal.serving.open_text import TextOpener

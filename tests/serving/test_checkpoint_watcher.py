@@ -6,10 +6,10 @@ from pathlib import Path
 import pytest
 import torch
 
-from shoal.export.average import average
 from shoal.node.common.errors import UserError
 from shoal.node.storage.checkpoint_dirs import name_best
 from shoal.node.verify.formats import Refused
+from shoal.serving.export.average import average
 from shoal.serving.open_model import open_model
 from tests.node.serving_fixtures import certify, make_follower
 

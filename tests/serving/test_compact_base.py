@@ -4,11 +4,11 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
-from shoal.export import gguf_file
-from shoal.export.whole_model import write_whole
 from shoal.node.common.errors import UserError
 from shoal.node.creation.measure import first_anchor
 from shoal.serving.evaluate import evaluate
+from shoal.serving.export import gguf_file
+from shoal.serving.export.whole_model import write_whole
 from shoal.serving.generate import continue_text, text_model
 from shoal.serving.llama_engine import EngineSettings
 from shoal.serving.offload import offload

@@ -9,9 +9,9 @@ import pytest
 
 import shoal
 from shoal.node.telemetry.run_events import RoundDone, RunBegan, row_to_line
-from testing.forks.python import PYTHON
 from tests.node.chat_model import MODEL, chat_files
 from tests.node.serving_fixtures import certify
+from tests.support.forks.python import PYTHON
 
 PAGE = Path(__file__).parents[2] / "docs" / "notebook.md"
 

@@ -20,8 +20,8 @@ from shoal.serving.generate import continue_text
 from shoal.serving.open_model import open_model
 from shoal.serving.serve import bind
 from shoal.training.lm.tokenizer import ByteTokenizer
-from testing.forks.python import PYTHON
 from tests.node.serving_fixtures import certify, loopback
+from tests.support.forks.python import PYTHON
 
 GREEDY: dict[str, Any] = {"model": "shoal", "temperature": 0}
 TEMPLATE = (

@@ -15,8 +15,8 @@ from shoal.proto.text_pb2 import GenerateReply, GenerateRequest
 from shoal.proto.text_pb2_grpc import TextStub
 from shoal.serving import scheduler
 from shoal.serving.generate import continue_text
-from testing.mesh import any_address
 from tests.node.serving_fixtures import Loopback, certify, loopback
+from tests.support.mesh import any_address
 
 KEY = "a key of more than sixteen characters"
 

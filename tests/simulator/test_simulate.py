@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 import torch
 
+from shoal.aggregation.weighting.contribution_trust import FLOOR_PERMILLE
 from shoal.cli.main import main
-from shoal.gossip.weighting.contribution_trust import FLOOR_PERMILLE, FULL_PERMILLE
-from shoal.gossip.weighting.delta_terms import DeltaTerms
+from shoal.gossip.terms import FULL_PERMILLE, DeltaTerms
 from shoal.simulator.cuts import AnchorsDiffer
 from shoal.simulator.plan import SimulationPlan
 from shoal.simulator.simulate import Measured, World, read_texts

@@ -13,7 +13,7 @@ import numpy.typing as npt
 
 from shoal.training.lm.build import build_model
 from shoal.training.lm.model import LanguageModel
-from testing.forks.python import PYTHON
+from tests.support.forks.python import PYTHON
 
 SLOTS = 4
 WEIGHTS_IN, EVALUATE_IN = 0, 3

@@ -44,7 +44,8 @@ class BuiltinTask(ABC):
     # Whether each token has a label, so that the loss is a mean over tokens instead of examples.
     has_token_labels: ClassVar[bool] = False
     # Whether the model overfits if a later stage trains on earlier data again, so that its weights
-    # should shrink first (gossip/rule/shrinkage.py). Classifiers do not gain reliably from that.
+    # should shrink first (aggregation/rules/shrinkage.py). Classifiers do not gain reliably from
+    # that.
     overfits_easily: ClassVar[bool] = False
     # Whether DP-SGD works: the loss is a mean over examples, and few parameters are trained.
     supports_privacy: ClassVar[bool] = False

@@ -15,8 +15,8 @@ from typing import Any, NoReturn, Self
 
 import numpy as np
 
+from shoal.aggregation.weighting.basis import Basis, Weight
 from shoal.compression.vectors import Array
-from shoal.gossip.weighting.basis import Basis, Weight
 from shoal.training.client.ipc import ProgramServer
 from shoal.training.models.checkpoint_values import read_checkpoint
 from shoal.training.models.config import is_statistic

@@ -13,12 +13,12 @@ from typing import Any
 
 import torch
 
+from shoal.aggregation.rules.senders import sparsify
 from shoal.compression.layout import Layout
 from shoal.compression.residual import Residual
 from shoal.compression.select import NonFiniteError
 from shoal.compression.vectors import blocks
-from shoal.gossip.rule.senders import sparsify
-from shoal.gossip.weighting.delta_terms import DeltaTerms
+from shoal.gossip.terms import DeltaTerms
 from shoal.training.session import TrainingSession
 from shoal.training.worker.command_loop import CommandLoop, Inbox, Outbox
 from shoal.training.worker.shared_vectors import WEIGHTS_IN, SharedVectors

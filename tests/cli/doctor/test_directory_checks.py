@@ -31,7 +31,7 @@ from shoal.cli.doctor.start_checks import judge_genesis, judge_votes
 from shoal.node.identity.identity import Identity
 from shoal.node.identity.key_backup import export_key
 from shoal.node.settings.node_settings import RetentionSettings
-from testing.mesh import found_mesh
+from tests.support.mesh import found_mesh
 
 PROBLEM, WARNING, FINE, NOT_CHECKED = (
     Verdict.PROBLEM,

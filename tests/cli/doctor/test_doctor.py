@@ -32,9 +32,9 @@ from shoal.cli.doctor.findings import (
 from shoal.cli.doctor.view import print_report
 from shoal.node.common.errors import OK, PROBLEMS, WARNINGS
 from shoal.node.settings.node_settings import load_settings
-from testing.forks.python import PYTHON
-from testing.mesh import any_address, found_mesh, running, until, until_rebuilt
 from tests.node.event_loop import played_plainly
+from tests.support.forks.python import PYTHON
+from tests.support.mesh import any_address, found_mesh, running, until, until_rebuilt
 
 PROBLEM, WARNING, FINE, NOT_CHECKED = (
     Verdict.PROBLEM,

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from shoal.gossip.rule.mesh_parameters import MeshParameters
+from shoal.aggregation.rules.mesh_parameters import MeshParameters
 from shoal.node.common.addresses import is_loopback, split_address
 from shoal.node.common.errors import UnreachableError, UserError
 from shoal.node.creation import measure

@@ -6,17 +6,17 @@ from pathlib import Path
 
 import pytest
 
+from shoal.aggregation.rules.mesh_parameters import MeshParameters
+from shoal.aggregation.weighting.density import LEVELS
 from shoal.cli import main
-from shoal.gossip.rule.mesh_parameters import MeshParameters
-from shoal.gossip.weighting.density import LEVELS
 from shoal.node.common.errors import UserError
 from shoal.node.creation.link_budget import describe_sparse, with_budget
 from shoal.node.creation.measure import measure
 from shoal.node.creation.request import MeshRequest
 from shoal.node.storage.genesis import load_genesis
 from shoal.node.verify.parameters import density
-from testing.mesh import TINY_MODEL
 from tests.node.creation.test_create_mesh import make
+from tests.support.mesh import TINY_MODEL
 
 MESH = MeshParameters(local_steps=10)
 PARAMETERS = 10_000_000

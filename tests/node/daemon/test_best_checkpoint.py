@@ -6,7 +6,7 @@ from math import inf
 import numpy as np
 import pytest
 
-from shoal.gossip.weighting.basis import Basis, Weight
+from shoal.aggregation.weighting.basis import Basis, Weight
 from shoal.node.daemon.best_checkpoint import NEAR, BestCheckpoint, Pooling, best_of, tolerance
 from shoal.node.storage.checkpoint_dirs import best_height
 

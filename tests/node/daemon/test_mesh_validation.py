@@ -8,8 +8,8 @@ from unittest.mock import AsyncMock, MagicMock
 
 import pytest
 
+from shoal.aggregation.weighting.basis import Weight
 from shoal.cli.main import main
-from shoal.gossip.weighting.basis import Weight
 from shoal.node.common.errors import PeerError
 from shoal.node.daemon import mesh_validation
 from shoal.node.daemon.member_scores import MemberScores, ScoreKey
@@ -23,7 +23,7 @@ from shoal.training.models.config import BUILTIN_TASK
 from shoal.training.privacy.settings import Privacy
 from shoal.training.scores import LabelCounts, Score
 from shoal.training.workloads import describe
-from testing.mesh import found_mesh, running, until
+from tests.support.mesh import found_mesh, running, until
 
 A, B = b"a", b"b"
 CONFIG = {

@@ -22,7 +22,7 @@ from shoal.node.daemon.message_capture import (
     read_decision,
 )
 from shoal.node.settings.node_settings import ConsensusSettings, NodeSettings, Settings
-from testing.mesh import found_mesh, running, until
+from tests.support.mesh import found_mesh, running, until
 
 PEER = bytes(range(32))
 

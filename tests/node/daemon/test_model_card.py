@@ -11,8 +11,8 @@ from shoal.node.storage.genesis import load_genesis
 from shoal.training.models.config import BUILTIN_TASK
 from shoal.training.privacy.settings import Privacy
 from shoal.training.workloads import describe
-from testing.mesh import found_mesh
 from tests.node.fake_node import example_reply, example_validation
+from tests.support.mesh import found_mesh
 
 MARKUP = "`\n---\n# [x](y) <img src=z> | *a*\\"
 

@@ -5,7 +5,7 @@ import asyncio
 from shoal.node.daemon import neighbour_watch
 from shoal.node.settings.presets import Preset, apply_preset
 from shoal.node.telemetry.status_client import ask_status
-from testing.mesh import found_mesh, running, until
+from tests.support.mesh import found_mesh, running, until
 
 
 def test_a_neighbour_with_other_settings_is_named(tmp_path, monkeypatch):

@@ -15,8 +15,8 @@ from shoal.node.daemon.recorder import Recorder, recording
 from shoal.node.identity.identity import Identity
 from shoal.node.telemetry.run_events import Evaluated, Row
 from shoal.node.telemetry.run_store import Run, read_run, runs_of
-from testing.mesh import found_mesh, running, until
 from tests.node.example_runs import began, round_done
+from tests.support.mesh import found_mesh, running, until
 
 
 class Kept:

@@ -7,15 +7,15 @@ import numpy as np
 import pytest
 import torch
 
+from shoal.aggregation.rules.clear import ClearRule
+from shoal.aggregation.rules.masked import MaskedRule
+from shoal.aggregation.rules.mesh_parameters import MeshParameters
+from shoal.aggregation.rules.rule import Expired
+from shoal.aggregation.weighting.contributions import first_terms
 from shoal.compression.codec import decode
 from shoal.compression.select import select
 from shoal.gossip.anchor import Anchor
-from shoal.gossip.rule.clear import ClearRule
-from shoal.gossip.rule.masked import MaskedRule
-from shoal.gossip.rule.mesh_parameters import MeshParameters
-from shoal.gossip.rule.rule import Expired
 from shoal.gossip.schema import ModelSchema, TensorSchema
-from shoal.gossip.weighting.delta_terms import first_terms
 from shoal.node.daemon.daemon import place_of_residual
 from shoal.node.daemon.round import OWN_PENDING_MAX
 from shoal.node.daemon.trainer import RoundResult

@@ -9,11 +9,11 @@ from typing import Any
 import numpy as np
 import pytest
 
+from shoal.aggregation.rules.mesh_parameters import MeshParameters
+from shoal.aggregation.rules.senders import ClearSender
 from shoal.gossip.anchor import Anchor
-from shoal.gossip.rule.mesh_parameters import MeshParameters
-from shoal.gossip.rule.senders import ClearSender
 from shoal.gossip.schema import ModelSchema, TensorSchema
-from shoal.gossip.weighting.delta_terms import Restored
+from shoal.gossip.terms import Restored
 from shoal.node.daemon.publisher import Publisher
 from shoal.node.daemon.round import RoundLoop
 from shoal.node.daemon.round_facts import RoundFacts

@@ -7,7 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from shoal.gossip.rule.mesh_parameters import MeshParameters
+from shoal.aggregation.rules.mesh_parameters import MeshParameters
 from shoal.node.common.free_ports import free_ports
 from shoal.node.daemon import status
 from shoal.node.daemon.round_facts import RoundFacts
@@ -16,8 +16,8 @@ from shoal.node.settings.disclosures import Disclosed
 from shoal.node.settings.run_length import CHECKPOINT_S
 from shoal.recipe.run_plan import RunPlan, Span
 from shoal.training.privacy.settings import Privacy
-from testing.mesh import RunningNode, running, until
 from tests.node.test_late_members import Classifier
+from tests.support.mesh import RunningNode, running, until
 from tests.training.tasks import tiny
 
 

@@ -5,7 +5,7 @@ from itertools import combinations
 
 import pytest
 
-from shoal.gossip.masking.single_sum import WORD_BYTES, Summand, unmasked
+from shoal.aggregation.sums.single_sum import WORD_BYTES, Summand, unmasked
 from shoal.node.daemon.score_sum import PATIENCE_S, ScoreSum
 from shoal.node.identity.identity import Identity
 from shoal.node.telemetry.status_client import STATUSES, StatusReply

@@ -18,16 +18,16 @@ from shoal.compression.codec import encode
 from shoal.consensus.ledger.ledger import Eviction
 from shoal.gossip.delta import Delta, make_delta
 from shoal.gossip.relay.settled import SettledState
-from shoal.gossip.weighting.delta_terms import DeltaTerms
+from shoal.gossip.terms import DeltaTerms
 from shoal.node.common.errors import DamagedError
 from shoal.node.daemon.spot_checks import CutDelta, SpotChecks, read, with_all_of, without
 from shoal.node.daemon.trainer import BatchLosses, Evaluated, RoundResult
 from shoal.node.settings.node_settings import load_settings
 from shoal.simulator.strategies.attacks import Sight, sign_flip
 from shoal.training.scores import Score
-from testing import mesh
-from testing.mesh import MadeUpTraining, RunningNode, found_mesh, until, until_rebuilt
 from tests.gossip.builders import MESH, SCHEMA, epoch, hashed_anchor, hashed_delta, member
+from tests.support import mesh
+from tests.support.mesh import MadeUpTraining, RunningNode, found_mesh, until, until_rebuilt
 
 BATCHES, RATE = 8, 0.1
 # Five nodes on one event loop need minutes where other tests keep the machine busy.

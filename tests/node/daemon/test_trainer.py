@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from structlog.testing import capture_logs
 
-from shoal.gossip.rule.mesh_parameters import MeshParameters
+from shoal.aggregation.rules.mesh_parameters import MeshParameters
 from shoal.node.daemon import trainer as trainer_module
 from shoal.node.daemon.trainer import RoundResult, TrainerProcess, TrainingFailed
 from shoal.node.daemon.trainer_process import ProgramThread

@@ -9,8 +9,8 @@ from shoal.node.common.errors import UserError
 from shoal.node.common.signals import Watch
 from shoal.node.daemon import until_done
 from shoal.node.daemon.trainer import TrainingFailed
-from testing.mesh import found_mesh, running, until
 from tests.node.fake_node import example_checkpoint, example_reply, example_validation
+from tests.support.mesh import found_mesh, running, until
 
 
 def at_the_end():

@@ -21,8 +21,8 @@ from shoal.node.identity.certificates import (
 )
 from shoal.node.identity.identity import Identity, id_text, parse_id_text
 from shoal.node.network.channels import Channels, Use
-from testing.tls import identity_of
 from tests.abuse.forged_leaves import forge
+from tests.support.tls import identity_of
 
 ONE, OTHER = identity_of("one"), identity_of("other")
 

@@ -10,7 +10,7 @@ from shoal.node.common.errors import DamagedError, UserError
 from shoal.node.identity.identity import Identity
 from shoal.node.identity.key_backup import backup_warnings, export_key, import_key
 from shoal.node.storage.database import Database
-from testing.mesh import found_mesh
+from tests.support.mesh import found_mesh
 
 PASSPHRASE = "the shoal has no leader"
 

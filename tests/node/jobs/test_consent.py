@@ -14,8 +14,8 @@ from shoal.node.jobs.draft import DRAFT, draft_of, facts_of
 from shoal.node.jobs.records import Stop
 from shoal.node.jobs.site import DataCheck
 from shoal.node.storage.genesis import document_bytes, load_document
-from testing.consortium import write_table
 from tests.node.jobs.made_up import IDS, WEIGHTS, lone_site, proposal, record
+from tests.support.consortium import write_table
 
 
 @pytest.fixture

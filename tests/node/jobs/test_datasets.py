@@ -11,9 +11,9 @@ from shoal.node.jobs.datasets import FILE_NAME
 from shoal.node.jobs.parties import Lineage, keep_lineage
 from shoal.node.jobs.records import Accept, Start
 from shoal.node.jobs.site import DataCheck
-from testing.consortium import write_table
 from tests.node.jobs.made_up import IDS, lone_site, proposal, record
 from tests.node.jobs.test_consent import receive, with_policy
+from tests.support.consortium import write_table
 
 
 @pytest.fixture

@@ -13,8 +13,8 @@ from shoal.analysis.request import Request
 from shoal.cli.main import main
 from shoal.node.jobs.records import Accept, End, Start
 from shoal.node.jobs.releases import overlapping, shelf_of
-from testing.consortium import write_table
 from tests.node.jobs.made_up import IDS, lone_site, proposal, record
+from tests.support.consortium import write_table
 
 STATS = {"kind": "analysis", "draft": None, "analysis": {"kind": "stats"}}
 

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from shoal.gossip.masking.ciphers import public_key
+from shoal.aggregation.sums.ciphers import public_key
 from shoal.node.common.errors import PeerError
 from shoal.node.jobs.summands import Sum, pair_keys
 from tests.node.jobs.made_up import IDS, KEYS

@@ -6,7 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from shoal.gossip.weighting.lead import SLOWDOWN_MAX
+from shoal.aggregation.weighting.lead import SLOWDOWN_MAX
 from shoal.node.member import cut_trigger
 from shoal.node.member.cut_history import CutHistory
 from shoal.node.member.procedures import Procedures

@@ -12,7 +12,7 @@ from shoal.gossip.liveness.messages import Evidence, Opinion, State
 from shoal.node.member.liveness import why
 from shoal.node.member.neighbourhood import addresses, graph_neighbours
 from shoal.node.telemetry.status_client import as_plain, fetch_explanation
-from testing.mesh import RunningNode, found_mesh, running, until, until_rebuilt
+from tests.support.mesh import RunningNode, found_mesh, running, until, until_rebuilt
 
 
 def states(node: RunningNode) -> list[State]:

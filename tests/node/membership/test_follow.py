@@ -17,10 +17,10 @@ from shoal.node.membership.follow import Follower, begin_following
 from shoal.node.network import transfers
 from shoal.node.storage.checkpoint_dirs import chosen_checkpoint, newest_checkpoint
 from shoal.node.verify.verify import verify_checkpoint
-from testing.mesh import found_mesh, running, until
 from tests.node.inviting import invitation_by
 from tests.node.membership.test_join import join
 from tests.node.test_masked_mesh import MASKED, MESH
+from tests.support.mesh import found_mesh, running, until
 
 
 @asynccontextmanager

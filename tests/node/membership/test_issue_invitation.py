@@ -12,8 +12,8 @@ from shoal.node.common.free_ports import free_ports
 from shoal.node.membership.invitations import INVITATION_NAME
 from shoal.node.membership.membership import MembershipEnded
 from shoal.node.settings.node_settings import load_settings
-from testing.mesh import QUICK, RunningNode, found_mesh, until
 from tests.node.test_growth import leave
+from tests.support.mesh import QUICK, RunningNode, found_mesh, until
 
 Printed = pytest.CaptureFixture[str]
 

@@ -26,10 +26,18 @@ from shoal.node.storage.certified_checkpoint import CertificateCache
 from shoal.node.storage.checkpoint_dirs import newest_checkpoint
 from shoal.node.verify.verify import verify_checkpoint
 from shoal.training.lm.sizing import USUAL
-from testing.mesh import QUICK, TINY_MODEL, RunningNode, any_address, found_mesh, running, until
 from tests.node.certified import MESH, SCHEMA, CertifiedMesh, as_list
 from tests.node.inviting import invitation_by
 from tests.node.test_growth import leave, validators
+from tests.support.mesh import (
+    QUICK,
+    TINY_MODEL,
+    RunningNode,
+    any_address,
+    found_mesh,
+    running,
+    until,
+)
 
 WANTED = {**QUICK, "consensus.validators_wanted": 3}
 CHANGES = frozenset({"os.rename", "os.mkdir", "os.remove", "os.rmdir", "os.link", "shutil.rmtree"})

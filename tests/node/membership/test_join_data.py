@@ -12,9 +12,9 @@ from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.genesis import load_genesis
 from shoal.recipe import older_formats
 from shoal.training.models.config import default_config
-from testing.mesh import any_address, running
 from tests.node.creation.test_create_mesh import make
 from tests.node.inviting import invitation_by
+from tests.support.mesh import any_address, running
 from tests.training.tasks import tiny
 
 

@@ -14,8 +14,8 @@ from shoal.node.network import server
 from shoal.node.network.tls_probe import who_answers
 from shoal.node.network.transfer_messages import Contact
 from shoal.node.settings.node_settings import load_settings
-from testing.mesh import found_mesh, running, until
 from tests.node.membership.test_join import join
+from tests.support.mesh import found_mesh, running, until
 
 OTHERS = [Contact(b"2", "two:1", "two:2"), Contact(b"3", "three:1", "three:2")]
 

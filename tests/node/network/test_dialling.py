@@ -12,9 +12,9 @@ from shoal.node.network.channels import Channels
 from shoal.node.network.nat_relay import NatRelay
 from shoal.node.network.nat_relay_messages import CONNECT
 from shoal.node.network.tunnels import Tunnels
-from testing.mesh import any_address, until
-from testing.tls import CLIENT, HOLDER, make_links
 from tests.node.event_loop import played_plainly
+from tests.support.mesh import any_address, until
+from tests.support.tls import CLIENT, HOLDER, make_links
 
 MEMBERS = (CLIENT.node_id, HOLDER.node_id)
 # The numbers of event loop iterations before a cancellation. Which one meets the failure of a call

@@ -31,13 +31,21 @@ from shoal.node.network.tls_probe import Sight, sight_of
 from shoal.node.replication.handover import Estate, hand_over
 from shoal.node.settings.node_settings import keep_settings, load_settings, write_settings
 from shoal.node.telemetry.status_client import fetch_status
-from testing.forks.python import send_signal
-from testing.mesh import QUICK, RunningNode, any_address, found_mesh, running, until, until_rebuilt
-from testing.processes import Process, command
-from testing.tinyproxy import PASSWORD, SOURCE, USER, tinyproxy
 from tests.abuse.tls_table import MEMBER, OWN, place
 from tests.node.event_loop import played, played_plainly
 from tests.node.inviting import invitation_by
+from tests.support.forks.python import send_signal
+from tests.support.mesh import (
+    QUICK,
+    RunningNode,
+    any_address,
+    found_mesh,
+    running,
+    until,
+    until_rebuilt,
+)
+from tests.support.processes import Process, command
+from tests.support.tinyproxy import PASSWORD, SOURCE, USER, tinyproxy
 
 SECRETS = (PASSWORD, base64.b64encode(f"{USER}:{PASSWORD}".encode()).decode())
 

@@ -13,10 +13,10 @@ import pytest
 from google.protobuf.message import Message
 from PIL import Image
 
+from shoal.aggregation.rules.rule import KEYS_TOKENS
 from shoal.cli.main import main
 from shoal.consensus.ledger.invitations import InvitedRole
 from shoal.gossip.delta import DeltaHeader
-from shoal.gossip.rule.rule import KEYS_TOKENS
 from shoal.node.common.free_ports import free_ports
 from shoal.node.daemon import trainer_process
 from shoal.node.daemon.daemon import worker_configuration
@@ -34,9 +34,9 @@ from shoal.proto.mesh_pb2 import FetchRequest
 from shoal.training.privacy.settings import SHARD_TOKENS, public_mean
 from shoal.training.scores import RARE_BELOW, Score
 from shoal.training.tasks.registry import TASKS
-from testing.forks.python import PYTHON
-from testing.mesh import QUICK, MadeUpTraining, RunningNode, running, until
 from tests.node.inviting import invitation_by
+from tests.support.forks.python import PYTHON
+from tests.support.mesh import QUICK, MadeUpTraining, RunningNode, running, until
 from tests.training.tasks import tiny
 from tests.training.tasks.test_table_tasks import CASES
 

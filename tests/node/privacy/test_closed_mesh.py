@@ -11,9 +11,9 @@ from shoal.consensus.ledger.invitations import InvitedRole
 from shoal.node.common.errors import NotAdmittedError, UserError
 from shoal.node.membership.contact_mesh import connected, fetch_mesh
 from shoal.node.network import transfers
-from testing.mesh import QUICK, found_mesh, running, until
 from tests.node.inviting import invitation_by, invitation_of_nobody, joined
 from tests.node.test_masked_mesh import MASKED, MESH
+from tests.support.mesh import QUICK, found_mesh, running, until
 
 
 def members(node):

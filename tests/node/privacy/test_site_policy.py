@@ -22,9 +22,9 @@ from shoal.training.privacy.settings import Privacy
 from shoal.training.scores import Score
 from shoal.training.session import TrainingSession
 from shoal.training.settings import SessionConfig
-from testing.mesh import QUICK, MadeUpTraining, any_address, found_mesh, running, until
-from testing.processes import command
 from tests.node.inviting import invitation_by, joined
+from tests.support.mesh import QUICK, MadeUpTraining, any_address, found_mesh, running, until
+from tests.support.processes import command
 from tests.training.tasks import tiny
 
 DP = Privacy(epsilon=4.0, lot=8, steps=100)

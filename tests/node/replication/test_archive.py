@@ -15,7 +15,7 @@ from shoal.node.replication.chunk_store import ChunkDirectory
 from shoal.node.replication.leases import QUIET_S
 from shoal.node.replication.retention import DELTA_LOG, Piece, Retention
 from shoal.node.storage.checkpoint_dirs import kept, name_best, reading
-from testing.fake_holders import MadeUpCheckpoint
+from tests.support.fake_holders import MadeUpCheckpoint
 
 ME, OTHER = b"\x01" * 32, b"\x02" * 32
 CHECKPOINT = MadeUpCheckpoint(4)

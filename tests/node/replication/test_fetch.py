@@ -14,7 +14,7 @@ from shoal.node.network import transfers
 from shoal.node.replication.chunk_store import ChunkDirectory, assemble
 from shoal.node.replication.fetch import fetch_checkpoint
 from shoal.node.replication.fetch_plan import FetchSettings
-from testing.fake_holders import (
+from tests.support.fake_holders import (
     HEIGHT,
     MESH_ID,
     Careful,
@@ -27,7 +27,7 @@ from testing.fake_holders import (
     Sleeper,
     serving,
 )
-from testing.forks.python import PYTHON
+from tests.support.forks.python import PYTHON
 
 QUICK = FetchSettings(stall_s=1.0, backoff_s=0.05, backoff_max_s=0.2)
 CHUNKS = 12

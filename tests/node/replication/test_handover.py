@@ -17,7 +17,7 @@ from shoal.node.membership.membership import MembershipEnded
 from shoal.node.network.peer_record import LEAVING_S
 from shoal.node.replication.handover import Estate, Outstanding, leaving, outstanding
 from shoal.node.replication.retention import Piece
-from testing.mesh import RunningNode, found_mesh, running, until
+from tests.support.mesh import RunningNode, found_mesh, running, until
 
 MEMBERS = [bytes([index]) * 32 for index in range(1, 8)]
 PIECES = [Piece(10, bytes([index]) * 32) for index in range(6)]

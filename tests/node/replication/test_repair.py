@@ -19,8 +19,8 @@ from shoal.node.replication.repair import Repair, Situation
 from shoal.node.replication.retention import DELTA_LOG, Piece, Retention
 from shoal.node.storage.database import Database
 from shoal.proto.mesh_pb2_grpc import MeshStub
-from testing.fake_holders import MESH_ID, Holder, MadeUpCheckpoint
-from testing.tls import HOLDER, channel_to
+from tests.support.fake_holders import MESH_ID, Holder, MadeUpCheckpoint
+from tests.support.tls import HOLDER, channel_to
 
 OLD, NEWEST, COPIES = 10, 12, 3
 CHECKPOINT = MadeUpCheckpoint(8, height=OLD)

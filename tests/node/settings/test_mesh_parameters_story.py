@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
+from shoal.aggregation.rules.mesh_parameters import MeshParameters
 from shoal.cli import main
 from shoal.consensus.ledger.changes import Change, ChangeKind
 from shoal.gossip.delta import DeltaReference
-from shoal.gossip.rule.mesh_parameters import MeshParameters
-from shoal.gossip.weighting.delta_terms import DeltaTerms
+from shoal.gossip.terms import DeltaTerms
 from shoal.node.common.errors import DAMAGED, OK, UserError
 from shoal.node.identity.identity import Identity
 from shoal.node.membership.governance import approve_parameters, mesh_parameters
@@ -25,8 +25,8 @@ from shoal.node.verify.content import check_deltas
 from shoal.node.verify.formats import parse_genesis
 from shoal.node.verify.parameters import density
 from shoal.node.verify.verify import verify_checkpoint
-from testing.mesh import QUICK, RunningNode, found_mesh, until, until_rebuilt
 from tests.node.inviting import joined
+from tests.support.mesh import QUICK, RunningNode, found_mesh, until, until_rebuilt
 
 KEPT = {**QUICK, "retention.keep_whole": 100}
 WISH = {
@@ -128,7 +128,7 @@ def test_parameters_change_at_an_epoch_for_everybody_for_good(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # On a busy machine, a member that falls behind would take fewer steps than the mesh has set.
-    monkeypatch.setattr("shoal.gossip.weighting.pace.NEAR", math.inf)
+    monkeypatch.setattr("shoal.aggregation.weighting.pace.NEAR", math.inf)
 
     async def story() -> None:
         directories = found_mesh(tmp_path / "mesh")

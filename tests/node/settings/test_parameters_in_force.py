@@ -10,8 +10,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from shoal.aggregation.rules.mesh_parameters import CHANGEABLE, FIXED, MeshParameters
 from shoal.consensus.ledger.epochs import EpochChain, EpochRecord, first_epoch
-from shoal.gossip.rule.mesh_parameters import CHANGEABLE, FIXED, MeshParameters
 from shoal.node.common.errors import PeerError, UserError
 from shoal.node.settings.parameter_change import (
     MeshAnswer,

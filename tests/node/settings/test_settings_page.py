@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
+from shoal.aggregation.rules.mesh_parameters import RANGES, MeshParameters
 from shoal.cli import main
-from shoal.gossip.rule.mesh_parameters import RANGES, MeshParameters
 from shoal.node.settings.node_settings import setting_names
 from shoal.node.settings.settings_page import FLAGS, RECIPE_SETTINGS, page
 from shoal.recipe.choose import LanguageFacts, TaskFacts, for_language_model, for_task

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
+from shoal.aggregation.weighting import sample
 from shoal.cli import main
 from shoal.consensus.ledger.certificate import Certificate
 from shoal.consensus.ledger.records import (
@@ -24,8 +25,7 @@ from shoal.consensus.ledger.votes import VoteKind, vote_bytes
 from shoal.gossip.anchor import Anchor
 from shoal.gossip.delta import Delta, make_delta
 from shoal.gossip.manifest import Manifest
-from shoal.gossip.weighting import sample
-from shoal.gossip.weighting.delta_terms import DeltaTerms, Stage
+from shoal.gossip.terms import DeltaTerms, Stage
 from shoal.node.common.errors import BAD_INPUT, DAMAGED, OK, DamagedError, UserError
 from shoal.node.identity.identity import Identity
 from shoal.node.storage.audit import Audit, audit_all, audit_checkpoint
@@ -38,8 +38,8 @@ from shoal.node.storage.checkpoints import (
 from shoal.node.storage.genesis import anchor_from_bytes, load_genesis
 from shoal.node.verify.formats import Refused
 from shoal.node.verify.verify import verify_checkpoint
-from testing.mesh import found_mesh, running, until
 from tests.node.certified import as_list
+from tests.support.mesh import found_mesh, running, until
 from tests.training.worker_process import TINY_MODEL
 
 pytestmark = pytest.mark.xdist_group("audit")

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from shoal.gossip.rule.mesh_parameters import MeshParameters
+from shoal.aggregation.rules.mesh_parameters import MeshParameters
 from shoal.node.common.errors import DamagedError, PeerError, UserError
 from shoal.node.creation.create import create_mesh
 from shoal.node.creation.request import MeshRequest
@@ -18,7 +18,7 @@ from shoal.node.verify.formats import OURS, Refused, parse_genesis
 from shoal.training.errors import TrainingError
 from shoal.training.lm.tokenizer import ByteTokenizer
 from shoal.training.lora import Lora
-from testing.mesh import found_mesh
+from tests.support.mesh import found_mesh
 
 
 @pytest.fixture(scope="module")

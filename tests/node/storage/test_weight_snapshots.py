@@ -7,7 +7,7 @@ import numpy as np
 import torch
 
 from shoal.node.storage.genesis import load_genesis
-from testing.mesh import found_mesh, running, until
+from tests.support.mesh import found_mesh, running, until
 
 
 def read(path: Path) -> torch.Tensor:

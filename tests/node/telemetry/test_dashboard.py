@@ -19,9 +19,9 @@ from shoal.node.settings.node_settings import load_settings
 from shoal.node.telemetry import dashboard as server
 from shoal.node.telemetry.mesh_poller import ENTRIES_MAX, Journal, Target, find_target
 from shoal.serving import serve
-from testing.mesh import found_mesh
-from testing.processes import command
 from tests.node.fake_node import example_reply, fake_node
+from tests.support.mesh import found_mesh
+from tests.support.processes import command
 
 pytestmark = pytest.mark.timeout(120)
 

@@ -7,9 +7,9 @@ from typing import Any
 
 from shoal.node.telemetry.mesh_poller import MeshWatch, Target, find_target
 from shoal.node.telemetry.status_client import StatusReply
-from testing.mesh import found_mesh, running, until, until_rebuilt
 from tests.node.event_loop import played_plainly
 from tests.node.fake_node import example_reply
+from tests.support.mesh import found_mesh, running, until, until_rebuilt
 
 
 def shown(watch: MeshWatch, what: str) -> list[Any]:

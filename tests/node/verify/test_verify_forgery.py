@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from shoal.aggregation.rules.mesh_parameters import MeshParameters
 from shoal.consensus.ledger.certificate import Certificate
 from shoal.consensus.ledger.votes import VoteKind
-from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.node.settings.parameters_in_force import encode
 from shoal.node.verify.verify import verify_checkpoint
 from tests.node.certified import MESH, CertifiedMesh, as_list, keys, refusal

@@ -5,16 +5,16 @@ from collections import defaultdict
 
 import numpy as np
 
+from shoal.aggregation.rules.rule import Outcome
+from shoal.aggregation.sums import step as sums
+from shoal.aggregation.sums.messages import is_update, parse_message
+from shoal.aggregation.sums.ring import QuantizedUpdate
+from shoal.aggregation.sums.round import Sum, print_of
 from shoal.consensus.ledger.votes import Vote, VoteKind
 from shoal.consensus.pbft.effects import Decided, Persist
 from shoal.consensus.pbft.messages import Candidate, decode
 from shoal.gossip.delta import Delta
-from shoal.gossip.masking import step as sums
-from shoal.gossip.masking.messages import is_update, parse_message
-from shoal.gossip.masking.ring import QuantizedUpdate
-from shoal.gossip.masking.round import Sum, print_of
 from shoal.gossip.relay.delta_index import DeltaIndex
-from shoal.gossip.rule.rule import Outcome
 from shoal.node.member.voting import checkpoint_of
 from shoal.node.network.link_messages import ConsensusMessages
 from shoal.node.storage.certified_checkpoint import CertifiedCheckpoint

@@ -5,9 +5,9 @@ from collections import defaultdict
 
 import numpy as np
 
+from shoal.aggregation.sums.messages import is_update
 from shoal.compression.dense import DenseFrame
 from shoal.consensus.ledger.records import parse_record
-from shoal.gossip.masking.messages import is_update
 from shoal.node.storage.certified_checkpoint import CertifiedCheckpoint
 from tests.simulation.members.auditor import Auditor
 from tests.simulation.members.exact_process import MARKS, SCHEMA

@@ -17,23 +17,22 @@ from unittest.mock import patch
 
 from structlog.testing import capture_logs
 
+from shoal.aggregation.rules.clear import ClearRule
+from shoal.aggregation.rules.exact import ExactRule
+from shoal.aggregation.rules.exact_masked import ExactMaskedRule
+from shoal.aggregation.rules.masked import MaskedRule
+from shoal.aggregation.rules.mesh_parameters import MeshParameters
+from shoal.aggregation.rules.rule import Outcome, Roster
+from shoal.aggregation.strategies.built_in import BUILT_IN
 from shoal.consensus.ledger.ledger import Ledger
 from shoal.consensus.ledger.members import MemberRecord
 from shoal.gossip.anchor import Anchor
 from shoal.gossip.manifest import Manifest
 from shoal.gossip.relay.settled import SettledState
-from shoal.gossip.rule.clear import ClearRule
-from shoal.gossip.rule.exact import ExactRule
-from shoal.gossip.rule.exact_masked import ExactMaskedRule
-from shoal.gossip.rule.masked import MaskedRule
-from shoal.gossip.rule.mesh_parameters import MeshParameters
-from shoal.gossip.rule.rule import Outcome, Roster
 from shoal.gossip.schema import ModelSchema, TensorSchema
-from shoal.gossip.strategies.built_in import BUILT_IN
 from shoal.node.daemon import exact_rounds
 from shoal.node.identity.identity import verify
 from shoal.node.settings.node_settings import load_settings
-from testing.tls import identity_of
 from tests.simulation.members import exact_process
 from tests.simulation.members.auditor import Auditor
 from tests.simulation.members.costs import Processor
@@ -42,6 +41,7 @@ from tests.simulation.members.network import Network
 from tests.simulation.members.process import Process
 from tests.simulation.members.storage import Disk, File
 from tests.simulation.members.virtual_time import Time, VirtualLoop
+from tests.support.tls import identity_of
 
 SCHEMA = ModelSchema((TensorSchema("a", (12,), 24), TensorSchema("b", (2, 2), 28)))
 LOOK_S = 0.25

@@ -63,7 +63,9 @@ EXCHANGE, TRIGGER, MODEL = (
     "node/daemon/shared_model",
 )
 CLOSING, ROUNDS = "node/member/closing", "node/daemon/exact_rounds"
-RULE, MASKED_RULE, SENDERS = (f"gossip/rule/exact{each}" for each in ("", "_masked", "_senders"))
+RULE, MASKED_RULE, SENDERS = (
+    f"aggregation/rules/exact{each}" for each in ("", "_masked", "_senders")
+)
 OF_EXACT_ROUNDS = (
     Mutant(
         "exact: lets a proposer omit",
@@ -284,7 +286,7 @@ MUTANTS = (
     ),
     Mutant(
         "restore: keeps its residual",
-        "gossip/rule/senders",
+        "aggregation/rules/senders",
         "self.residual.clear()\n        return isinstance",
         "pass\n        return isinstance",
         RESTORES,

@@ -13,17 +13,17 @@ from types import SimpleNamespace
 
 import numpy as np
 
+from shoal.aggregation.rules.rule import Expired
+from shoal.aggregation.rules.senders import sender_of
+from shoal.aggregation.sums import member as masking
+from shoal.aggregation.weighting.basis import Weight
 from shoal.consensus.pbft.effects import Decided, TimerFired
 from shoal.gossip.delta import BLOB_OVERHEAD_BYTES, DeltaReference, make_delta
 from shoal.gossip.errors import DeltaError
 from shoal.gossip.liveness.messages import Alive, Kind, Message, ProbeReceived, Suspicion
 from shoal.gossip.liveness.timeouts import TICK_S
-from shoal.gossip.masking import member as masking
 from shoal.gossip.relay.relay_events import Held, Tick
-from shoal.gossip.rule.rule import Expired
-from shoal.gossip.rule.senders import sender_of
-from shoal.gossip.weighting.basis import Weight
-from shoal.gossip.weighting.delta_terms import Restored
+from shoal.gossip.terms import Restored
 from shoal.node.common.counters import Meters
 from shoal.node.common.errors import DamagedError
 from shoal.node.daemon.driver import Driver

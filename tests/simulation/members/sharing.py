@@ -8,9 +8,9 @@ from contextlib import ExitStack, contextmanager
 from functools import cache, lru_cache
 from unittest.mock import patch
 
+from shoal.aggregation.rules import clear
 from shoal.gossip.delta import Delta
-from shoal.gossip.rule import clear
-from shoal.gossip.weighting.delta_terms import DeltaTerms
+from shoal.gossip.terms import DeltaTerms
 from shoal.node.identity import identity
 from tests.simulation.decoded import shared_decoding
 

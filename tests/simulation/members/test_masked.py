@@ -5,9 +5,9 @@ from dataclasses import replace
 
 import pytest
 
-from shoal.gossip.masking import groups, member, ring
-from shoal.gossip.masking import round as rounds
-from shoal.gossip.masking.shares import SHARE_BYTES
+from shoal.aggregation.sums import groups, member, ring
+from shoal.aggregation.sums import round as rounds
+from shoal.aggregation.sums.shares import SHARE_BYTES
 from tests.simulation.members.mesh import Mesh
 from tests.simulation.members.plan import Plan, draw_plan
 from tests.simulation.members.schedule import simulate
@@ -48,7 +48,7 @@ def everywhere(patch, module, name, value) -> None:
     """Replace a function wherever the protocol has imported it."""
     original = getattr(module, name)
     for known, importer in list(sys.modules.items()):
-        if known.startswith("shoal.gossip.masking.") and vars(importer).get(name) is original:
+        if known.startswith("shoal.aggregation.sums.") and vars(importer).get(name) is original:
             patch.setattr(importer, name, value)
 
 

@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 import torch
 
+from shoal.aggregation.strategies.diloco import DiLoCo
+from shoal.aggregation.weighting.contributions import first_terms
 from shoal.gossip.relay.topology import graph, matching
-from shoal.gossip.strategies.diloco import DiLoCo
-from shoal.gossip.weighting.delta_terms import first_terms
 from shoal.simulator.strategies.agreed_model import choose, median_model, take_snapshot
 from shoal.simulator.strategies.choco import Choco
 from shoal.simulator.strategies.delta_log import DeltaLog

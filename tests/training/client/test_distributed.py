@@ -13,7 +13,7 @@ import shoal
 from shoal.training.optim.schedule import Schedule
 from shoal.training.rounds import RoundOrder
 from shoal.training.worker.program_session import ProgramConfig, ProgramSession
-from testing.forks.python import PYTHON
+from tests.support.forks.python import PYTHON
 
 pytestmark = pytest.mark.timeout(200)
 

@@ -7,7 +7,7 @@ from torch import nn
 from torch.utils.data import DataLoader, SubsetRandomSampler
 
 import shoal
-from shoal.gossip.weighting.basis import Basis
+from shoal.aggregation.weighting.basis import Basis
 from shoal.training.client.dataset_size import size_of
 from tests.training.client.fake_node import fake_node
 

@@ -10,9 +10,9 @@ from shoal.node.storage.genesis import load_genesis
 from shoal.recipe.run_plan import Span
 from shoal.training.lm.label_answers import are_labels
 from shoal.training.optim.schedule import Schedule
-from testing.mesh import MadeUpTraining, found_mesh, running, until
 from tests.node.creation.test_create_mesh import make
 from tests.recipe.views import order_for
+from tests.support.mesh import MadeUpTraining, found_mesh, running, until
 from tests.training.base_models import write_base
 from tests.training.worker_process import TINY_MODEL
 

@@ -24,8 +24,8 @@ from shoal.training.privacy.secure_random import SecureRandom
 from shoal.training.privacy.settings import Privacy, coarse
 from shoal.training.session import read_data
 from shoal.training.settings import SessionConfig
-from testing.canaries import GENTLE, SEQUENCE, learned, plant, write_base, write_model
-from testing.one_run_audit import DOUBT, audit, chance, least_epsilon
+from tests.support.canaries import GENTLE, SEQUENCE, learned, plant, write_base, write_model
+from tests.support.one_run_audit import DOUBT, audit, chance, least_epsilon
 
 WORDS, LOT, STEPS = 600, 60, 40
 # The gradients of all records are longer than the clip.

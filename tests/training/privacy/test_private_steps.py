@@ -16,7 +16,7 @@ from shoal.training.optim.schedule import Schedule
 from shoal.training.privacy.private_steps import PrivateTrainer
 from shoal.training.privacy.secure_random import SecureRandom
 from shoal.training.privacy.settings import Privacy
-from testing.mesh import TINY_MODEL
+from tests.support.mesh import TINY_MODEL
 
 CLIP = 0.25
 

@@ -21,7 +21,7 @@ from shoal.training.session import TrainingSession
 from shoal.training.settings import SessionConfig
 from shoal.training.task import Cursor
 from shoal.training.user.installed_tasks import task_config
-from testing.forks.python import PYTHON, pid_of
+from tests.support.forks.python import PYTHON, pid_of
 from tests.training.base_models import ADAPTERS, adapters_of, write_base
 from tests.training.example_tasks import write_line
 from tests.training.worker_process import (

@@ -10,7 +10,7 @@ from shoal.compression.codec import encode
 from shoal.compression.layout import Layout
 from shoal.compression.residual import Residual
 from shoal.compression.select import select
-from shoal.gossip.weighting.delta_terms import DeltaTerms, clip_scales
+from shoal.gossip.terms import DeltaTerms, clip_scales
 from shoal.training.device import keeps_residual
 from shoal.training.lm.build import build_model
 from shoal.training.lm.model import LanguageModel

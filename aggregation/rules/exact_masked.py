@@ -1,0 +1,172 @@
+"""Exact rounds with secure aggregation (masking/). Checkpoints alternate between two kinds:
+
+    keys       each member's keys for the next round, and the shares that unmask the last sum
+    updates    the masked updates
+
+So members always train from a certified model. A member that cannot take part in a round, for
+example after a restart, sends keys instead. If too few are left, the round starts again.
+So it does if the weights are not comparable (basis.py), since no update can be taken out of a sum.
+"""
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+
+from shoal.aggregation.rules.exact import TOO_FEW, ExactRule, ExactTally
+from shoal.aggregation.rules.masked import MaskedRounds, cuts_before
+from shoal.aggregation.rules.mesh_parameters import MeshParameters
+from shoal.aggregation.rules.rule import Deltas, Earlier, Outcome, Part, RollCall
+from shoal.aggregation.strategies.strategy import Values
+from shoal.aggregation.sums import wide
+from shoal.aggregation.sums.groups import summands_min
+from shoal.aggregation.sums.messages import (
+    KEYS_BYTES_MAX,
+    Keys,
+    Message,
+    RoundIntent,
+    is_update,
+    parse_wide_message,
+    wide_bytes,
+)
+from shoal.aggregation.sums.round import Round, RoundMessages, open_all
+from shoal.aggregation.weighting.basis import MIXED, outranked
+from shoal.compression.dense import Piece
+from shoal.compression.layout import CHUNK
+from shoal.gossip.anchor import Anchor
+from shoal.gossip.delta import Delta, DeltaHeader
+from shoal.gossip.errors import GossipError
+from shoal.gossip.relay.delta_index import DeltaIndex
+from shoal.gossip.terms import DeltaTerms
+
+
+def _bases(messages: Iterable[tuple[bytes, Message]]) -> dict[bytes, int]:
+    return {member: each.basis for member, each in messages if not isinstance(each, Keys)}
+
+
+@dataclass
+class ExactMaskedRule(ExactRule):
+    """Applies a strategy to the weighted mean, which is all that a sum reveals.
+
+    has_full: whether small tensors are summed without error (wide.py).
+    """
+
+    has_full: bool = True
+
+    @cached_property
+    def full(self) -> wide.Positions:
+        """The positions of the values of those tensors."""
+        return wide.full_positions(self.schema) if self.has_full else wide.NOWHERE
+
+    @cached_property
+    def rounds(self) -> MaskedRounds:
+        """Returns the groups of the round that the next cut unmasks, and of the next round."""
+        return MaskedRounds(self._message)
+
+    def frame_bytes_max(self, kept_per_chunk: int = CHUNK) -> int:
+        return max(KEYS_BYTES_MAX, wide_bytes(self.schema, len(self.full)) + 1)
+
+    def looks_back_to(self, height: int) -> range:
+        return cuts_before(height)
+
+    def _message(self, delta: Delta) -> Message:
+        return parse_wide_message(delta.frame, self.schema, len(self.full))
+
+    def _decode(self, delta: Delta) -> bool:
+        """Check a frame, and return whether it is an update."""
+        return not isinstance(self._message(delta), Keys)
+
+    def _updates_of_round(
+        self, terms: DeltaTerms, cut: Deltas, mesh: MeshParameters
+    ) -> Sequence[DeltaHeader]:
+        kinds = {(each.header.sender, is_update(each.frame)) for each in cut}
+        if len(kinds) < len(cut) or any(each.header.height != terms.height for each in cut):
+            raise GossipError("bad-round", "the round has a repeated or an outdated message")
+        updates = [each.header for each in cut if is_update(each.frame)]
+        is_mixed = outranked(_bases((each.header.sender, self._message(each)) for each in cut))
+        return updates if len(updates) >= summands_min(len(terms.members)) and not is_mixed else ()
+
+    def apply_cut(
+        self, base: DeltaIndex, anchor: Anchor, cut: Deltas, terms: DeltaTerms, earlier: Earlier
+    ) -> Outcome:
+        for delta in cut:
+            self._require_valid(delta, base)
+        opening, _ = self.rounds(base, earlier)
+        keys = RoundMessages.of(terms.height, [(it.header, self._message(it)) for it in cut]).keys
+        sums, unopened = open_all(opening, keys)
+        members = [member for each in sums for member in each.members]
+        mean = wide.Mean([each.quantized for each in sums], anchor.trainable, self.full)
+
+        def combined(parts: Sequence[Piece]) -> Values:
+            return -mean.of(parts)
+
+        problems, share = tuple(map(str, unopened)), 1 / max(1, len(members))
+        if outranked(bases := _bases(item for it in opening for item in it.updates.items())):
+            problems, share = (*problems, MIXED[max(bases.values())]), 0.0
+        elif members and not mean.weight:
+            problems, share = (*problems, TOO_FEW), 0.0
+        shares = dict.fromkeys(members, share)
+        return self._outcome(base, anchor, cut, terms, shares, combined, problems)
+
+    def parts(self, base: DeltaIndex, cut: Deltas, outcome: Outcome) -> dict[bytes, Part]:
+        """Individual contributions to a sum are unknown."""
+        return {member: Part(self.schema.layout.total, 0, 0.0) for member in sorted(outcome.shares)}
+
+    def step_of(self, base: DeltaIndex, deltas: Deltas) -> None:
+        return None
+
+    def tally(self, me: bytes, index: DeltaIndex, committed: Anchor) -> "ExactMaskedTally":
+        return ExactMaskedTally(self, index, committed)
+
+
+class ExactMaskedTally(ExactTally):
+    """Collects either keys or updates. `begun` is empty while it collects keys."""
+
+    rule: ExactMaskedRule
+    opening: Sequence[Round] = ()
+    begun: Sequence[Round] = ()
+
+    def _move_to(self, committed: Anchor, earlier: Earlier | None) -> None:
+        opening, begun = ([], []) if earlier is None else self.rule.rounds(self.index, earlier)
+        self.opening = [each for each in opening if each.counts]
+        self.begun = [each for each in begun if each.begins and not self.opening]
+        super()._move_to(committed, earlier)
+
+    def _current(self) -> dict[tuple[bytes, bool], DeltaHeader]:
+        """Each member's first keys and first update of this height, by (member, is an update)."""
+        return {
+            (header.sender, is_update): header
+            for header, is_update in reversed(self._pending())
+            if header.height == self.terms.height
+        }
+
+    def _for_cut(self) -> list[DeltaHeader]:
+        return sorted(self._current().values(), key=lambda header: header.key)
+
+    def updates(self) -> Sequence[DeltaHeader]:
+        return [header for (_, is_update), header in self._current().items() if is_update]
+
+    def is_applied(self) -> bool:
+        return super().is_applied() and not self.opening
+
+    def _plans(self) -> dict[bytes, RoundIntent]:
+        """The intents of the members that can take part in the round that has begun."""
+        plans = {it.group[place]: it.keys_at(place).plan for it in self.begun for place in it.able}
+        return {member: plan for member, plan in plans.items() if member in self.terms.members}
+
+    def _expected(self) -> frozenset[bytes]:
+        if not self.begun:
+            return self.terms.members
+        return frozenset(each for each, plan in self._plans().items() if plan != RoundIntent.FOLLOW)
+
+    def roll_call(self, mesh: MeshParameters) -> RollCall:
+        terms, current = self.terms, self._current()
+        sent, expected = frozenset(member for member, _ in current), self._expected()
+        least = summands_min(len(terms.members))
+        # Keys count too: if an update that the round needs never comes, their senders are enough
+        # to start it again after the deadline.
+        is_enough = len(sent) >= least
+        unable = sent - {member for member, is_update in current if is_update}
+        if self.begun and len(self._plans().keys() - unable) < least:
+            # Too few can still send an update, so the round starts again at once.
+            is_enough, expected = True, sent
+        return RollCall(terms.height, sent, expected, self._missed, least, is_enough)

@@ -1,0 +1,329 @@
+"""The rule for secure aggregation (masking/): only the sum of a round changes the anchor.
+
+    committed(h) = genesis + the sums that checkpoints 1..h unmasked
+    live         = committed(h) + the sum that the pending keys already unmask
+
+A checkpoint unmasks the updates in the previous checkpoint, which were masked with the keys in the
+one before that. rule.py documents the methods.
+"""
+
+from collections.abc import Callable, Collection, Iterable, Sequence
+from dataclasses import replace
+
+from shoal.aggregation.rules.clear import ClearRule
+from shoal.aggregation.rules.mesh_parameters import MeshParameters
+from shoal.aggregation.rules.rule import (
+    Change,
+    Cut,
+    Deltas,
+    Earlier,
+    Outcome,
+    Part,
+    Roster,
+    Shortcut,
+    Summed,
+)
+from shoal.aggregation.rules.shrinkage import ReadInitial, no_initial_weights
+from shoal.aggregation.sums.groups import summands_min
+from shoal.aggregation.sums.messages import (
+    GROUP_MAX,
+    Keys,
+    Message,
+    RoundIntent,
+    frame_bytes_max,
+    is_update,
+    parse_message,
+)
+from shoal.aggregation.sums.ring import packed_bytes, width_for
+from shoal.aggregation.sums.round import NotOpened, Round, RoundMessages, open_all, rounds_of
+from shoal.aggregation.sums.step import Step, apply, step_of, terms_after
+from shoal.compression.codec import SparseDelta
+from shoal.compression.layout import CHUNK
+from shoal.gossip.anchor import Anchor
+from shoal.gossip.delta import Delta, DeltaHeader, Verify
+from shoal.gossip.relay.delta_index import DeltaIndex
+from shoal.gossip.relay.settled import CUT_MAX
+from shoal.gossip.schema import ModelSchema
+from shoal.gossip.terms import DeltaTerms
+
+Opened = tuple[DeltaHeader, Message]
+
+
+def cuts_before(height: int) -> range:
+    """The heights whose cuts are needed to compute the one after this height."""
+    return range(max(1, height - 1), height + 1)
+
+
+class MaskedRounds:
+    """Caches the messages of recent cuts, because each is needed for two more heights."""
+
+    def __init__(self, parse: Callable[[Delta], Message]) -> None:
+        self._parse = parse
+        self._read: dict[bytes, Message] = {}
+
+    def __call__(self, base: DeltaIndex, earlier: Earlier) -> tuple[list[Round], list[Round]]:
+        """The groups of the round that the next cut unmasks, and of the round that has begun."""
+        known = self._read
+        self._read = read = {
+            delta.header.id: known.get(delta.header.id) or self._parse(delta)
+            for cut in earlier.values()
+            for delta in cut
+        }
+
+        def messages_at(height: int) -> RoundMessages:
+            headers = (delta.header for delta in earlier.get(height, ()))
+            return RoundMessages.of(height, ((header, read[header.id]) for header in headers))
+
+        def groups(height: int) -> list[Round]:
+            if height < 1:
+                return []
+            keys, updates = messages_at(height).keys, messages_at(height + 1).updates
+            return rounds_of(base.mesh_id, height, base.terms(height - 1).members, keys, updates)
+
+        return groups(base.height - 1), groups(base.height)
+
+
+class MaskedRule:
+    """Adds the sum of each round's two-bit updates to the anchor."""
+
+    is_sparse = is_exact = False
+
+    def __init__(
+        self,
+        schema: ModelSchema,
+        verify: Verify,
+        *,
+        is_weighted: bool = False,
+        read_initial: ReadInitial = no_initial_weights,
+    ) -> None:
+        """is_weighted: whether members count by dataset size (masking/weighting.py)."""
+        self.schema, self._verify, self.is_weighted = schema, verify, is_weighted
+        self._read_initial = read_initial
+        self.rounds = MaskedRounds(lambda delta: self.parse(delta.frame[:]))
+
+    def first_terms(self, roster: Roster) -> DeltaTerms:
+        limit = roster.mesh.worked_out(len(roster.members)).largest_first_value
+        terms = ClearRule(self.schema, self._verify).first_terms(roster)
+        return replace(terms, clip=(limit,) * len(self.schema.tensors))
+
+    def frame_bytes_max(self, kept_per_chunk: int = CHUNK) -> int:
+        return frame_bytes_max(self.schema, is_weighted=self.is_weighted)
+
+    def cut_bytes(self, terms: DeltaTerms, count: int) -> float:
+        width = width_for(min(len(terms.members), GROUP_MAX))
+        return count // 2 * packed_bytes(self.schema.layout.total, width)
+
+    def looks_back_to(self, height: int) -> range:
+        return cuts_before(height)
+
+    def open(self, delta: Delta, base: DeltaIndex, sparse: SparseDelta | None = None) -> Opened:
+        return self.check(delta, base)()
+
+    def check(self, delta: Delta, base: DeltaIndex) -> Callable[[], Opened]:
+        base.examine(delta.header)
+        delta.require_signature(self._verify)
+        return lambda: (delta.header, self.parse(delta.frame[:]))
+
+    def parse(self, frame: bytes) -> Message:
+        """Decode an untrusted frame of this mesh; raises DeltaError."""
+        return parse_message(frame, self.schema, is_weighted=self.is_weighted)
+
+    def terms_after(self, base: DeltaIndex, cut: Deltas, roster: Roster) -> DeltaTerms:
+        return terms_after(
+            base.terms(base.height),
+            [member for member, *_ in roster.members],
+            tokens=sum(delta.header.tokens for delta in cut if is_update(delta.frame)),
+            kept_per_chunk=roster.mesh.kept_per_chunk(len(roster.members)),
+        )
+
+    def apply_cut(
+        self, base: DeltaIndex, anchor: Anchor, cut: Deltas, terms: DeltaTerms, earlier: Earlier
+    ) -> Outcome:
+        opening, _ = self.rounds(base, earlier)
+        opened_deltas = [self.open(delta, base) for delta in cut]
+        step, problems = self.step(opening, opened_deltas, base.terms(base.height))
+        if step is not None:
+            apply(anchor, step)
+        outcome = Outcome.of(base, anchor, cut, terms, self._read_initial)
+        return replace(outcome, step=step, problems=tuple(map(str, problems)))
+
+    def step(
+        self, opening: Iterable[Round], opened_deltas: Iterable[Opened], terms: DeltaTerms
+    ) -> tuple[Step | None, list[NotOpened]]:
+        """A round's change to the anchor (None if there is none), and why some groups have no
+        sum."""
+        sums, problems = open_all(opening, RoundMessages.of(terms.height + 1, opened_deltas).keys)
+        return (step_of(sums, terms.clip, self.schema) if sums else None), problems
+
+    def parts(self, base: DeltaIndex, cut: Deltas, outcome: Outcome) -> dict[bytes, Part]:
+        """Equal parts, because individual contributions to a sum are unknown."""
+        if outcome.step is None:
+            return {}
+        moved, members = Anchor.zeros(self.schema), sorted(outcome.step.members)
+        apply(moved, outcome.step)
+        tokens = {each.header.sender: each.header.tokens for each in cut if is_update(each.frame)}
+        kept, norm = self.schema.layout.total, moved.norm() / len(members)
+        return {member: Part(kept, tokens.get(member, 0), norm) for member in members}
+
+    def step_of(self, base: DeltaIndex, deltas: Deltas) -> None:
+        return None
+
+    def tally(self, me: bytes, index: DeltaIndex, committed: Anchor) -> "MaskedTally":
+        return MaskedTally(self, index, committed)
+
+
+class MaskedTally:
+    """The live anchor, which includes a round's sum as soon as the pending keys unmask it."""
+
+    # A cut before all updates have arrived would leave the round with too few to unmask.
+    cuts_freely = False
+
+    def __init__(self, rule: MaskedRule, index: DeltaIndex, committed: Anchor) -> None:
+        self.rule, self.index = rule, index
+        self.begin(committed, (), None)
+
+    def begin(self, committed: Anchor, pending: Deltas, earlier: Earlier | None) -> list[Change]:
+        self._messages = {each.header.id: self.rule.open(each, self.index) for each in pending}
+        rounds = ([], []) if earlier is None else self.rule.rounds(self.index, earlier)
+        self.opening, self.begun = rounds
+        self.live, self._earlier = committed, earlier
+        # The step that the live anchor already contains of the round being unmasked.
+        self._step: Step | None = None
+        # The terms of this tally's height, which lags behind the index while a cut is committed.
+        self.terms = self.index.terms(self.index.height)
+        return []
+
+    def roll_call(self, mesh: MeshParameters) -> None:
+        return None
+
+    def updates(self) -> Sequence[DeltaHeader]:
+        # A copy, since another thread may add to them.
+        messages = [*self._messages.values()]
+        current = (each for each in messages if each[0].height == self.index.height)
+        return [header for header, message in current if not isinstance(message, Keys)]
+
+    def is_applied(self) -> bool:
+        is_current = self.terms.height == self.index.height
+        return is_current and not any(each.counts for each in self.opening)
+
+    def add(self, opened: Opened) -> list[Change]:
+        self._messages[opened[0].id] = opened
+        if self._step is not None or not any(each.counts for each in self.opening):
+            return []
+        step, problems = self.rule.step(self.opening, self._messages.values(), self.terms)
+        # Groups with too few members stay masked whatever arrives.
+        if step is None or any(problem.reason == "too-few-shares" for problem in problems):
+            return []
+        apply(self.live, step)
+        self._step = step
+        return [Summed(self.terms.height - 1, step, 1)]
+
+    def commit(
+        self,
+        base: DeltaIndex,
+        outcome: Outcome,
+        unknown: Deltas,
+        expired: Deltas,
+        earlier: Earlier | None,
+    ) -> list[Change]:
+        """Nothing is restored: an update that is in no sum has never left its sender's residual."""
+        before = self._step
+        self.live.trainable.array[:] = outcome.anchor.trainable.array
+        # Deltas that are still pending were made under an older height, too late for their round.
+        self.begin(self.live, (), earlier)
+        if before is None and outcome.step is not None:
+            return [Summed(base.height - 1, outcome.step, 1)]
+        if before is not None and outcome.step is None:
+            return [Summed(base.height - 1, before, -1)]
+        return []
+
+    def deltas_per_cut(self, mesh: MeshParameters) -> int:
+        """Two: the keys and an update."""
+        return 2
+
+    def _progress(
+        self, away: Collection[bytes]
+    ) -> tuple[dict[bytes, RoundIntent], set[bytes], set[bytes]]:
+        """The members' intents in this round, who has sent an update, and who is expected to."""
+        plans: dict[bytes, RoundIntent] = {}
+        sent: set[bytes] = set()
+        # A node that restarts or resumes training sends keys again, with a different intent.
+        for header, message in sorted(self._messages.values(), key=lambda each: each[0].key):
+            if header.height == self.index.height and isinstance(message, Keys):
+                plans[header.sender] = message.plan
+            elif header.height == self.index.height:
+                sent.add(header.sender)
+        expected = {member for member, plan in plans.items() if plan is RoundIntent.SEND}
+        # Nobody needs to send an update for a sum that can never be unmasked.
+        excused = expected if self._are_too_few(plans) else set(away)
+        return plans, sent, expected - (excused - sent)
+
+    def _are_too_few(self, plans: dict[bytes, RoundIntent]) -> bool:
+        members = len(self.terms.members)
+        return members - [*plans.values()].count(RoundIntent.FOLLOW) < summands_min(members)
+
+    def lacks_senders(self) -> bool:
+        return self._are_too_few(self._progress(())[0])
+
+    def awaited(self, away: Collection[bytes]) -> Collection[bytes]:
+        _, sent, expected = self._progress(away)
+        return expected - sent if sent else ()
+
+    def why_due(
+        self,
+        mesh: MeshParameters,
+        validators: Collection[bytes],
+        quorum: int,
+        away: Collection[bytes],
+        quiet_s: float | None,
+    ) -> str:
+        """A checkpoint is due once all responsive members have sent what they announced.
+
+        A checkpoint with only keys is useful only if they unmask a sum or let a new round begin.
+        """
+        plans, sent, expected = self._progress(away)
+        enough = summands_min(len(self.terms.members))
+        if len(plans) < enough:
+            return ""
+        if expected:
+            if sent and not expected - sent:
+                return f"{len(sent)} of {len(plans)} members had an update"
+            # Nobody sends an update while a sum is masked, so one that cannot be unmasked is
+            # dropped.
+            stuck = self._step is None and any(each.counts for each in self.opening)
+            if quiet_s is not None and (sent or stuck):
+                return f"no delta had arrived for {quiet_s:.0f} s"
+            return ""
+        begins = sum(plan is RoundIntent.WAIT for plan in plans.values()) >= enough
+        return "enough members had sent their keys" if begins or self._step is not None else ""
+
+    def awaits(self, member: bytes) -> bool:
+        """Whether the sum that contains this member's last update has yet to be unmasked."""
+        return self._step is None and any(
+            each.counts and member in (each.group[place] for place in each.senders)
+            for each in self.opening
+        )
+
+    def cut(self, limit: int) -> Cut:
+        """The deltas made under the newest checkpoint; the others came too late for their round."""
+        pending = [each for each in self.index.pending() if each.height == self.index.height]
+        return tuple(header.reference for header in pending[:CUT_MAX])
+
+    def shortcut(self, cut: Cut) -> Shortcut | None:
+        """Saves reading the committed anchor from disk and hashing its frozen values again."""
+        if (earlier := self._earlier) is None:
+            return None
+        anchor, step = self.live.copy(), self._step
+
+        def finish(base: DeltaIndex, cut: Deltas, terms: DeltaTerms, surplus: Deltas) -> Outcome:
+            # The cut's keys may unmask another sum than the pending ones, or none.
+            if step is not None:
+                apply(anchor, step, sign=-1)
+            return self.rule.apply_cut(base, anchor, cut, terms, earlier)
+
+        return Shortcut((), finish)
+
+    def is_fair(self, outcome: Outcome) -> bool:
+        """Whether the candidate unmasks the sum whenever that is possible."""
+        step, here = outcome.step, self._step
+        return here is None or (step is not None and step.members >= here.members)

@@ -1,0 +1,62 @@
+"""Apply a strategy to the float32 weights and the state in an anchor."""
+
+from collections.abc import Callable, Container, Sequence
+
+import numpy as np
+
+from shoal.aggregation.strategies.strategy import Strategy, Values
+from shoal.compression.dense import Piece, pieces
+from shoal.compression.frame import FrameError
+from shoal.gossip.anchor import STATE_PREFIX, Anchor
+from shoal.gossip.errors import GossipError
+
+STRATEGY_FAILED = "strategy-failed"
+NOT_FINITE = "part of the model was left unchanged, because its new values were not finite"
+
+
+def take_step(
+    anchor: Anchor,
+    strategy: Strategy,
+    combined: Callable[[Sequence[Piece]], Values],
+    round: int,
+    statistics: Container[str] = (),
+) -> tuple[str, ...]:
+    """Change an anchor in place, and return what went wrong. Raises GossipError or FrameError.
+
+    combined: returns the combined update of neighbouring pieces. statistics: as in ExactRule.
+    """
+    schema, layout = anchor.schema, anchor.schema.trainable.layout
+    words = anchor.array.view(np.float32)
+    names = (each.name.removeprefix(STATE_PREFIX) for each in schema.tensors[::-1][: schema.state])
+    states = words[schema.saved.layout.total :].reshape(schema.state, layout.total)[::-1]
+    stored = dict(zip(names, states, strict=True))
+    of_tensors = [each.name in statistics for each in schema.trainable.tensors]
+    is_statistic = np.repeat(of_tensors, np.diff(layout.tensor_chunks))
+    everything, problems = [*pieces(layout)], set[str]()
+    for parts in ([each] for each in everything) if strategy.coordinatewise else (everything,):
+        place = slice(parts[0].values.start, parts[-1].values.stop)
+        state = {name: each[place].copy() for name, each in stored.items()}
+        try:
+            with np.errstate(all="ignore"):
+                update = np.asarray(combined(parts), np.float64)
+                plain = is_statistic[parts[0].chunks.start : parts[-1].chunks.stop]
+                change = strategy.step(update.copy() if plain.any() else update, state, round)
+                if plain.any():
+                    sizes = np.concatenate([each.sizes for each in parts])
+                    change = np.where(np.repeat(plain, sizes), update, change)
+                # Adding 0 turns -0.0 into 0.0. Sorting may put them in either order.
+                new = [
+                    np.add(it, 0, dtype=np.float32)
+                    for it in (words[place] + change, *state.values())
+                ]
+        except (GossipError, FrameError):
+            raise
+        except Exception as error:  # A user's strategy may raise anything.
+            why = f"the strategy failed with {type(error).__name__}: {error!s:.200}"
+            raise GossipError(STRATEGY_FAILED, why) from None
+        if not all(np.isfinite(each).all() for each in new):
+            problems.add(NOT_FINITE)
+            continue
+        for target, values in zip((words, *stored.values()), new, strict=True):
+            target[place] = values
+    return tuple(problems)

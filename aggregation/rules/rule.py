@@ -1,0 +1,288 @@
+"""The interface of an aggregation rule, which turns a set of deltas into a model.
+
+A mesh keeps one rule from its genesis on. With the strategy delta-log, that is clear.py, where each
+delta is applied individually, or masked.py (secure aggregation), where only sums are. With any
+other strategy, it is exact.py or exact_masked.py. A rule has three parts:
+
+    Rule      computes the result of a cut, identically for members, followers and audits.
+    Tally     tracks a member's pending deltas and decides when they are enough for a cut.
+    Sender    turns a member's local training into deltas and updates its residual (senders.py).
+
+Invalid input raises GossipError or FrameError.
+"""
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple, Protocol
+
+import numpy as np
+from numpy.typing import NDArray
+
+from shoal.aggregation.rules.mesh_parameters import MeshParameters
+from shoal.aggregation.rules.shrinkage import ReadInitial, removed_share, shrink
+from shoal.aggregation.sums.step import Step
+from shoal.compression.codec import SparseDelta
+from shoal.compression.layout import CHUNK
+from shoal.compression.vectors import Array
+from shoal.gossip.anchor import Anchor
+from shoal.gossip.delta import Delta, DeltaHeader, DeltaReference
+from shoal.gossip.manifest import Manifest
+from shoal.gossip.relay.delta_index import DeltaIndex
+from shoal.gossip.relay.settled import SettledState
+from shoal.gossip.terms import DeltaTerms, Restored
+
+Cut = Sequence[DeltaReference]
+Deltas = Sequence[Delta]
+# The deltas of the cuts that `Rule.looks_back_to` names, by height.
+Earlier = Mapping[int, Deltas]
+# A delta header needs at least one token. Key messages represent none and are never counted.
+KEYS_TOKENS = 1
+
+
+class Draft(NamedTuple):
+    """A delta without its number and signature.
+
+    sparse: its frame before it was encoded; kept: the share of its norm that clipping leaves.
+    """
+
+    frame: bytes
+    height: int
+    steps: int
+    tokens: int
+    sparse: SparseDelta | None = None
+    kept: float = 1.0
+
+
+class Roster(NamedTuple):
+    """The ledger's members and mesh parameters for the next height.
+
+    members: (id, shard tokens, share in thousandths) of each. weights: the certified weights, for
+    an audit, which does not know the shards and shares of that time. restore: the number of the
+    newest restore that was decided, and the height that it restores (restoring.py).
+    """
+
+    mesh: MeshParameters
+    members: Sequence[tuple[bytes, int, int]]
+    weights: tuple[tuple[bytes, float], ...] | None = None
+    restore: tuple[int, int] = (0, 0)
+
+
+@dataclass(frozen=True, slots=True)
+class Outcome:
+    """The state at the next height.
+
+    step: the sum that the cut unmasked; problems: why other sums could not be unmasked;
+    shrunk: what a new stage subtracted from the trainable values (shrinkage.py);
+    shares: the members' weights, if it ends an exact round.
+    """
+
+    anchor: Anchor
+    # Stored, because computing it takes as long as everything else together.
+    manifest: Manifest
+    terms: DeltaTerms
+    settled: SettledState
+    out_of_range: bool
+    step: Step | None = None
+    problems: tuple[str, ...] = ()
+    shrunk: NDArray[np.int32] | None = None
+    shares: Mapping[bytes, float] = field(default_factory=dict)
+
+    @classmethod
+    def of(
+        cls, base: DeltaIndex, anchor: Anchor, cut: Deltas, terms: DeltaTerms, initial: ReadInitial
+    ) -> "Outcome":
+        """Build the outcome from an anchor that already includes the cut, and may now shrink."""
+        share = removed_share(base.terms(base.height), terms)
+        shrunk = shrink(anchor, initial(), share) if share else None
+        settled = base.settled.after((delta.header.key for delta in cut), terms)
+        return cls(
+            anchor, Manifest.of(anchor), terms, settled, anchor.out_of_range(), shrunk=shrunk
+        )
+
+    @property
+    def root(self) -> bytes:
+        """The anchor's Merkle root."""
+        return self.manifest.root
+
+
+class Part(NamedTuple):
+    """One member's contribution to a cut: values, tokens, and the L2 norm of its update."""
+
+    kept: int
+    tokens: int
+    norm: float
+
+
+class Expired(NamedTuple):
+    """A member's own delta that no cut included, and the factors that it was clipped by."""
+
+    header: DeltaHeader
+    sparse: SparseDelta
+    scales: NDArray[np.float64]
+
+
+class Summed(NamedTuple):
+    """A round's sum was added (sign 1), or removed because no checkpoint included it (-1)."""
+
+    height: int
+    step: Step
+    sign: int
+
+
+class Closed(NamedTuple):
+    """In exact rounds, a checkpoint has applied these members' updates; None after a download."""
+
+    members: frozenset[bytes] | None
+
+
+# A change to the live anchor. A header means that its delta was added. After a restore, a sender
+# forgets all training that it has not sent.
+Change = DeltaHeader | Expired | Summed | Closed | Restored
+
+
+class RollCall(NamedTuple):
+    """Who has sent what the checkpoint after `height` needs, in exact rounds.
+
+    missed: the members that were expected for the last such checkpoint, but are not in it.
+    """
+
+    height: int
+    sent: frozenset[bytes]
+    expected: frozenset[bytes]
+    missed: frozenset[bytes]
+    minimum: int
+    is_enough: bool
+
+
+class Rule(Protocol):
+    """Computes the result of a cut.
+
+    `base` is the index before the cut; only its settled state is used.
+    """
+
+    # Whether deltas are top-k selections, which the training process can compute on a GPU.
+    is_sparse: bool
+    # Whether the model changes only in checkpoints, each of which closes a round.
+    is_exact: bool
+
+    def first_terms(self, roster: Roster) -> DeltaTerms:
+        """The terms until the first checkpoint."""
+
+    def frame_bytes_max(self, kept_per_chunk: int = CHUNK) -> int:
+        """The size of the largest frame at this density."""
+
+    def cut_bytes(self, terms: DeltaTerms, count: int) -> float:
+        """The approximate size in bytes of a cut with `count` deltas."""
+
+    def looks_back_to(self, height: int) -> range:
+        """The earlier heights whose cuts are needed to compute the height after this one."""
+
+    def open(self, delta: Delta, base: DeltaIndex, sparse: SparseDelta | None = None) -> Any:
+        """Check and decode a delta for `Tally.add`. sparse: its content, if already known."""
+
+    def check(self, delta: Delta, base: DeltaIndex) -> Callable[[], Any]:
+        """Do the part of `open` that reads only headers, and return a function for the rest."""
+
+    def terms_after(self, base: DeltaIndex, cut: Deltas, roster: Roster) -> DeltaTerms:
+        """The terms of the next height."""
+
+    def apply_cut(
+        self, base: DeltaIndex, anchor: Anchor, cut: Deltas, terms: DeltaTerms, earlier: Earlier
+    ) -> Outcome:
+        """Add a cut to the committed anchor, in place. terms: those of the next height.
+
+        Members use `Tally.shortcut` instead where they can.
+        """
+
+    def parts(self, base: DeltaIndex, cut: Deltas, outcome: Outcome) -> dict[bytes, Part]:
+        """Each member's contribution to an outcome."""
+
+    def step_of(self, base: DeltaIndex, deltas: Deltas) -> Array | None:
+        """The change to the trainable weights that one member's deltas make, or None if that is
+        hidden. In exact rounds, it is not yet multiplied by the member's share."""
+
+    def tally(self, me: bytes, index: DeltaIndex, committed: Anchor) -> "Tally":
+        """Create a tally from the committed anchor at the index's height."""
+
+
+class Shortcut(NamedTuple):
+    """Computes a cut's outcome from a copy of the live anchor.
+
+    surplus: the deltas that are in the live anchor but not in the cut; finish: takes the base, the
+    cut, the next terms and the surplus deltas, and returns the same as `Rule.apply_cut`.
+    """
+
+    surplus: Cut
+    finish: Callable[[DeltaIndex, Deltas, DeltaTerms, Deltas], Outcome]
+
+
+class Tally(Protocol):
+    """Keeps the live anchor in step with a member's index, which is updated first.
+
+    `earlier` is None if this node does not have those cuts.
+    """
+
+    live: Anchor
+    # Whether a checkpoint may be cut at any time, rather than only when `why_due` says so.
+    cuts_freely: bool
+
+    def updates(self) -> Sequence[DeltaHeader]:
+        """The pending deltas that contain training, as opposed to keys."""
+
+    def is_applied(self) -> bool:
+        """Whether the committed anchor includes all updates that checkpoints have counted."""
+
+    def add(self, opened: Any) -> list[Change]:
+        """Add a delta that has become pending."""
+
+    def commit(
+        self,
+        base: DeltaIndex,
+        outcome: Outcome,
+        unknown: Deltas,
+        expired: Deltas,
+        earlier: Earlier | None,
+    ) -> list[Change]:
+        """Apply a committed cut.
+
+        unknown: its deltas that were never pending here; expired: pending deltas that have expired.
+        """
+
+    def begin(self, committed: Anchor, pending: Deltas, earlier: Earlier | None) -> list[Change]:
+        """Restart from the committed anchor at the index's height, which becomes the live
+        anchor."""
+
+    def roll_call(self, mesh: MeshParameters) -> RollCall | None:
+        """The state of an exact round, which takes the place of `why_due`; otherwise None."""
+
+    def deltas_per_cut(self, mesh: MeshParameters) -> int:
+        """How many deltas each member makes between two checkpoints."""
+
+    def lacks_senders(self) -> bool:
+        """Whether too few members still train for an update to count."""
+
+    def awaited(self, away: Collection[bytes]) -> Collection[bytes]:
+        """The responsive members that a checkpoint now would leave out of the others' sum."""
+
+    def why_due(
+        self,
+        mesh: MeshParameters,
+        validators: Collection[bytes],
+        quorum: int,
+        away: Collection[bytes],
+        quiet_s: float | None,
+    ) -> str:
+        """Why a checkpoint is due, or "" if none is.
+
+        away: members that do not respond; quiet_s: seconds since the last delta arrived, or None
+        while that is below the timeout.
+        """
+
+    def cut(self, limit: int) -> Cut:
+        """The pending deltas that the next checkpoint should hold."""
+
+    def shortcut(self, cut: Cut) -> Shortcut | None:
+        """The shortcut for a cut, or None if starting from the committed anchor is cheaper."""
+
+    def is_fair(self, outcome: Outcome) -> bool:
+        """Whether another member's candidate includes everything that it must."""

@@ -1,0 +1,248 @@
+"""Turn a member's local training into deltas, with error feedback, under each rule (rule.py).
+
+Each round's update is added to the residual. Without secure aggregation, the largest values are
+sent at once and return to the residual if no cut includes them. With secure aggregation, the whole
+residual is quantized and sent after the first round that follows a checkpoint, and is subtracted
+once the sum that contains it is known. exact_senders.py has the senders for exact rounds.
+"""
+
+import math
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Protocol
+
+import numpy as np
+from numpy.typing import NDArray
+
+from shoal.aggregation.rules.exact import ExactTally
+from shoal.aggregation.rules.exact_masked import ExactMaskedTally
+from shoal.aggregation.rules.exact_senders import ExactMaskedSender, ExactSender
+from shoal.aggregation.rules.masked import MaskedTally
+from shoal.aggregation.rules.rule import KEYS_TOKENS, Change, Draft, Expired, Summed, Tally
+from shoal.aggregation.sums import step as sums
+from shoal.aggregation.sums.member import Masker
+from shoal.aggregation.sums.messages import Keys, RoundIntent
+from shoal.aggregation.sums.ring import Levels
+from shoal.aggregation.sums.round import Round
+from shoal.aggregation.sums.weighting import Weighting
+from shoal.aggregation.weighting.basis import Weight
+from shoal.compression.codec import SparseDelta, encode
+from shoal.compression.layout import Layout
+from shoal.compression.residual import Residual
+from shoal.compression.select import select
+from shoal.compression.vectors import Array
+from shoal.gossip.delta import DeltaHeader
+from shoal.gossip.terms import DeltaTerms, Restored, clip_scales, message_norms
+
+# Rounds for which a member keeps the levels it sent, until it knows which of them are in a sum.
+SENT_LEVELS_KEPT = 3
+
+
+def sparsify(residual: Residual, terms: DeltaTerms, layout: Layout, steps: int) -> SparseDelta:
+    """Select the top-k values of a residual, and subtract them as receivers will decode them.
+
+    steps: the number of local steps in the round. Raises NonFiniteError and leaves the residual
+    unchanged.
+    """
+    kept = select(residual.error, layout, terms.kept_per_chunk)
+    residual.subtract(kept, clip_scales(terms, kept, steps))
+    return kept
+
+
+def sparse_draft(sparse: SparseDelta, terms: DeltaTerms, steps: int, tokens: int) -> Draft:
+    """Encode the values that `sparsify` has selected."""
+    kept = _kept_share(message_norms(sparse), clip_scales(terms, sparse, steps))
+    return Draft(encode(sparse), terms.height, steps, tokens, sparse, kept)
+
+
+def _kept_share(norms: NDArray[np.float64], scales: NDArray[np.float64]) -> float:
+    """The share of an update's norm that is left if its tensors are scaled by these factors."""
+    return math.hypot(*(norms * scales)) / math.hypot(*norms) if norms.any() else 1.0
+
+
+class Sender(Protocol):
+    """Holds one member's residual and creates its deltas."""
+
+    residual: Residual
+    # The sum of the member's updates since its last starting point.
+    local_update: Array
+    # Whether every round gets a new starting point, even if no other member's delta has arrived.
+    starts_each_round: bool
+    # How many of its deltas were key messages; the caller that numbers deltas counts them.
+    keys_made: int
+
+    def absorb(self, delta: Array, steps: int, tokens: int) -> None:
+        """Add a round's update to the residual."""
+
+    def next_delta(self, terms: DeltaTerms) -> Draft | None:
+        """The next delta, if it is time for one. Raises NonFiniteError."""
+
+    def can_send(self, terms: DeltaTerms) -> bool:
+        """Whether `next_delta` would return a delta."""
+
+    def on_change(self, change: Change) -> bool:
+        """Handle a change of the live anchor; returns whether training should restart from it."""
+
+    def start(self, share: float, out: Array) -> None:
+        """Write a starting point: the live anchor with a share of the residual."""
+
+    def owes_keys(self, *, trains: bool) -> bool:
+        """Whether other members are waiting for this member's `keys`."""
+
+    def keys(self, *, trains: bool) -> Draft | None:
+        """The key message that a member sends after each checkpoint, whether it trains or not."""
+
+
+def sender_of(
+    tally: Tally, member: Masker, made: int, weight: Callable[[], Weight] = lambda: Weight(1)
+) -> Sender:
+    """Create the sender for a tally's rule.
+
+    made: the number of this member's deltas so far; weight: returns its weight, once it trains.
+    """
+    if isinstance(tally, ExactMaskedTally):
+        return ExactMaskedSender(tally, member, made, weight)
+    if isinstance(tally, ExactTally):
+        return ExactSender(tally, member.me, weight)
+    if isinstance(tally, MaskedTally):
+        return MaskedSender(tally, member, made, lambda: weight().size)
+    return ClearSender(tally, member.me)
+
+
+def _zeros(tally: Tally) -> Array:
+    """A zero vector whose memory is allocated lazily, where it is first written."""
+    return np.zeros(tally.live.schema.trainable.layout.total, dtype=np.float32)
+
+
+class ClearSender:
+    """Sends a sparse delta after each round."""
+
+    starts_each_round, keys_made = True, 0
+
+    def __init__(self, tally: Tally, me: bytes) -> None:
+        self._tally, self._me = tally, me
+        self.residual, self.local_update = Residual(_zeros(tally), 1.0), np.empty(0, np.float32)
+
+    def absorb(self, delta: Array, steps: int, tokens: int) -> None:
+        self.residual.absorb(delta)
+        self.local_update, self._steps, self._tokens = delta, steps, tokens
+
+    def next_delta(self, terms: DeltaTerms) -> Draft:
+        kept = sparsify(self.residual, terms, self._tally.live.schema.trainable.layout, self._steps)
+        return sparse_draft(kept, terms, self._steps, self._tokens)
+
+    def can_send(self, terms: DeltaTerms) -> bool:
+        return True
+
+    def on_change(self, change: Change) -> bool:
+        if isinstance(change, Expired):
+            self.residual.restore(change.sparse, change.scales)
+        if isinstance(change, Restored):
+            self.residual.clear()
+        return isinstance(change, DeltaHeader) and change.sender != self._me
+
+    def start(self, share: float, out: Array) -> None:
+        self._tally.live.write_start(out, self.residual.error, share)
+
+    def owes_keys(self, *, trains: bool) -> bool:
+        return False
+
+    def keys(self, *, trains: bool) -> None:
+        return None
+
+
+class MaskedSender:
+    """Sends keys after each checkpoint, which unmask the last sum and mask the next update."""
+
+    # Until a sum is unmasked, the live anchor does not include this member's update.
+    starts_each_round = False
+
+    def __init__(
+        self, tally: MaskedTally, member: Masker, made: int, size: Callable[[], int]
+    ) -> None:
+        self._tally, self.member = tally, member
+        self._weighting: Weighting | None = None
+        if tally.rule.is_weighted:
+            self._weighting = Weighting(size, np.random.default_rng(member.secret_seed()))
+        self.residual, self.local_update = Residual(_zeros(tally), 1.0), _zeros(tally)
+        # In earlier runs, every second delta was an update.
+        self.keys_made, self._keys_height = made - made // 2, -1
+        self._keys: Keys | None = None
+        # By the height of the round.
+        self._sent_levels: dict[int, Levels] = {}
+        self._steps = self._tokens = 0
+
+    @property
+    def _weight(self) -> float:
+        return self._weighting.weight if self._weighting else 1.0
+
+    def absorb(self, delta: Array, steps: int, tokens: int) -> None:
+        self.residual.absorb(delta if self._weight == 1 else self._weight * delta)
+        self.local_update += delta
+        self._steps, self._tokens = self._steps + steps, self._tokens + tokens
+
+    def _open_round(self, terms: DeltaTerms) -> Round | None:
+        """Return the round to which this member can contribute now."""
+        begun = next(filter(self.member.is_able, self._tally.begun), None)
+        if begun is None or begun.height != terms.height or self._tally.awaits(self.member.me):
+            return None
+        return begun
+
+    def can_send(self, terms: DeltaTerms) -> bool:
+        return self._open_round(terms) is not None
+
+    def next_delta(self, terms: DeltaTerms) -> Draft | None:
+        if (begun := self._open_round(terms)) is None:
+            return None
+        quantize = self._weighting.quantize if self._weighting else sums.quantize
+        quantized = quantize(self.residual.error, self._tally.live.schema.trainable)
+        self._sent_levels[begun.height] = quantized.levels
+        for old in sorted(self._sent_levels)[:-SENT_LEVELS_KEPT]:
+            del self._sent_levels[old]
+        frame = self.member.update(begun, quantized).to_bytes()
+        schema = self._tally.live.schema.trainable
+        means = np.array([*map(sums.mean_magnitude, sums.by_tensor(self.residual.error, schema))])
+        scales = np.array(terms.clip) / np.maximum(means, terms.clip)
+        kept = _kept_share(means * np.sqrt(schema.layout.sizes), scales)
+        draft = Draft(frame, terms.height, self._steps, self._tokens, kept=kept)
+        self._steps = self._tokens = 0
+        return draft
+
+    def on_change(self, change: Change) -> bool:
+        if isinstance(change, Restored):
+            self.residual.clear()
+            self._sent_levels, self._steps, self._tokens = {}, 0, 0
+            return True
+        assert isinstance(change, Summed), "only sums change the anchor under secure aggregation"
+        levels, schema = self._sent_levels.get(change.height), self._tally.live.schema.trainable
+        if levels is not None and self.member.me in change.step.members:
+            sums.take_out(self.residual.error, levels, change.step, schema, change.sign)
+            if self._weighting:
+                self._weighting.on_sum(change.step)
+        return True
+
+    def start(self, share: float, out: Array) -> None:
+        self.local_update.fill(0)
+        # A large member's weight must not move its own start further than its steps would.
+        self._tally.live.write_start(out, self.residual.error, share / max(1.0, self._weight))
+
+    def owes_keys(self, *, trains: bool) -> bool:
+        terms = self._tally.terms
+        # No checkpoint is due while all members only follow, so each announces when it resumes.
+        resumes = trains and self._keys is not None and self._keys.plan is RoundIntent.FOLLOW
+        return (terms.height != self._keys_height or resumes) and self.member.me in terms.members
+
+    def keys(self, *, trains: bool) -> Draft | None:
+        if not self.owes_keys(trains=trains):
+            return None
+        tally, terms = self._tally, self._tally.terms
+        opened = next((each for each in tally.opening if self.member.me in each.group), None)
+        plan = RoundIntent.SEND if any(map(self.member.is_able, tally.begun)) else RoundIntent.WAIT
+        plan = plan if trains else RoundIntent.FOLLOW
+        if self._keys is None or terms.height != self._keys_height:
+            self._keys = self.member.keys(terms.height, terms.members, opened, plan)
+        else:
+            # Only a member's first keys for a height count, so it must keep their secrets.
+            self._keys = replace(self._keys, plan=plan)
+        self._keys_height = terms.height
+        return Draft(self._keys.to_bytes(), terms.height, 1, KEYS_TOKENS)

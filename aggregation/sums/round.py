@@ -1,0 +1,244 @@
+"""One group's round of secure aggregation: masked updates, revealed shares and the sum.
+
+    checkpoint r        holds the keys of those who may take part
+    checkpoint r + 1    holds their masked updates, and so decides who took part
+    checkpoint r + 2    holds the shares that unmask the sum
+
+An update is hidden by a self-mask and by one pairwise mask for each other member; a pairwise mask
+cancels in the sum if both members take part. For each member, the group then reveals either the
+seed of its self-mask (if its update is in the sum) or the key of its pairwise masks (if it is not).
+Revealing both would expose its update. The committed checkpoint decides which, and there is only
+one for each height.
+
+Source: Bonawitz et al., "Practical secure aggregation" (2017), with a server; here the ordered log
+of checkpoints takes its place.
+"""
+
+import hashlib
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from functools import cached_property
+
+import numpy as np
+
+from shoal.aggregation.sums.ciphers import (
+    derived_key,
+    fingerprint,
+    key_stream,
+    public_key,
+    shared_key,
+)
+from shoal.aggregation.sums.groups import Group, groups_of, needed, summands_min
+from shoal.aggregation.sums.messages import PRINT_BYTES, Keys, Message, Update, WideUpdate
+from shoal.aggregation.sums.ring import LEVEL_MAX, WIDE, QuantizedUpdate, mask_of, total, width_for
+from shoal.aggregation.sums.shares import combine
+from shoal.gossip.delta import DeltaHeader
+from shoal.gossip.errors import GossipError
+
+
+class NotOpened(GossipError):
+    """A round's sum cannot be unmasked; the members' updates stay in their residuals."""
+
+
+@dataclass(frozen=True, slots=True)
+class RoundMessages:
+    """The keys and masked updates in a checkpoint's deltas, by member."""
+
+    keys: Mapping[bytes, Keys]
+    updates: Mapping[bytes, Update | WideUpdate]
+
+    @classmethod
+    def of(cls, height: int, messages: Iterable[tuple[DeltaHeader, Message]]) -> "RoundMessages":
+        """Collect the messages of the cut with this height.
+
+        Only messages made under the previous height count, and only a member's first of each type.
+        """
+        keys: dict[bytes, Keys] = {}
+        updates: dict[bytes, Update | WideUpdate] = {}
+        for header, message in sorted(messages, key=lambda each: each[0].key):
+            if header.height != height - 1:
+                continue
+            if isinstance(message, Keys):
+                keys.setdefault(header.sender, message)
+            else:
+                updates.setdefault(header.sender, message)
+        return cls(keys, updates)
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Sum:
+    """The unmasked sum of the updates of `members`."""
+
+    members: tuple[bytes, ...]
+    quantized: QuantizedUpdate
+
+
+@dataclass(frozen=True, eq=False)
+class Round:
+    """One group in round `height`.
+
+    keys: from the checkpoint with this height; updates: from the next one, or {} before it exists.
+    """
+
+    mesh_id: bytes
+    height: int
+    group: Group
+    keys: Mapping[bytes, Keys]
+    updates: Mapping[bytes, Update | WideUpdate]
+
+    @cached_property
+    def label(self) -> bytes:
+        """Binds each mask to this round."""
+        return self.mesh_id + self.height.to_bytes(8, "big")
+
+    @cached_property
+    def able(self) -> tuple[int, ...]:
+        """Positions of the members that may take part, having shared their secrets with the
+        group."""
+        found = ((place, self.keys.get(member)) for place, member in enumerate(self.group))
+        return tuple(p for p, keys in found if keys and len(keys.dealt) == len(self.group))
+
+    @property
+    def begins(self) -> bool:
+        """Whether enough members are able to take part."""
+        return len(self.able) >= summands_min(len(self.group))
+
+    @cached_property
+    def senders(self) -> tuple[int, ...]:
+        """Positions of the members whose updates are in the sum."""
+        width = width_for(len(self.group))
+        found = ((place, self.updates.get(self.group[place])) for place in self.able)
+        return tuple(place for place, update in found if update and update.width in (width, WIDE))
+
+    @property
+    def counts(self) -> bool:
+        """Whether enough members took part for the sum to be unmasked."""
+        return self.begins and len(self.senders) >= summands_min(len(self.group))
+
+    def keys_at(self, place: int) -> Keys:
+        """The keys of a member that is able to take part."""
+        return self.keys[self.group[place]]
+
+    def is_valid_share(self, place: int, revealer: int, share: bytes) -> bool:
+        """Whether this is the share that `revealer` holds of the revealable secret of `place`."""
+        dealt = self.keys_at(place).dealt[revealer]
+        return print_of(share) == (dealt.of_seed if place in self.senders else dealt.of_key)
+
+    def open(self, revealed: Mapping[int, Mapping[int, bytes]]) -> Sum:
+        """Unmask the sum; raises NotOpened. revealed: the shares, by the revealer's position."""
+        if not self.counts:
+            raise NotOpened(
+                "too-few", f"only {len(self.senders)} of {len(self.group)} members sent an update"
+            )
+        secrets = {place: self._secret(place, revealed) for place in self.able}
+        absent = [place for place in self.able if place not in self.senders]
+        masked = total(self.updates[self.group[place]].quantized for place in self.senders)
+        for place in self.senders:
+            masked = masked.plus(own_mask(secrets[place], self.label, masked), sign=-1)
+            for other in absent:
+                # Both members of the pair have this key, and only one of them sent an update.
+                key = pair_key(secrets[other], self.keys_at(place).mask_key, self.label)
+                masked = masked.plus(mask_for(key, masked), sign=-sign_of(place, other))
+        quantized = masked.reduced(width_for(len(self.group)))
+        members = tuple(self.group[place] for place in self.senders)
+        if quantized.is_wide:
+            return Sum(members, quantized)
+        # Honest levels add up to no more than this.
+        most = LEVEL_MAX * len(self.senders)
+        return Sum(
+            members,
+            QuantizedUpdate(np.minimum(quantized.levels, np.uint8(most)), quantized.magnitudes),
+        )
+
+    def _secret(self, place: int, revealed: Mapping[int, Mapping[int, bytes]]) -> bytes:
+        """Recover the seed of a member that sent an update, or the mask key of one that did not."""
+        shares: dict[int, bytes] = {}
+        for revealer in sorted(revealed):
+            share = revealed[revealer].get(place)
+            if share is not None and self.is_valid_share(place, revealer, share):
+                shares[revealer] = share
+        name = self.group[place].hex()[:8]
+        if len(shares) < needed(len(self.group)):
+            raise NotOpened(
+                "too-few-shares",
+                f"only {len(shares)} members revealed their share of member {name}'s masking "
+                "secret, too few to unmask the sum",
+            )
+        secret = combine(dict(list(shares.items())[: needed(len(self.group))]))
+        keys = self.keys_at(place)
+        if place in self.senders:
+            is_valid = fingerprint(secret) == keys.seed_print
+        else:
+            is_valid = public_key(secret) == keys.mask_key
+        if not is_valid:
+            raise NotOpened(
+                "wrong-shares",
+                f"the shares that member {name} distributed do not reconstruct its masking secret",
+            )
+        return secret
+
+
+def rounds_of(
+    mesh_id: bytes,
+    height: int,
+    members: Iterable[bytes],
+    keys: Mapping[bytes, Keys],
+    updates: Mapping[bytes, Update | WideUpdate],
+) -> list[Round]:
+    """The groups of a round. members: as of the previous checkpoint, when keys were shared."""
+    return [
+        Round(mesh_id, height, group, keys, updates) for group in groups_of(members, height - 1)
+    ]
+
+
+def open_all(
+    rounds: Iterable[Round], keys: Mapping[bytes, Keys]
+) -> tuple[list[Sum], list[NotOpened]]:
+    """Unmask a round's groups; returns their sums and the errors of the groups that have none.
+
+    keys: from the deltas that reveal the shares. Groups in which nobody sent an update are skipped.
+    """
+    sums, problems = [], []
+    for each in rounds:
+        if not each.senders:
+            continue
+        revealed = {
+            place: keys[member].revealed
+            for place, member in enumerate(each.group)
+            if member in keys
+        }
+        try:
+            sums.append(each.open(revealed))
+        except NotOpened as problem:
+            problems.append(problem)
+    return sums, problems
+
+
+def print_of(share: bytes) -> bytes:
+    """The fingerprint by which a share is verified."""
+    return hashlib.sha256(b"SHOAL-MASK-SHARE\x01" + share).digest()[:PRINT_BYTES]
+
+
+def sign_of(place: int, other: int) -> int:
+    """The sign of a pairwise mask: one member adds it and the other subtracts it."""
+    return 1 if place < other else -1
+
+
+def pair_key(private: bytes, public: bytes, label: bytes) -> bytes:
+    """The key of a pair's mask in one round."""
+    return shared_key(private, public, b"SHOAL-MASK-PAIR\x01" + label)
+
+
+def own_mask(seed: bytes, label: bytes, like: QuantizedUpdate) -> QuantizedUpdate:
+    """A member's self-mask in one round."""
+    return mask_for(derived_key(seed, b"SHOAL-MASK-OWN\x01" + label), like)
+
+
+def mask_for(key: bytes, like: QuantizedUpdate) -> QuantizedUpdate:
+    """A mask with the same shape as `like`."""
+    tensors = len(like.magnitudes)
+    end = 4 * tensors + like.levels.nbytes
+    stream = key_stream(key, end + len(like.full))
+    mask = mask_of(stream[:end], tensors)
+    levels = mask.levels.view(like.levels.dtype.newbyteorder("<"))
+    return mask._replace(levels=levels, full=stream[end:].tobytes())

@@ -1,0 +1,146 @@
+"""Updates as integers, for secure aggregation in exact rounds.
+
+The smallest tensors, up to FULL_VALUES values in all, are summed without any error, as integers
+that span the whole range of float32 times any weight. The others take 64 bits per value:
+
+    word = round(update * weight / unit_t)        unit_t = 2^-24 of tensor t's largest weight
+
+The weight itself is the last word. Units follow from the certified model, so all members use the
+same ones, and the mean is as precise as the tensor's largest weight. An update that these words
+cannot hold is refused.
+"""
+
+import math
+from collections.abc import Sequence
+
+import numpy as np
+from numpy.typing import NDArray
+
+from shoal.aggregation.sums.ring import FULL_BYTES, QuantizedUpdate, added
+from shoal.aggregation.sums.step import by_tensor
+from shoal.compression.dense import WEIGHT_MAX, Piece, pieces
+from shoal.compression.select import NonFiniteError
+from shoal.compression.vectors import Array
+from shoal.gossip.anchor import Anchor
+from shoal.gossip.errors import DeltaError
+from shoal.gossip.schema import ModelSchema
+
+PRECISION_BITS = 24
+# A tensor of zeros has no scale, so it gets this one.
+ZERO_SCALE = 2.0**-4
+# Rounding such tensors may change an update by this share of its norm.
+ROUNDING_MAX = 1e-3
+# Keeps the sum of a group within int64.
+WORD_MAX = 2.0**58
+# This adds at most 0.7 MB to an update, and covers all of a typical model for tables.
+FULL_VALUES = 1 << 14
+# Every float32 is a multiple of 2^-149.
+FRACTION_BITS = 149
+_HALF = 1 << 8 * FULL_BYTES - 1
+
+Positions = NDArray[np.intp]
+NOWHERE: Positions = np.empty(0, np.intp)
+
+
+class OutOfRange(DeltaError):
+    """An update of this member cannot be masked without changing it."""
+
+    def __init__(self, how: str) -> None:
+        super().__init__(
+            "out-of-range",
+            f"the update is too {how} for secure aggregation, whose range follows each large "
+            "tensor's current values; start such tensors near their final size, or scale the data",
+        )
+
+
+def full_positions(schema: ModelSchema) -> Positions:
+    """Return the positions of the values that are summed without error."""
+    sizes = np.array(schema.layout.sizes)
+    order = np.argsort(sizes, kind="stable")
+    chosen, ends = np.sort(order[sizes[order].cumsum() <= FULL_VALUES]), sizes.cumsum()
+    return np.concatenate([NOWHERE, *(np.arange(ends[it] - sizes[it], ends[it]) for it in chosen)])
+
+
+def _scales(model: Anchor) -> NDArray[np.float64]:
+    """For each chunk, the largest weight of its tensor."""
+    tensors = by_tensor(model.array.view(np.float32), model.schema)
+    largest = [max(float(each.max()), -float(each.min())) for each in tensors]
+    return np.repeat(largest, np.diff(model.schema.layout.tensor_chunks))
+
+
+def _units(scales: NDArray[np.float64]) -> NDArray[np.float64]:
+    exponents = np.frexp(np.where(scales, scales, ZERO_SCALE))[1]
+    units: NDArray[np.float64] = np.ldexp(1.0, exponents - PRECISION_BITS)
+    return units
+
+
+def _within(full: Positions, place: slice) -> slice:
+    return slice(*np.searchsorted(full, (place.start, place.stop)))
+
+
+def quantize(update: Array, weight: int, model: Anchor, full: Positions) -> QuantizedUpdate:
+    """Return an update times its weight; raises NonFiniteError or OutOfRange.
+
+    model: the trainable weights that the round started from.
+    """
+    weight, scales = min(weight, WEIGHT_MAX), _scales(model)
+    words, units = np.full(len(update) + 1, weight, np.int64), _units(scales)
+    whole = lost = 0.0
+    for piece in pieces(model.schema.layout):
+        unit = np.repeat(units[piece.chunks], piece.sizes)
+        values = update[piece.values].astype(np.float64) * weight
+        whole += float(np.square(values).sum())
+        if not math.isfinite(whole):
+            raise NonFiniteError
+        values[full[_within(full, piece.values)] - piece.values.start] = 0
+        rounded = np.rint(values / unit)
+        if np.abs(rounded).max() > WORD_MAX:
+            raise OutOfRange("large")
+        if (is_unscaled := scales[piece.chunks] == 0).any():
+            errors = (rounded * unit - values)[np.repeat(is_unscaled, piece.sizes)]
+            lost += float(np.square(errors).sum())
+        words[piece.values] = rounded
+    if lost > ROUNDING_MAX**2 * whole:
+        raise OutOfRange("small")
+    numbers = [int(math.ldexp(each, FRACTION_BITS)) * weight for each in update[full].tolist()]
+    return QuantizedUpdate(words.view(np.uint64), np.empty(0, np.uint32), _packed(numbers))
+
+
+def _halves(count: int) -> bytes:
+    return _HALF.to_bytes(FULL_BYTES, "little") * count
+
+
+def _packed(numbers: Sequence[int]) -> bytes:
+    """Encode signed numbers as the digits of one integer, so that one addition adds them all."""
+    digits = b"".join((each + _HALF).to_bytes(FULL_BYTES, "little") for each in numbers)
+    return added(digits, _halves(len(numbers)), sign=-1)
+
+
+def _unpacked(data: bytes) -> list[int]:
+    digits = added(data, _halves(len(data) // FULL_BYTES), sign=1)
+    starts = range(0, len(digits), FULL_BYTES)
+    return [int.from_bytes(digits[at : at + FULL_BYTES], "little") - _HALF for at in starts]
+
+
+class Mean:
+    """The weighted mean of the updates in the unmasked sums of all groups."""
+
+    def __init__(self, sums: Sequence[QuantizedUpdate], model: Anchor, full: Positions) -> None:
+        self._sums, self._full = [each.levels.view(np.int64) for each in sums], full
+        # A Byzantine member can make the weights add up to anything.
+        self.weight = sum(int(each[-1]) for each in self._sums)
+        weight = max(1, self.weight)
+        self._factors = _units(_scales(model)) / weight if sums else np.empty(0)
+        columns = zip(*(_unpacked(each.full) for each in sums), strict=True)
+        self._exact = np.array([sum(each) / (weight << FRACTION_BITS) for each in columns])
+
+    def of(self, parts: Sequence[Piece]) -> NDArray[np.float64]:
+        """Return the mean of neighbouring pieces."""
+        place = slice(parts[0].values.start, parts[-1].values.stop)
+        total = np.zeros(place.stop - place.start)
+        for each in self._sums:
+            total += each[place]
+        total *= np.concatenate([np.repeat(self._factors[it.chunks], it.sizes) for it in parts])
+        inside = _within(self._full, place)
+        total[self._full[inside] - place.start] = self._exact[inside]
+        return total

@@ -1,0 +1,177 @@
+"""The verdicts on other members' updates. The cases follow the thresholds, whatever they are."""
+
+import numpy as np
+import pytest
+
+from shoal.aggregation.weighting.screening import (
+    AGREEMENT_MIN,
+    GRAVE_MIN,
+    LOSS_MIN,
+    LOSS_SHARE,
+    OUTLIER,
+    SIZE_FACTOR,
+    STRIKES,
+    Effect,
+    Finding,
+    Result,
+    Round,
+    by_direction,
+    by_loss,
+    by_response,
+    by_size,
+    confirmed,
+    cost,
+    found,
+    with_results,
+)
+
+A, B, C, D, E, F = NAMES = [bytes([n]) for n in range(6)]
+ABOVE, BELOW = 1.01, 0.99
+# At this loss, LOSS_SHARE is the higher of the two thresholds.
+LOSS = 10 * LOSS_MIN / LOSS_SHARE
+HARM = LOSS_SHARE * LOSS
+
+
+def named(values):
+    return dict(zip(NAMES, values, strict=False))
+
+
+def harmful(*harms, loss=LOSS, first_norm=1.0):
+    """The verdict of one more member on those whose updates have added these amounts of loss."""
+    effects = {n: Effect(loss - h, first_norm if n == A else 1.0) for n, h in named(harms).items()}
+    return {n for n, each in by_loss(loss, effects, len(harms) + 1, 7).items() if each.strikes > 1}
+
+
+@pytest.mark.parametrize(("loss", "least"), [(LOSS, HARM), (-LOSS, HARM), (0.0, LOSS_MIN)])
+def test_harm_must_be_large_in_itself(loss, least):
+    assert harmful(ABOVE * least, 0, -least, loss=loss) == {A}
+    assert not harmful(BELOW * least, 0, -least, loss=loss)
+
+
+def test_harm_must_be_large_beside_that_of_the_others():
+    assert harmful(ABOVE * OUTLIER * HARM, HARM, 0) == {A}
+    assert not harmful(BELOW * OUTLIER * HARM, HARM, 0)
+    assert not harmful(*[10 * HARM] * 3)
+
+
+def test_two_harmful_members_of_seven_do_not_hide_each_other():
+    assert harmful(2 * HARM, 2 * HARM, 0, 0, 0, 0) == {A, B}
+
+
+def test_a_larger_contribution_may_have_a_larger_effect():
+    assert not harmful(ABOVE * OUTLIER * HARM, HARM, 0, first_norm=2.0)
+
+
+def test_contributions_of_zero_are_harmless():
+    assert not by_loss(LOSS, named([Effect(LOSS, 0.0)] * 3), 4, 7)
+
+
+@pytest.mark.parametrize(("factor", "expected"), [(ABOVE, {A}), (BELOW, set())])
+def test_a_size_is_compared_with_the_largest_ordinary_one_so_far(factor, expected):
+    norms = named([2 * factor * SIZE_FACTOR, 0.01, 0.01, 0.01])
+    assert by_size(norms, named([norms[A], 2, 1, 1]), {}, 7).keys() == expected
+
+
+def test_no_size_is_harmful_while_the_others_have_sent_only_zeros():
+    norms = named([1.0, 0, 0, 0])
+    assert not by_size(norms, norms, {}, 7)
+
+
+def test_a_member_with_more_data_may_send_a_larger_update():
+    norms = named([2.0 * SIZE_FACTOR, 1, 1, 1])
+    assert by_size(norms, norms, named([0.25] * 4), 7)
+    assert not by_size(norms, norms, named([0.7, 0.1, 0.1, 0.1]), 7)
+
+
+def turned_from_own(*cosines):
+    vectors = [np.array([each, (1 - each**2) ** 0.5]) for each in (*cosines, 1.0)]
+    return by_direction(named(vectors), NAMES[len(cosines)], 7).keys()
+
+
+@pytest.mark.parametrize(
+    ("agreement", "share", "expected"),
+    [(ABOVE, BELOW, {A}), (ABOVE, ABOVE, set()), (BELOW, -2.0, set())],
+)
+def test_a_direction_differs_only_if_the_others_clearly_agree(agreement, share, expected):
+    usual = agreement * AGREEMENT_MIN
+    assert turned_from_own(share * usual / OUTLIER, usual, 1.0) == expected
+
+
+def test_a_node_that_opposes_all_others_names_nobody():
+    assert not turned_from_own(-1.0, -1.0, -1.0)
+
+
+def climbing(seed, *, shift=0.0, factor=1.0, rate=lambda _: 1.0, noise=0.0, start=0.0):
+    """The members that `by_response` finds among four with quadratic losses. A is the odd one."""
+    random, curvature = np.random.default_rng(seed), np.linspace(0.02, 0.3, 8)
+    minima = random.normal(size=8) + 0.1 * random.normal(size=(4, 8))
+    minima[0] += shift * random.normal(size=8)
+    weights, rounds, findings, every = start * minima.mean(0), [], {}, set()
+    for height in range(1, 33):
+        updates = rate(height) * curvature * (minima - weights + noise * random.normal(size=(4, 8)))
+        updates[0] *= factor
+        rounds.append(Round(weights, named(updates)))
+        weights = weights + updates.mean(0)
+        findings = with_results(findings, NAMES, by_response(rounds, height), height)
+        every |= found(findings)
+    return every
+
+
+@pytest.mark.parametrize("factor", [-1.0, -3.0, -6.0])
+def test_negated_updates_are_found(factor):
+    assert all(climbing(seed, factor=factor) == {A} for seed in range(2))
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {},
+        {"factor": 3.0},
+        {"rate": lambda height: 1 / height},
+        {"rate": lambda height: height / 24},
+        {"noise": 1.0, "start": 1.0},
+    ],
+)
+def test_no_population_looks_negated(options):
+    assert not any(climbing(seed, shift=3.0**seed, **options) for seed in range(4))
+
+
+def test_the_ordinary_loss_only_adds_weight_to_harm_that_remains_with_own_rates():
+    grave = Result(STRIKES, "ordinary")
+    own = named([Result(2, "own"), Result(1, "own"), Result(0, "own")])
+    assert confirmed(own, named([grave] * 4)) == own | {A: grave}
+    assert confirmed(own, {}) == own
+
+
+@pytest.mark.parametrize(
+    ("loss", "lowest", "share"), [(2, 1.5, 0.25), (2, 1.99, 0), (2, 3, 0), (0, 0, 0), (0, -1, 1)]
+)
+def test_a_cost_is_a_share_of_the_loss(loss, lowest, share):
+    assert cost(loss, lowest) == share
+
+
+def test_slight_harm_counts_only_beside_what_the_others_gain():
+    def strikes(gain):
+        effects = named([Effect(LOSS - HARM / 2, 1.0), *[Effect(LOSS + gain, 1.0)] * 2])
+        return by_loss(LOSS, effects, 4, 7)[A].strikes
+
+    assert (strikes(HARM / 2), strikes(2 * HARM)) == (1, 0)
+
+
+def test_moderate_harm_suffices_only_at_the_first_checkpoint():
+    effects = named([Effect(LOSS - harm, 1.0) for harm in (3 * HARM, 0, 0)])
+    strikes = [by_loss(LOSS, effects, 4, 1, is_first=each)[A].strikes for each in (False, True)]
+    assert strikes[0] < strikes[1] == STRIKES
+
+
+def test_one_grave_result_suffices():
+    effects = named([Effect(GRAVE_MIN * each, 1.0) for each in (0, 2, 2)])
+    assert by_loss(2 * GRAVE_MIN, effects, 4, 7)[A].strikes == STRIKES
+
+
+def test_strikes_add_up_until_a_harmless_result_clears_them():
+    after = with_results({}, [A, B, C, D], named([Result(1, "first")] * 4), 5)
+    after = with_results(after, [A, B, D], {A: Result(1, "second"), D: Result(0, "unclear")}, 6)
+    first = Finding(1, 4, "first")
+    assert after == {A: Finding(2, 4, "second"), C: first, D: first}
+    assert with_results(after, [B], {B: Result(1, "again")}, 7)[B] == Finding(1, 6, "again")
