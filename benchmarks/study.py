@@ -28,11 +28,11 @@ from examples.stroke.exports import SITES, study_rows, write_exports
 from shoal.analysis.in_process import run_in_process
 from shoal.analysis.request import Request
 from shoal.analysis.result import Result
-from shoal.analysis.stored import read_result
 from shoal.cli.jobs import split_names
 from shoal.cli.main import app
 from shoal.node.common.free_ports import free_ports
 from shoal.node.jobs.analyses import request_with
+from shoal.node.storage.result_reading import read_result
 from tests.docs.blocks import read_blocks
 from tests.docs.reader import Reader
 

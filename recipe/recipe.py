@@ -1,7 +1,6 @@
 """The recipe: how a mesh trains, apart from the parameters that its validators can change.
 
-choose.py writes the recipe of a new mesh, and older_formats.py derives that of a stored one.
-next_round.py turns it into the order for each round.
+choose.py writes the recipe of a new mesh, and next_round.py turns it into the order for each round.
 """
 
 import re

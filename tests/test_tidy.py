@@ -56,6 +56,8 @@ NODE_FLOORS = (
     {"jobs"},
     {"daemon"},
 )
+# It converts what earlier releases stored for all of them, so it has no place in that order.
+STORED = "stored"
 # The same for the other packages; a module outside any subpackage is named by its file.
 CORE_FLOORS = {
     "consensus": ({"errors", "quorum"}, {"ledger"}, {"pbft"}, {"replica", "attest"}, {"recall"}),
@@ -227,12 +229,12 @@ def test_subpackages_import_only_what_lies_below(path: Path) -> None:
     module = "shoal." + relative(path).removesuffix(".py").replace("/", ".")
     folder, package = module.split(".")[1:3]
     floors = NODE_FLOORS if folder == "node" else CORE_FLOORS[folder]
-    if path.parent == ROOT / "node":
-        return  # Where the command begins.
+    if path.parent in (ROOT / "node", ROOT / "node" / STORED):
+        return  # The former is where the command begins.
     for target in imported_modules(ast.parse(path.read_text())):
         if target.startswith(OPTIONAL) and relative(path) in SEAM_USERS_BELOW:
             continue
-        if target.startswith(f"shoal.{folder}.") and target.split(".")[2] != package:
+        if target.startswith(f"shoal.{folder}.") and target.split(".")[2] not in (package, STORED):
             assert floor_of(floors, target) < floor_of(floors, module), f"may not import {target}"
 
 
@@ -288,7 +290,7 @@ def test_every_file_of_training_is_in_its_readme(path: Path) -> None:
 
 def test_every_subpackage_of_the_node_is_in_its_readme() -> None:
     packages = {path.name for path in (ROOT / "node").iterdir() if path.is_dir()} - {"__pycache__"}
-    assert packages == set().union(*NODE_FLOORS)
+    assert packages == {STORED}.union(*NODE_FLOORS)
     page = (ROOT / "node" / "README.md").read_text()
     said = {part.partition("/`\n")[0]: part for part in page.split("\n## `")}
     for path in sources("node"):

@@ -83,7 +83,7 @@ def new_name(site: Site, kind: str) -> str:
 
 def finished(site: Site, job: Job) -> Finished:
     """Read the result of an analysis that has finished here; raises UserError."""
-    from shoal.analysis.stored import read_result
+    from shoal.node.storage.result_reading import read_result
 
     deadline, place = time.monotonic() + SIGNATURES_S, site.place(job)
     while not (job := site.job(job.id)).is_over(()) and time.monotonic() < deadline:
@@ -114,7 +114,7 @@ def finished(site: Site, job: Job) -> Finished:
 
 def verified_result(directory: Path, trust: bytes | None) -> tuple[dict[str, Any], list[str]]:
     """Verify an analysis, and return the proof as JSON and as text; raises Refused."""
-    from shoal.analysis.older_results import is_older
+    from shoal.node.stored.older_results import is_older
 
     agreement, digest = verify_result(directory, trust)
     is_stored = (directory / "sums").is_dir()

@@ -42,8 +42,8 @@ from shoal.node.settings.access import Access
 from shoal.node.settings.strategies import NEEDS_UPDATES, STATES_MAX, NotAllowed, installed_strategy
 from shoal.node.storage.checkpoints import OWN_NAMES
 from shoal.node.storage.recovery_advice import new_mesh
+from shoal.node.stored import older_genesis
 from shoal.node.verify.origin import Guarantee, Origin, guarantee_of, history_caveat, parse_origin
-from shoal.recipe import older_formats
 from shoal.recipe.recipe import DELTA_LOG, Recipe
 from shoal.recipe.run_plan import RunPlan, run_plan
 from shoal.training.lora import Lora
@@ -402,7 +402,7 @@ def parse_document(document: bytes) -> Genesis:
             recipe = Recipe.from_json(content["recipe"])
         else:
             kind = {"is_task": workload.predicts, "has_labels": bool(workload.labels)}
-            recipe = older_formats.recipe_of(content["model"], **kind)
+            recipe = older_genesis.recipe_of(content["model"], **kind)
         is_large = schema.weights.layout.total > sample.PARAMETERS
         genesis = Genesis(
             document=document,

@@ -45,7 +45,7 @@ def require_signed(path: Path, signed: str | None = None) -> None:
 
 def open_fit(path: Path) -> "tuple[Request, Fit]":
     """Verify and read a result that has a model; raises Refused or AnalysisError."""
-    from shoal.analysis.stored import read_fit
+    from shoal.node.storage.result_reading import read_fit
 
     require_signed(path)
     return read_fit(path)

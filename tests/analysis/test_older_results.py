@@ -15,8 +15,8 @@ import shoal
 from shoal.analysis.errors import AnalysisError
 from shoal.analysis.evaluation import evaluate_model
 from shoal.analysis.report import html_report
-from shoal.analysis.stored import read_result
 from shoal.cli.main import main
+from shoal.node.storage.result_reading import read_result
 from tests.analysis.cohort import cohort
 from tests.analysis.test_prediction import exported
 

@@ -17,8 +17,8 @@ from shoal.analysis.concordance import concordant_pairs
 from shoal.analysis.errors import AnalysisError
 from shoal.analysis.in_process import run_in_process
 from shoal.analysis.request import Limits, Request
-from shoal.analysis.stored import read_fit
 from shoal.cli.main import main
+from shoal.node.storage.result_reading import read_fit
 from shoal.serving.export.onnx_model import write_onnx
 from shoal.serving.serve_table import make_app
 from tests.analysis.cohort import cohort, fitted, write_sites

@@ -4,8 +4,6 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
-from shoal.recipe import older_formats
-
 # The manifest of a checkpoint names at most this many; memory sets a lower limit.
 PARAMETERS_MAX = 1 << 33
 # The label of a token that is excluded from the loss.
@@ -74,12 +72,12 @@ def as_trained(config: Mapping[str, Any]) -> dict[str, Any]:
 
     Otherwise transformers would round them to the base model's type when loading. Settings for
     loading it on one machine, or from other code, are left out: no supported model needs them.
-    So are the recipe and the local tensors of a mesh that the model may come from.
+    So are the local tensors of a mesh that the model may come from.
     """
     kept = {
         name: value
         for name, value in config.items()
-        if name not in ("_name_or_path", LOCAL, *older_formats.KEYS) and not names_other_code(name)
+        if name not in ("_name_or_path", LOCAL) and not names_other_code(name)
     }
     for name, value in kept.items():
         if name in ("dtype", "torch_dtype") and value is not None:

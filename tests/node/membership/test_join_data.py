@@ -10,7 +10,6 @@ from shoal.node.membership.configure import join_and_configure
 from shoal.node.membership.whom_to_ask import JoinTarget
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.genesis import load_genesis
-from shoal.recipe import older_formats
 from shoal.training.models.config import default_config
 from tests.node.creation.test_create_mesh import make
 from tests.node.inviting import invitation_by
@@ -50,11 +49,10 @@ def test_a_newcomer_learns_what_the_mesh_cannot_use(tmp_path):
 
 
 @pytest.mark.parametrize("has_data", [False, True])
-def test_a_new_mesh_has_the_current_data_rules_and_no_older_keys(tmp_path, has_data):
+def test_a_new_mesh_ignores_the_keys_of_older_formats(tmp_path, has_data):
     config = default_config() | {"shoal_data_rules": False, "shoal_by_epochs": True}
     (model := tmp_path / "config.json").write_text(json.dumps(config))
     (text := tmp_path / "a.txt").write_text("Some words. " * 2000)
     make(tmp_path / "mesh", nodes=1, model=model, **({"data": str(text)} if has_data else {}))
     genesis, _, _ = load_genesis(tmp_path / "mesh/node0/genesis")
     assert not (genesis.recipe.legacy_data_rules or genesis.recipe.fine_tunes)
-    assert not older_formats.KEYS & genesis.model_config.keys()

@@ -13,7 +13,7 @@ import transformers
 from shoal.node.common.errors import PeerError
 from shoal.node.creation.machine import node_defaults
 from shoal.node.storage.genesis import load_genesis, parse_document
-from shoal.recipe import older_formats
+from shoal.node.stored import older_genesis
 from shoal.recipe.choose import HEAD_STEP, TaskFacts, for_task
 from shoal.serving.open_model import open_checkpoint
 from shoal.training.data.examples import Example
@@ -306,7 +306,7 @@ def test_examples_with_several_labels_never_get_short_rounds(tmp_path, labels, i
 
 @pytest.mark.parametrize("claimed", [10**9, 0, "many", None])
 def test_a_node_keeps_its_own_batch_size_if_that_of_a_stored_mesh_is_invalid(claimed):
-    recipe = older_formats.recipe_of({"shoal_batch": claimed}, is_task=True, has_labels=True)
+    recipe = older_genesis.recipe_of({"shoal_batch": claimed}, is_task=True, has_labels=True)
     settings = WorkloadSettings(model={BUILTIN_TASK: SORT}, recipe=recipe, fit_batch=True)
     assert workload_of(settings).settings.batch == settings.batch
 

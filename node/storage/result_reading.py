@@ -4,11 +4,11 @@ import json
 from pathlib import Path
 
 from shoal.analysis.errors import AnalysisError
-from shoal.analysis.older_results import is_older, upgraded
 from shoal.analysis.regression import Fit
 from shoal.analysis.request import Request
 from shoal.analysis.result import Result
 from shoal.analysis.result_file import RESULT_FILE
+from shoal.node.stored.older_results import is_older, upgraded
 
 _BYTES_MAX = 64 << 20
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from shoal.node.storage.genesis import parse_document
-from shoal.recipe.older_formats import KEYS, recipe_of
+from shoal.node.stored.older_genesis import KEYS, recipe_of
 from shoal.recipe.recipe import DEFAULT, FIXED, SEPARATE, STOCK, Recipe, RecipeError
 from shoal.training.privacy.settings import Privacy
 from tests.support.mesh import found_mesh
