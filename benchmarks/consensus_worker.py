@@ -34,8 +34,8 @@ from shoal.node.common.counters import Meters
 from shoal.node.daemon.driver import Driver
 from shoal.node.identity.admitted_peers import AdmittedPeers
 from shoal.node.identity.identity import Identity, verify
+from shoal.node.member.calls import Call
 from shoal.node.member.events import Event, Notice
-from shoal.node.member.jobs import Job
 from shoal.node.member.voting import Voting
 from shoal.node.network.links import Links
 from shoal.node.network.server import Server
@@ -216,7 +216,7 @@ class Worker:
     def _step(self, now: float, event: Any) -> list[Any]:
         return [] if isinstance(event, Tick) else self._voting.step(now, event)
 
-    async def perform(self, job: Job[Any], feed: Callable[[Event], None]) -> None:
+    async def perform(self, call: Call[Any], feed: Callable[[Event], None]) -> None:
         raise AssertionError("there is no model")
 
     def notice(self, what: Notice | Decided) -> None:

@@ -1,4 +1,4 @@
-"""The order for a member's next round: its steps, batch size and learning rate, and its waits.
+"""The plan for a member's next round: its steps, batch size and learning rate, and its waits.
 
 `next_round` is a pure function of the recipe and of one member's view of the mesh. The members need
 not agree on its result, because a delta may have any number of steps. Sizes are counted in tokens,
@@ -95,7 +95,7 @@ class MeshView:
     paced: Callable[[int], int] = int
 
 
-class RoundOrder(NamedTuple):
+class RoundPlan(NamedTuple):
     """A member's next round. `is_over` says that the run ends before it."""
 
     steps: int
@@ -114,8 +114,8 @@ class RoundOrder(NamedTuple):
     is_warmup: bool
 
 
-def next_round(recipe: Recipe, view: MeshView) -> RoundOrder:
-    """Return the order for a member's next round."""
+def next_round(recipe: Recipe, view: MeshView) -> RoundPlan:
+    """Return the plan for a member's next round."""
     span, members = view.span, max(1, view.members)
     full_step = _usual_batch(recipe, view)
     short = _short_steps(view, span.length // (full_step * members))
@@ -144,7 +144,7 @@ def next_round(recipe: Recipe, view: MeshView) -> RoundOrder:
     if is_warmup and done < CYCLES_MAX * end:
         rates |= {"warmup_tokens": int(CYCLE_RISE * end), "schedule_tokens": end, **CYCLE}
     progress, is_over = max(0, done - span.start), 0 < span.end <= done
-    return RoundOrder(
+    return RoundPlan(
         steps, batch, rates, progress, waits, is_over, step, full_step, short, is_warmup
     )
 

@@ -110,6 +110,7 @@ PROTO_USERS = {
     "node/network/channels.py",
     "node/network/public_replies.py",
     "node/daemon/harm_status.py",
+    "node/daemon/node_state.py",
     "node/daemon/status.py",
     "node/daemon/member_scores.py",
     "node/daemon/score_sum.py",
@@ -201,6 +202,21 @@ def test_imports_point_one_way(path: Path) -> None:
             assert target in ALLOWED[folder], f"may not import {module}"
         if target == "proto":
             assert relative(path) in PROTO_USERS, "may not see protobuf"
+
+
+MAIN_NOUNS = "Checkpoint Cut Delta Job Member Node Recipe RoundOrder Site Workload"
+
+
+def test_each_main_noun_names_one_class() -> None:
+    """Apart from the protobuf messages, which are the same things on the wire."""
+    text = "".join(path.read_text() for path in ALL_SOURCES if "_pb2" not in path.name)
+    classes = re.findall(r"^class (\w+)", text, re.MULTILINE)
+    assert {noun: n for noun in MAIN_NOUNS.split() if (n := classes.count(noun)) != 1} == {}
+
+
+def test_only_the_jobs_package_calls_something_a_job() -> None:
+    modules = [relative(path) for path in sources("node") if path.stem in ("job", "jobs")]
+    assert modules == ["node/jobs/job.py"]
 
 
 def test_the_recipe_imports_no_pytorch_even_indirectly() -> None:

@@ -3,7 +3,7 @@
 from contextlib import suppress
 
 from shoal.node.common.signals import Watch
-from shoal.node.daemon.status import NodeState
+from shoal.node.daemon.node_state import NodeState
 from shoal.node.jobs.site import Attendance, keep_attendance, read_attendance
 
 SETTLE_S = 1.0

@@ -41,11 +41,11 @@ from shoal.node.common.threads import aside
 from shoal.node.creation.machine import workload_values
 from shoal.node.daemon import until_done as run_end
 from shoal.node.daemon.node import Node, Stored
+from shoal.node.daemon.node_state import NodeState
 from shoal.node.daemon.privacy_spent import SPENT
 from shoal.node.daemon.recorder import recording
 from shoal.node.daemon.round_facts import RoundFacts
 from shoal.node.daemon.shared_model import INLINE_BYTES, SharedModel
-from shoal.node.daemon.status import NodeState
 from shoal.node.daemon.trainer import TrainerProcess
 from shoal.node.daemon.trainer_process import ProgramThread, Trainer, TrainerChild
 from shoal.node.identity.identity import Identity, short

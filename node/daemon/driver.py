@@ -26,6 +26,7 @@ from shoal.gossip.relay import relay_events as relay
 from shoal.node.common.counters import Meters
 from shoal.node.common.errors import PeerError
 from shoal.node.daemon.message_capture import NOBODY, Capture, Direction
+from shoal.node.member.calls import Call
 from shoal.node.member.events import (
     Blame,
     Dial,
@@ -42,7 +43,6 @@ from shoal.node.member.events import (
     SendVote,
     TickAt,
 )
-from shoal.node.member.jobs import Job
 from shoal.node.member.voting import checkpoint_of
 from shoal.node.network.link_messages import (
     Announced,
@@ -68,8 +68,8 @@ TICK, TICK_DELAY_S = "tick", 0.002
 class Worker(Protocol):
     """The rest of a node."""
 
-    async def perform(self, job: Job[Any], feed: Callable[[Event], None]) -> object:
-        """Run a job, which may report events to `feed` while it runs."""
+    async def perform(self, call: Call[Any], feed: Callable[[Event], None]) -> object:
+        """Run a call, which may report events to `feed` while it runs."""
 
     def notice(self, what: Notice | Decided) -> None:
         """Handle a notice, or a decision that is already on disk."""
@@ -98,7 +98,7 @@ class Driver:
         self._in_order = deque[InOrder]()
         self._wake = asyncio.Event()
         self._timers: dict[str, asyncio.TimerHandle] = {}
-        self._jobs: set[asyncio.Task[None]] = set()
+        self._calls: set[asyncio.Task[None]] = set()
         self._error: Exception | None = None
         self._has_ended = False
 
@@ -216,18 +216,18 @@ class Driver:
         return rows, effects
 
     async def close(self) -> None:
-        """Stop timers and jobs; after this nothing here uses the database."""
+        """Stop timers and calls; after this nothing here uses the database."""
         self._early, self._has_ended = None, True
-        jobs = [*self._jobs]
+        calls = [*self._calls]
         for timer in self._timers.values():
             timer.cancel()
-        for job in jobs:
-            job.cancel()
+        for call in calls:
+            call.cancel()
         if self._capture is not None:
             # Links are closed later, so messages may still arrive.
             self._capture.close()
             self._capture = None
-        await asyncio.gather(*jobs, return_exceptions=True)
+        await asyncio.gather(*calls, return_exceptions=True)
 
     # --- effects --------------------------------------------------------------------------------
 
@@ -235,7 +235,7 @@ class Driver:
         match effect:
             case SendMessage(peer, message):
                 self._links.send(peer, message)
-            case Job():
+            case Call():
                 self._spawn(self._perform(effect))
             case TickAt(at):
                 if TICK in self._timers:
@@ -282,21 +282,21 @@ class Driver:
         # Not awaited: after a crash, decisions since the last transaction are repeated.
         self._database.note(APPLIED, decided.sequence.to_bytes(8, "big"))
 
-    async def _perform(self, job: Job[Any]) -> None:
+    async def _perform(self, call: Call[Any]) -> None:
         try:
-            result = await self._worker.perform(job, self.feed)
-        except Exception as error:  # The procedure that started the job handles its errors.
-            self.feed(Finished(job, error=error))
+            result = await self._worker.perform(call, self.feed)
+        except Exception as error:  # The procedure that started the call handles its errors.
+            self.feed(Finished(call, error=error))
         else:
-            self.feed(Finished(job, result))
+            self.feed(Finished(call, result))
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
         task = asyncio.create_task(work)
-        self._jobs.add(task)
+        self._calls.add(task)
         task.add_done_callback(self._finished)
 
     def _finished(self, task: "asyncio.Task[None]") -> None:
-        self._jobs.remove(task)
+        self._calls.remove(task)
         if not task.cancelled() and isinstance(error := task.exception(), Exception):
             self._halt(error)
 

@@ -8,7 +8,7 @@ import structlog
 
 from shoal.node.common.errors import UnreachableError
 from shoal.node.common.signals import Watch
-from shoal.node.daemon.status import NodeState
+from shoal.node.daemon.node_state import NodeState
 from shoal.node.identity.identity import short
 from shoal.node.replication.archive import retention_of
 from shoal.node.telemetry.mesh_view import SENTENCE_MAX, clean

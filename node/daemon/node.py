@@ -42,6 +42,7 @@ from shoal.node.daemon.mesh_validation import STORED, MeshValidation
 from shoal.node.daemon.message_capture import open_capture
 from shoal.node.daemon.model_card import keep_model_card
 from shoal.node.daemon.neighbour_watch import watch_neighbours
+from shoal.node.daemon.node_state import CHECKPOINTS_SHOWN, NodeState
 from shoal.node.daemon.peer_selection import PeerSelection, contacts, ledger_version
 from shoal.node.daemon.publisher import Publisher
 from shoal.node.daemon.questions import ANSWERS, Questions
@@ -55,7 +56,7 @@ from shoal.node.daemon.shared_model import SharedModel
 from shoal.node.daemon.shared_text import share_text
 from shoal.node.daemon.spot_checks import SpotChecks
 from shoal.node.daemon.state_log import log_state
-from shoal.node.daemon.status import CHECKPOINTS_SHOWN, NodeState, StatusReply, status_reply
+from shoal.node.daemon.status import StatusReply, status_reply
 from shoal.node.daemon.trainer import TrainerProcess, TrainingFailed
 from shoal.node.daemon.worker import NodeWorker
 from shoal.node.identity.admitted_peers import AdmittedPeers

@@ -20,7 +20,7 @@ import structlog
 
 from shoal import __version__
 from shoal.node.common.errors import UserError, one_line
-from shoal.node.daemon.status import NodeState
+from shoal.node.daemon.node_state import NodeState
 from shoal.node.settings.presets import flatten
 from shoal.node.telemetry.run_events import (
     Evaluated,

@@ -12,7 +12,7 @@ import structlog
 from shoal.consensus.ledger.changes import Change, ChangeKind
 from shoal.node.common.errors import UserError
 from shoal.node.common.signals import Watch
-from shoal.node.daemon.status import NodeState
+from shoal.node.daemon.node_state import NodeState
 from shoal.node.member.cut_trigger import is_restoring
 from shoal.node.network.transfers import FetchFailed
 from shoal.node.storage.unpacking import unpack

@@ -45,7 +45,7 @@ from shoal.node.settings.node_settings import TrainSettings
 from shoal.node.telemetry.harm_text import SUSPENDED
 from shoal.node.telemetry.learning_state import AWAITING_MEMBERS
 from shoal.node.telemetry.run_events import RoundDone, Row, Stages, loss_or_none, other_metrics
-from shoal.recipe.next_round import MeshView, RoundOrder, Wait, next_round
+from shoal.recipe.next_round import MeshView, RoundPlan, Wait, next_round
 from shoal.recipe.recipe import Recipe
 from shoal.recipe.run_plan import Span
 from shoal.training.privacy.settings import Privacy
@@ -392,7 +392,7 @@ class RoundLoop:
                 return
             await self._publisher.wait_for_change(wait_s)
 
-    def _may_train(self, order: RoundOrder) -> bool:
+    def _may_train(self, order: RoundPlan) -> bool:
         if self._why_withheld() or self._awaits_restore():
             return False
         if self._is_outdated and (self._in_flight or self._restored != self._model.terms.restored):
@@ -406,14 +406,14 @@ class RoundLoop:
         limit = 1 if Wait.DELTAS in order.waits else ROUNDS_IN_FLIGHT
         return self._in_flight < limit and not self._wait_for_slower_s(order)
 
-    def _wait_for_slower_s(self, order: RoundOrder) -> float:
+    def _wait_for_slower_s(self, order: RoundPlan) -> float:
         if Wait.SLOWER not in order.waits or order.is_over:
             return 0.0
         factors = applied_factors(self._factors, self._batches)
         shards, now_s = self._shards(), self._loop.time()
         return self._slow.wait_s(shards, now_s, is_idle=not self._in_flight, factors=factors)
 
-    async def _wait_for_behind_s(self, order: RoundOrder) -> float:
+    async def _wait_for_behind_s(self, order: RoundPlan) -> float:
         others = self._shards().keys() - {self._me}
         if Wait.SUM in order.waits:
             # A secure sum waits for the members that are online.
@@ -520,7 +520,7 @@ class RoundLoop:
         self._trainer.rebase(self._accounted, keep=self._local.needs_starts)
         return took_s
 
-    def _next_order(self) -> RoundOrder:
+    def _next_order(self) -> RoundPlan:
         model, ready = self._model, self._trainer.ready
         view = MeshView(
             me=self._me,
@@ -555,7 +555,7 @@ class RoundLoop:
                 return
             self._send(order)
 
-    def _send(self, order: RoundOrder) -> None:
+    def _send(self, order: RoundPlan) -> None:
         facts, model = self.facts, self._model
         if order.short_steps and not model.short_steps:
             why = "in longer rounds, the model would swing between labels"

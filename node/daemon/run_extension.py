@@ -7,7 +7,7 @@ from dataclasses import replace
 import structlog
 
 from shoal.node.common.errors import UserError
-from shoal.node.daemon.status import NodeState
+from shoal.node.daemon.node_state import NodeState
 from shoal.node.identity.identity import Identity
 from shoal.node.membership.membership import approval
 from shoal.node.settings.parameters_in_force import change_to

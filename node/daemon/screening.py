@@ -25,7 +25,7 @@ from shoal.consensus.ledger.oversight import COST_UNKNOWN, JUDGES_MIN, WHOLE_LOS
 from shoal.gossip.delta import DeltaReference
 from shoal.gossip.relay.delta_index import DeltaIndex
 from shoal.node.common.signals import Watch
-from shoal.node.daemon.status import NodeState
+from shoal.node.daemon.node_state import NodeState
 from shoal.node.daemon.trainer import TrainingFailed
 from shoal.node.identity.identity import short
 from shoal.node.storage.certified_checkpoint import CertifiedCheckpoint

@@ -34,7 +34,7 @@ from shoal.gossip.schema import ModelSchema
 from shoal.gossip.terms import DeltaTerms
 from shoal.node.common.errors import PeerError
 from shoal.node.identity.identity import verify
-from shoal.node.member.jobs import MissingDeltas
+from shoal.node.member.calls import MissingDeltas
 from shoal.node.storage.certified_checkpoint import cut_of
 from shoal.node.storage.database import Database
 from shoal.node.storage.delta_store import DeltaStore
@@ -111,7 +111,7 @@ class SharedModel:
         self.mesh = mesh
         self.rule = rule
         self.run_plan = run_plan
-        # As in this node's newest RoundOrder, because shorter rounds change when a cut is due.
+        # As in this node's newest RoundPlan, because shorter rounds change when a cut is due.
         self.short_steps = 0
         self.index = DeltaIndex(mesh_id, settled)
         self.tally = rule.tally(me, self.index, committed)

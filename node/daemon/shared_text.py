@@ -9,7 +9,7 @@ from collections.abc import Mapping
 import structlog
 
 from shoal.node.common.signals import Watch
-from shoal.node.daemon.status import NodeState
+from shoal.node.daemon.node_state import NodeState
 from shoal.node.daemon.trainer import TrainerProcess
 from shoal.node.replication.handover import leaving
 

@@ -8,7 +8,8 @@ from shoal.node.common.errors import UserError
 from shoal.node.common.signals import Watch, scaled
 from shoal.node.common.terminal import printable
 from shoal.node.daemon.model_card import CARD
-from shoal.node.daemon.status import NodeState, StatusReply
+from shoal.node.daemon.node_state import NodeState
+from shoal.node.daemon.status import StatusReply
 from shoal.node.storage.checkpoint_dirs import BEST
 from shoal.node.telemetry.harm_text import harm_lines
 from shoal.node.telemetry.learning_state import loss_warning, no_gain, skipped_text

@@ -1,4 +1,4 @@
-"""Runs a member's jobs (member/jobs.py) with the node's model, disk and connections."""
+"""Runs a member's calls (member/calls.py) with the node's model, disk and connections."""
 
 import asyncio
 import random
@@ -18,10 +18,10 @@ from shoal.gossip.delta import BLOB_OVERHEAD_BYTES, Delta, DeltaReference
 from shoal.gossip.relay.relay_events import Arriving
 from shoal.node.common.errors import DamagedError
 from shoal.node.daemon.cut_timing import CutTimes
+from shoal.node.daemon.node_state import NodeState
 from shoal.node.daemon.shared_model import SharedModel
-from shoal.node.daemon.status import NodeState
 from shoal.node.identity.identity import short
-from shoal.node.member import jobs
+from shoal.node.member import calls
 from shoal.node.member.events import CountOn, Event, MaySign, Notice, StageEnded
 from shoal.node.member.voting import checkpoint_of
 from shoal.node.network import transfers
@@ -46,32 +46,32 @@ ASK_TIMEOUT_S = 5.0
 HOLDERS_MAX = 16
 
 
-async def perform_here(job: jobs.Job[Any], model: SharedModel, database: Database) -> object:
-    """Run a job that needs only the model and the database."""
-    match job:
-        case jobs.Add(delta):
+async def perform_here(call: calls.Call[Any], model: SharedModel, database: Database) -> object:
+    """Run a call that needs only the model and the database."""
+    match call:
+        case calls.Add(delta):
             return await model.add(delta)
-        case jobs.Load(reference):
+        case calls.Load(reference):
             return (await model.deltas.load([reference]))[0]
-        case jobs.AddUp(cut, basis):
+        case calls.AddUp(cut, basis):
             return await model.outcome(cut, basis)
-        case jobs.LoadCut(height):
+        case calls.LoadCut(height):
             kept = await database.cuts(height, height)
             return kept[0][1:] if kept else None
-        case jobs.Keep(delta):
+        case calls.Keep(delta):
             await model.keep(delta)
-        case jobs.Commit(cut, outcome):
+        case calls.Commit(cut, outcome):
             await model.commit(cut, outcome)
-        case jobs.Adopt(outcome):
+        case calls.Adopt(outcome):
             await model.adopt(outcome.anchor, outcome.settled)
-        case jobs.Resume():
+        case calls.Resume():
             await model.after_commit()
-        case jobs.Retire(why):
+        case calls.Retire(why):
             why = f"{why}; {new_key(database.directory)}"
             await database.put_meta(FORGOTTEN, why.encode())
             raise DamagedError(why)
         case _:
-            raise AssertionError(f"{type(job).__name__} needs more than the model and the database")
+            raise AssertionError(f"{type(call).__name__} needs more than the model and database")
     return None
 
 
@@ -110,30 +110,30 @@ class NodeWorker:
                 found = CertifiedCheckpoint(record, what.operation_bytes, what.certificate)
                 self._state.remember(found, materialised=False)
 
-    async def perform(self, job: jobs.Job[Any], feed: Callable[[Event], None]) -> object:
-        match job:
-            case jobs.Download(peer, item, is_small):
+    async def perform(self, call: calls.Call[Any], feed: Callable[[Event], None]) -> object:
+        match call:
+            case calls.Download(peer, item, is_small):
                 link = self._links.small_deltas(peer) if is_small else None
                 if link is not None and (blob := await link.fetch(item)):
                     return self._model.parse(blob)
                 return await self._download(peer, item, feed)
-            case jobs.FetchNewest(holders, above):
+            case calls.FetchNewest(holders, above):
                 if (part := await self._fetch(holders, above)) is not None:
                     self._fetched = part.path
                     return await self._checked(part)
-            case jobs.AskWhatIsHeld(peer, address):
+            case calls.AskWhatIsHeld(peer, address):
                 return await transfers.recall(self._links.stub(peer, address), ASK_TIMEOUT_S)
-            case jobs.CountStart(boot):
+            case calls.CountStart(boot):
                 if started := self._links.boots.behind(boot):
                     self._links.boots.begin(await self._database.count_on(started))
-            case jobs.Write(found, outcome, is_kept):
+            case calls.Write(found, outcome, is_kept):
                 deltas = await self._model.deltas.blobs(found.cut)
                 if is_kept:
                     await self._write(found, outcome, deltas)
                 await self._reached(found, sum(len(blob or b"") for blob in deltas))
                 await self._model.deltas.remove_old_files()
             case _:
-                return await perform_here(job, self._model, self._database)
+                return await perform_here(call, self._model, self._database)
         return None
 
     async def _download(

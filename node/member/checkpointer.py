@@ -22,10 +22,7 @@ from shoal.consensus.pbft.effects import CandidateReady, Checked, Propose
 from shoal.gossip.errors import GossipError
 from shoal.gossip.terms import FULL_PERMILLE, DeltaTerms
 from shoal.node.identity.identity import short
-from shoal.node.member.closing import Closing
-from shoal.node.member.events import StageEnded
-from shoal.node.member.exchange import Exchange
-from shoal.node.member.jobs import (
+from shoal.node.member.calls import (
     AddUp,
     Adopt,
     Commit,
@@ -35,6 +32,9 @@ from shoal.node.member.jobs import (
     Resume,
     Write,
 )
+from shoal.node.member.closing import Closing
+from shoal.node.member.events import StageEnded
+from shoal.node.member.exchange import Exchange
 from shoal.node.member.procedures import Procedure, Procedures
 from shoal.node.member.views import Model
 from shoal.node.member.voting import Voting

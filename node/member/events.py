@@ -30,15 +30,15 @@ from shoal.gossip.relay.relay_events import (
     SummaryReceived,
     Tick,
 )
-from shoal.node.member.jobs import Job
+from shoal.node.member.calls import Call
 from shoal.node.network.link_messages import LinkMessage
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Finished:
-    """A job has returned a result or raised an error."""
+    """A call has returned a result or raised an error."""
 
-    job: Job[Any]
+    call: Call[Any]
     result: object = None
     error: Exception | None = None
 
@@ -137,5 +137,5 @@ Event: TypeAlias = (
 )
 InOrder = Persist | SendVote | SetTimer | CancelTimer | Decided | Restored
 Notice: TypeAlias = MaySign | CountOn | StageEnded
-Immediate: TypeAlias = SendMessage | Dial | TickAt | Blame | Halt | Notice | Job[Any]
+Immediate: TypeAlias = SendMessage | Dial | TickAt | Blame | Halt | Notice | Call[Any]
 Effect: TypeAlias = InOrder | Immediate

@@ -37,8 +37,8 @@ from shoal.gossip.relay.topology import is_large
 from shoal.node.common.errors import PeerError
 from shoal.node.identity.identity import short
 from shoal.node.identity.signed_statements import delta_statement, eviction
+from shoal.node.member.calls import Add, Download, Keep, Load
 from shoal.node.member.events import Blame, SendMessage
-from shoal.node.member.jobs import Add, Download, Keep, Load
 from shoal.node.member.procedures import Procedure, Procedures
 from shoal.node.member.views import Model
 from shoal.node.network import transfers

@@ -1,7 +1,7 @@
 """Decisions of several steps, written as generators that are resumed by events.
 
-A procedure yields a job, or something to wait for. It has no clock and no I/O, and runs only within
-`Member.step`: the same events always give the same effects.
+A procedure yields a call, or something to wait for. It has no clock and no I/O, and runs only
+within `Member.step`: the same events always give the same effects.
 """
 
 import math
@@ -10,8 +10,8 @@ from typing import Any, NamedTuple, TypeAlias, TypeVar
 
 import structlog
 
+from shoal.node.member.calls import Call
 from shoal.node.member.events import Effect, Finished, Halt
-from shoal.node.member.jobs import Job
 
 log = structlog.get_logger()
 T = TypeVar("T")
@@ -30,7 +30,7 @@ class Procedures:
     def __init__(self) -> None:
         self.now = 0.0
         self._effects: list[Effect] = []
-        self._working: dict[Job[Any], Procedure[None]] = {}
+        self._working: dict[Call[Any], Procedure[None]] = {}
         self._waiting: dict[Procedure[None], _Wait] = {}
 
     def emit(self, effect: Effect) -> None:
@@ -48,7 +48,7 @@ class Procedures:
             try:
                 yield from procedure
             except Exception as error:
-                log.error("consensus.job-failed", exc_info=error)
+                log.error("consensus.call-failed", exc_info=error)
 
         self.start(guarded())
 
@@ -68,8 +68,8 @@ class Procedures:
         return min((wait.deadline for wait in self._waiting.values()), default=math.inf)
 
     def finished(self, event: Finished) -> None:
-        """Resume the procedure that requested a job."""
-        self._resume(self._working.pop(event.job), event.result, event.error)
+        """Resume the procedure that requested a call."""
+        self._resume(self._working.pop(event.call), event.result, event.error)
 
     def resume(self) -> None:
         """Resume the procedures whose wait is over."""

@@ -17,8 +17,8 @@ from shoal.consensus.replica import Replica
 from shoal.node.common.errors import PeerError
 from shoal.node.identity.identity import short
 from shoal.node.identity.signed_statements import delta_sequence
+from shoal.node.member.calls import AskWhatIsHeld, CountStart, Retire
 from shoal.node.member.events import Blame, CountOn, MaySign
-from shoal.node.member.jobs import AskWhatIsHeld, CountStart, Retire
 from shoal.node.member.procedures import Procedure, Procedures
 from shoal.node.member.views import Model, Training
 

@@ -10,6 +10,7 @@ import pytest
 from shoal.aggregation.rules.mesh_parameters import MeshParameters
 from shoal.node.common.free_ports import free_ports
 from shoal.node.daemon import status
+from shoal.node.daemon.node_state import NodeState
 from shoal.node.daemon.round_facts import RoundFacts
 from shoal.node.member.cut_history import CutHistory
 from shoal.node.settings.disclosures import Disclosed
@@ -116,4 +117,4 @@ def test_the_expected_rounds_count_the_keys_of_secure_aggregation(tmp_path, monk
 def test_the_labels_of_current_members_are_known_only_without_privacy(privacy, expected):
     state = Mock(dominant_labels={b"1": "a", b"2": "b", b"3": "c"}, disclosed=Disclosed(privacy))
     state.member.replica.ledger.contributors = dict.fromkeys([b"1", b"2"])
-    assert status.NodeState.labels_of_members(state) == expected
+    assert NodeState.labels_of_members(state) == expected

@@ -18,8 +18,8 @@ from shoal.node.common.errors import DamagedError
 from shoal.node.daemon.shared_model import SharedModel
 from shoal.node.daemon.worker import perform_here
 from shoal.node.identity.signed_statements import delta_statement
+from shoal.node.member.calls import AddUp, AskWhatIsHeld, CountStart, Retire
 from shoal.node.member.events import CountOn, Finished, Halt, MaySign, SendVote
-from shoal.node.member.jobs import AddUp, AskWhatIsHeld, CountStart, Retire
 from shoal.node.member.member import Member, restore_replica
 from shoal.node.member.recalling import SKIPPED
 from shoal.node.network.transfer_messages import Recalled
@@ -91,8 +91,8 @@ class Starting:
 
     def answer(self, held=None):
         effects = self.step(Finished(self.asked.pop(), held or Recalled()))
-        for job in only(CountStart, effects):
-            effects += self.step(Finished(job))
+        for call in only(CountStart, effects):
+            effects += self.step(Finished(call))
         return effects
 
     def voting(self):
@@ -111,17 +111,19 @@ def test_it_counts_on_above_the_deltas_that_others_have():
 def test_what_cannot_be_cured_ends_it_for_good(tmp_path, is_private):
     one = Starting(is_private=is_private)
     held = Recalled(delta=delta_statement(delta(9))) if is_private else forgotten_vote()
-    (job,) = only(Retire, one.answer(held))
+    (call,) = only(Retire, one.answer(held))
     assert not only(MaySign, one.answer() + one.answer()), "whatever the others say meanwhile"
     database = AsyncMock(directory=tmp_path)
     with pytest.raises(DamagedError, match="shoal replace") as raised:
-        asyncio.run(perform_here(job, one.model, database))
+        asyncio.run(perform_here(call, one.model, database))
     database.put_meta.assert_awaited_once_with("forgotten", str(raised.value).encode())
-    assert Halt(raised.value) in one.step(Finished(job, error=raised.value))
+    assert Halt(raised.value) in one.step(Finished(call, error=raised.value))
 
 
 def test_it_starts_after_the_newest_start_that_others_know():
-    assert [job.boot for job in only(CountStart, Starting().answer(Recalled(boot=b"7")))] == [b"7"]
+    assert [call.boot for call in only(CountStart, Starting().answer(Recalled(boot=b"7")))] == [
+        b"7"
+    ]
 
 
 def test_a_late_answer_with_votes_made_since_ends_nobody():
@@ -129,44 +131,44 @@ def test_a_late_answer_with_votes_made_since_ends_nobody():
 
 
 def asked_to(duty):
-    """A member that adds up the first cut, and that job."""
+    """A member that adds up the first cut, and that call."""
     key = KEYS[Starting().member.replica.validators.proposer(1, 0)]
     one = Starting(key).voting()
     for each in KEYS:
         one.model.index.admit(delta(1, each).header)
-    (job,) = only(AddUp, one.step(Tick()) + one.step(Tick()))
+    (call,) = only(AddUp, one.step(Tick()) + one.step(Tick()))
     if duty == "check":
-        (candidate,) = only(SendVote, one.step(Finished(job, FIRST)))
+        (candidate,) = only(SendVote, one.step(Finished(call, FIRST)))
         one = Starting(next(each for each in KEYS if each is not key)).voting()
-        (job,) = only(AddUp, one.step(Received(key.node_id, candidate.data)))
-    return one, job
+        (call,) = only(AddUp, one.step(Received(key.node_id, candidate.data)))
+    return one, call
 
 
 @pytest.mark.parametrize("change", ["epoch", "member"])
 @pytest.mark.parametrize("duty", ["check", "propose"])
 def test_what_a_new_epoch_or_member_overtakes_is_worked_out_again(duty, change):
-    one, job = asked_to(duty)
+    one, call = asked_to(duty)
     if change == "epoch":
         one.parameters = replace(one.parameters, clip_factor=3.0)
     else:
         one.member.replica.ledger.members[KEYS[0].node_id] = Known("host:1", 9, 1)
-    effects = one.step(Finished(job, FIRST))
+    effects = one.step(Finished(call, FIRST))
     (again,) = only(AddUp, effects)
-    assert again.basis != job.basis and not only(SendVote, effects)
+    assert again.basis != call.basis and not only(SendVote, effects)
     assert only(SendVote, one.step(Finished(again, FIRST)))
 
 
 @pytest.mark.parametrize(("duty", "repetitions"), [("check", 0), ("propose", 1)])
 def test_joins_do_not_restart_a_candidate_for_ever(duty, repetitions):
-    one, job = asked_to(duty)
+    one, call = asked_to(duty)
     for number in range(repetitions + 1):
         one.member.replica.ledger.members[bytes([number]) * 32] = Known("host:1", 9, 1)
-        effects = one.step(Finished(job, FIRST))
+        effects = one.step(Finished(call, FIRST))
         if number < repetitions:
-            (job,) = only(AddUp, effects)
+            (call,) = only(AddUp, effects)
     assert only(SendVote, effects) and not only(AddUp, effects)
 
 
 def test_no_candidate_ends_a_member():
-    one, job = asked_to("check")
-    assert not only(Halt | SendVote, one.step(Finished(job, error=ZeroDivisionError())))
+    one, call = asked_to("check")
+    assert not only(Halt | SendVote, one.step(Finished(call, error=ZeroDivisionError())))

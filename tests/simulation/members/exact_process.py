@@ -15,7 +15,7 @@ from shoal.gossip.liveness.messages import State
 from shoal.gossip.schema import FLOAT32, ModelSchema, TensorSchema
 from shoal.node.daemon.exact_rounds import ExactRounds
 from shoal.node.daemon.slow_members import Presence
-from shoal.node.member import jobs
+from shoal.node.member import calls
 from shoal.node.telemetry.run_events import Stages
 from tests.simulation.members.plan import PROPOSERS
 from tests.simulation.members.process import Process
@@ -44,11 +44,11 @@ class ExactProcess(Process):
             self.mesh.counts["attempt timeouts"] += 1
         return super()._step(now, event)
 
-    async def perform(self, job, feed):
-        if isinstance(job, jobs.Adopt):
+    async def perform(self, call, feed):
+        if isinstance(call, calls.Adopt):
             self.mesh.counts["downloads"] += 1
             self.mesh.auditor.interrupted(self.me)
-        return await super().perform(job, feed)
+        return await super().perform(call, feed)
 
     # --- training ---------------------------------------------------------------------------------
 

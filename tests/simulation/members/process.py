@@ -33,7 +33,7 @@ from shoal.node.daemon.round_facts import RoundFacts
 from shoal.node.daemon.shared_model import SharedModel
 from shoal.node.daemon.worker import perform_here
 from shoal.node.identity.signed_statements import header_statement
-from shoal.node.member import jobs
+from shoal.node.member import calls
 from shoal.node.member.events import CountOn, MaySign
 from shoal.node.member.member import Member, restore_replica
 from shoal.node.network.link_messages import Announced
@@ -340,31 +340,31 @@ class Process:
             case Decided():
                 self._survives()
 
-    async def perform(self, job, feed):
+    async def perform(self, call, feed):
         ask, costs = partial(self.mesh.network.ask, self), self.mesh.plan.costs
-        match job:
-            case jobs.Add() if costs:
+        match call:
+            case calls.Add() if costs:
                 await self._compute(costs.delta_s)
-            case jobs.Download(peer, item, is_small):
+            case calls.Download(peer, item, is_small):
                 link = self.links.small_deltas(peer) if self.links and is_small else None
                 if link and (blob := await link.fetch(item)):
                     return self.model.parse(blob)
                 if blob := await ask(peer, lambda other: other.blob(*item)):
                     return self.model.parse(blob)
                 raise FetchFailed("no answer")
-            case jobs.FetchNewest(holders, above):
+            case calls.FetchNewest(holders, above):
                 held = {}
                 for peer in holders:
                     held |= await ask(peer, lambda other: other.disk.checkpoints) or {}
                 return held[max(held)] if max(held, default=0) > above else None
-            case jobs.AskWhatIsHeld(peer):
+            case calls.AskWhatIsHeld(peer):
                 return await ask(peer, lambda other: other.held_from(self.me))
-            case jobs.CountStart():
+            case calls.CountStart():
                 return None
-            case jobs.Write(found, outcome, is_kept):
+            case calls.Write(found, outcome, is_kept):
                 return await self._write(found, outcome, is_kept)
-        result = await perform_here(job, self.model, self.database)
-        if isinstance(job, jobs.Adopt):
+        result = await perform_here(call, self.model, self.database)
+        if isinstance(call, calls.Adopt):
             # Nothing says which of its deltas are in a state that was fetched whole.
             self.published.clear()
         return result

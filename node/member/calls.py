@@ -1,6 +1,6 @@
 """Asynchronous effects with a result: computation, disk access and transfers.
 
-A driver runs each job concurrently with everything else and replies with the event Finished.
+A driver runs each call concurrently with everything else and replies with the event Finished.
 """
 
 from collections.abc import Generator
@@ -16,8 +16,8 @@ from shoal.node.storage.certified_checkpoint import CertifiedCheckpoint
 T = TypeVar("T")
 
 
-class Job(Generic[T]):
-    """In a procedure, `yield from job` gives its result or raises its error."""
+class Call(Generic[T]):
+    """In a procedure, `yield from call` gives its result or raises its error."""
 
     def __iter__(self) -> Generator[Any, Any, T]:
         result: T = yield self
@@ -33,7 +33,7 @@ class MissingDeltas(Exception):
 
 
 @dataclass(frozen=True, eq=False)
-class Download(Job[Delta]):
+class Download(Call[Delta]):
     """Pull a delta. Raises FetchFailed, PeerError or GossipError.
 
     is_small: whether the delta is expected to be small enough to travel on the link.
@@ -45,7 +45,7 @@ class Download(Job[Delta]):
 
 
 @dataclass(frozen=True, eq=False)
-class Add(Job[bool]):
+class Add(Call[bool]):
     """Check a delta, store it and add it to the live anchor, which causes the event Held.
 
     False if it is pending already, or waits for its height. Raises GossipError or FrameError."""
@@ -54,21 +54,21 @@ class Add(Job[bool]):
 
 
 @dataclass(frozen=True, eq=False)
-class Keep(Job[None]):
+class Keep(Call[None]):
     """Store a signed delta without adding it. Raises GossipError."""
 
     delta: Delta
 
 
 @dataclass(frozen=True, eq=False)
-class Load(Job[Delta | None]):
+class Load(Call[Delta | None]):
     """Read a stored delta."""
 
     reference: DeltaReference
 
 
 @dataclass(frozen=True, eq=False)
-class AddUp(Job[Outcome]):
+class AddUp(Call[Outcome]):
     """Compute the next height from a cut. Raises MissingDeltas, GossipError or FrameError."""
 
     cut: Cut
@@ -76,14 +76,14 @@ class AddUp(Job[Outcome]):
 
 
 @dataclass(frozen=True, eq=False)
-class LoadCut(Job[tuple[bytes, bytes] | None]):
+class LoadCut(Call[tuple[bytes, bytes] | None]):
     """Read the operation and the certificate of a height."""
 
     height: int
 
 
 @dataclass(frozen=True, eq=False)
-class Commit(Job[None]):
+class Commit(Call[None]):
     """Make the outcome of a cut the committed state."""
 
     cut: Cut
@@ -91,19 +91,19 @@ class Commit(Job[None]):
 
 
 @dataclass(frozen=True, eq=False)
-class Adopt(Job[None]):
+class Adopt(Call[None]):
     """Jump to a certified state that was fetched whole."""
 
     outcome: Outcome
 
 
 @dataclass(frozen=True, eq=False)
-class Resume(Job[None]):
+class Resume(Call[None]):
     """Add the deltas that were waiting for the new height, and resume training from it."""
 
 
 @dataclass(frozen=True, eq=False)
-class Write(Job[None]):
+class Write(Call[None]):
     """Report a new checkpoint, and write it to disk if it is to be kept."""
 
     found: CertifiedCheckpoint
@@ -112,7 +112,7 @@ class Write(Job[None]):
 
 
 @dataclass(frozen=True, eq=False)
-class FetchNewest(Job[tuple[CertifiedCheckpoint, Outcome] | None]):
+class FetchNewest(Call[tuple[CertifiedCheckpoint, Outcome] | None]):
     """Fetch and check the newest checkpoint above a height. Raises FetchFailed."""
 
     holders: tuple[bytes, ...]
@@ -120,7 +120,7 @@ class FetchNewest(Job[tuple[CertifiedCheckpoint, Outcome] | None]):
 
 
 @dataclass(frozen=True, eq=False)
-class AskWhatIsHeld(Job[Recalled | None]):
+class AskWhatIsHeld(Call[Recalled | None]):
     """Ask a member for the newest votes and deltas that it has from this node's key.
 
     The result is None if it does not answer. Raises PeerError.
@@ -131,14 +131,14 @@ class AskWhatIsHeld(Job[Recalled | None]):
 
 
 @dataclass(frozen=True, eq=False)
-class CountStart(Job[None]):
+class CountStart(Call[None]):
     """Raise this key's start counter above the one that another member knows, if that is higher."""
 
     boot: bytes
 
 
 @dataclass(frozen=True, eq=False)
-class Retire(Job[None]):
+class Retire(Call[None]):
     """Mark this node directory so that it never starts again. Raises DamagedError."""
 
     why: str
