@@ -66,10 +66,6 @@ validation:
   links: {anchors: warn, absolute_links: warn, unrecognized_links: warn, not_found: warn}
   nav: {omitted_files: warn, not_found: warn}
 
-# Decision records are built and linked, but stay out of the navigation.
-not_in_nav: |
-  /adr/
-
 nav:
   - Overview: index.md
   - README: introduction.md
@@ -123,6 +119,15 @@ nav:
   - Development:
       - Architecture: architecture.md
       - Contributing: contributing.md
+      - Design notes:
+          - Overview: design/index.md
+          - Consensus: design/consensus.md
+          - Network: design/network.md
+          - Storage: design/storage.md
+          - Deltas and screening: design/aggregation.md
+          - Sums: design/sums.md
+          - Training: design/training.md
+          - Jobs: design/jobs.md
       - Compression: parts/compression.md
       - Gossip: parts/gossip.md
       - Aggregation: parts/aggregation.md

@@ -42,7 +42,7 @@ THINGS = (
 )
 PLACES = ("the cellar", "the yard", "room 3", "the attic", "the garage", "the kitchen", "shelf A")
 NAMES = ("Ana", "Bo", "Cem", "Dia", "Eli")
-PAGES = Path(__file__).parents[1] / "docs" / "adr"
+PAGES = Path(__file__).parents[1] / "docs" / "design"
 Text = Sequence[Mapping[str, Any]]
 
 

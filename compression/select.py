@@ -9,7 +9,7 @@ differ by less than one in 2048 may count as equal, and among equals the lower p
 
 Where few values are kept, all are nearly as large as the threshold, and one magnitude per tensor is
 enough: a second bit would add a tenth to the frame for a hundredth of the energy. Where more than
-ONE_MAGNITUDE_MAX are kept there are two, split where the squared error is least (docs/adr/0028).
+ONE_MAGNITUDE_MAX are kept there are two, split where the squared error is least.
 
 Source: chunked top-k with error feedback as in SparseLoCo (Sarfi et al., 2025); signs with one mean
 magnitude as in EF-signSGD (Karimireddy et al., 2019, arXiv:1901.09847).

@@ -5,7 +5,7 @@ Positions chosen by magnitude are close to uniform, so gaps are close to geometr
 variable written this way is a sequence of independent bytes, escapes included: zstd's Huffman
 stage alone then comes within a few hundredths of a bit of the entropy at every density. Signs are
 random bits and stay raw; only about one kept value in five is large, so the plane of magnitudes
-shrinks to three quarters (docs/adr/0004-value-streams.md has the figures).
+shrinks to three quarters.
 """
 
 import threading
@@ -18,8 +18,7 @@ from shoal.compression.frame import FrameError
 from shoal.compression.layout import Positions, pieces, position_type
 
 # Matches found in noise cost more than they save. The fastest strategy with the largest minimum
-# match length finds the fewest, and compresses at least as well as level 3 at every density (ADR
-# 0004).
+# match length finds the fewest, and compresses at least as well as level 3 at every density.
 COMPRESSION = zstandard.ZstdCompressionParameters.from_level(
     1, strategy=zstandard.STRATEGY_FAST, min_match=7
 )

@@ -1,4 +1,4 @@
-"""Attestor: validators certify a checkpoint before PBFT orders it (docs/adr/0002).
+"""Attestor: validators certify a checkpoint before PBFT orders it (docs/design/consensus.md).
 
 Whether a checkpoint is correct is settled before PBFT sees it. A proposer, chosen by rotation,
 announces a candidate record; each validator fetches what it lacks, recomputes the root and the

@@ -6,7 +6,7 @@ Integer addition commutes and associates even where it wraps around, so the anch
 *which* deltas were added: not on their order, not on the device, not on the number of threads. So
 the anchor is a CRDT, a quorum can sign its Merkle root, and removing a delta again (`undo`) is
 exact. The range of the values is checked once, in the result, not at every addition
-(docs/adr/0003-integer-anchor-wraparound.md).
+(docs/design/aggregation.md).
 
 Source: the outer step of SparseLoCo (Sarfi et al., 2025, arXiv:2508.15706). It has no outer
 momentum, so it is linear in the deltas and can be written as a sum.

@@ -41,7 +41,7 @@ _FORMS = ({"fraction_bits"}, {"dtype"})
 
 # An anchor's values stay within +-2^30 (anchor.py), so 24 fraction bits reach 64 and 22 reach 256.
 # Weights grow during training, and a tensor that outgrows its scale ends the mesh, so the scale
-# allows growth by a factor of 16, or 4 where weights are large (docs/adr/0003).
+# allows growth by a factor of 16, or 4 where weights are large (docs/design/aggregation.md).
 FRACTION_BITS_BELOW = {4.0: 24, 64.0: 22, 256.0: 20, 1024.0: 18}
 
 

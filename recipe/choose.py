@@ -1,6 +1,6 @@
 """The recipe and the mesh parameters of a new mesh, each with its reason. These functions are pure.
 
-Every special rule of the default recipe is chosen here, and docs/adr/0046 has the evidence for it.
+Every special rule of the default recipe is chosen here; docs/design/training.md has the evidence.
 With differential privacy, training/privacy/plan.py then fits the steps to the budget. Functions
 raise RecipeError for a setting that is invalid or would have no effect.
 """
@@ -277,7 +277,7 @@ def _fine_tuning(choices: Choices, has_adapters: bool) -> Choices:
     choices = choices.with_mesh(why, budget=ADAPTERS_BUDGET if has_adapters else BUDGET)
     # Liu et al., 2025, section 3.5.
     choices = choices.with_mesh("AdamW without Muon, as in most pretraining", muon_scale=0.0)
-    # Their updates are nearly orthogonal (docs/adr/0023).
+    # Their updates are nearly orthogonal (docs/design/aggregation.md).
     return choices.with_mesh("trust scores would mute honest members in fine-tuning", trust=False)
 
 

@@ -14,7 +14,7 @@ from shoal.aggregation.weighting.density import TOTAL_KEPT_MIN, kept_per_chunk, 
 # Steps per round if the budget is large enough.
 USUAL_STEPS = 5
 # With a small budget more stays in the residual, so members start from more of it: SHARE_STEP more
-# per doubling of the round, up to SHARE_MAX (docs/adr/0030).
+# per doubling of the round, up to SHARE_MAX (docs/design/aggregation.md).
 SHARE_STEP, SHARE_MAX = 0.1, 0.5
 # The versions of the oldest encoding, and of those that added stages, `min_members` and rounds.
 FIRST_VERSION, STAGES_VERSION, MEMBERS_VERSION, ROUNDS_VERSION = 3, 5, 6, 7

@@ -16,7 +16,7 @@ must be at least five times that.
 The arithmetic is exact, as in gain.py: integer increments, integer roots, integer directions and
 their products. The only state is the last height's trust, which a joiner receives.
 
-Trust is constant within a height, so that deltas can still be added in any order (docs/adr/0023).
+Trust is constant within a height, so that deltas can still be added in any order.
 """
 
 from collections import defaultdict

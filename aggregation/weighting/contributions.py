@@ -15,7 +15,7 @@ from shoal.gossip.schema import ModelSchema
 from shoal.gossip.terms import FULL_PERMILLE, DeltaTerms, message_norms, step_factor
 
 # Above 1 because runs were measured to learn faster if the sum of deltas is made longer than kappa
-# alone makes it (docs/adr/0025).
+# alone makes it (docs/design/aggregation.md).
 GAIN = 1.6
 
 

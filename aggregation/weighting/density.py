@@ -7,7 +7,7 @@ keeps k values of each 4096,
     kept_per_chunk(budget, n) = max { k : b(k) (n - 1) <= budget },  or the least k if none fits
 
 With a small budget in a large mesh, deltas would be almost empty. Fewer but denser ones train
-better (docs/adr/0030), so rounds, and with them the budget, may be lengthened by
+better (docs/design/aggregation.md), so rounds, and with them the budget, may be lengthened by
 
     stretch(budget, n) = the least of 1, 2, 4, ... 128 whose budget pays for k n >= 48
 

@@ -9,7 +9,7 @@ A member is suspended only on evidence that a different population would not pro
 Harm to an ordinary loss, such as that of user code, and `by_direction` only show that it differs.
 
 Each test returns a result for the members that it does not clear. It compares a member with the
-others, of which fewer than a third may be harmful too (docs/adr/0048).
+others, of which fewer than a third may be harmful too (docs/design/aggregation.md).
 """
 
 import math

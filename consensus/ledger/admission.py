@@ -2,7 +2,7 @@
 
 Secure aggregation hides an update only among those of other operators. The ledger therefore counts
 a newcomer that no quorum has approved as a node of its *sponsor*: the nearest member in its chain
-of inviters that is an initial member or was approved (docs/adr/0016).
+of inviters that is an initial member or was approved (docs/design/network.md).
 """
 
 from collections import Counter

@@ -4,7 +4,7 @@ Anyone who has the bytes of an invitation may use it, so the log counts its uses
 invitations have increasing numbers (the time of issue). For each inviter the ledger stores how
 often each of its newest USED_NUMBERS_MAX numbers was used, and a floor at or below which no number
 is valid any more. So no invitation can be used more often than it allows, however it spreads, and
-memory stays bounded (docs/adr/0016).
+memory stays bounded (docs/design/network.md).
 
 The log has no clock, so the nodes that are asked to let somebody in check the expiry time.
 """

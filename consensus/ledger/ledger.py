@@ -3,7 +3,7 @@
 Execution is a pure function of (state, operation), so replicas also agree on refusals: an
 operation that no longer fits (a checkpoint for a committed height, a stale join) executes to
 `Rejected` everywhere. That is why PRE-PREPARE checks only the stateless part of validity
-(validity.py) and pipelined slots never wait for each other (ADR 0002).
+(validity.py) and pipelined slots never wait for each other (docs/design/consensus.md).
 
 The voting set is part of the state. Changes to it are queued and take effect at the next stability
 point, `boundary`: the operation executed there starts the next epoch.

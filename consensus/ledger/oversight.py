@@ -3,7 +3,7 @@
 A member that measures harm in another's updates *objects* to it. That is an opinion, which may be
 wrong about unfamiliar data, so it takes more than two thirds of the other members to *suspend* one.
 A suspended member keeps its seat and its vote, but its updates do not count until a quorum of the
-validators admits it again. A *restore* is always decided by such a quorum (docs/adr/0048).
+validators admits it again. A *restore* is always decided by such a quorum.
 
 A member that finds another one only different *reports* that, with what it costs. Reports decide
 nothing. They let all members tell their operators the same, who may then set that member aside.

@@ -4,7 +4,7 @@ One function per transition. Each one checks everything before it changes anythi
 no side effects, and ends by checking whether the next transition is now possible.
 
 A PREPARE means "I hold this operation and have reserved this slot for it". It is not a judgement of
-the operation: only the deterministic, stateless part of validity is checked (ADR 0002).
+the operation: only the deterministic, stateless part of validity is checked.
 """
 
 from shoal.consensus.errors import ConsensusError

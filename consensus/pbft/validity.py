@@ -1,7 +1,7 @@
 """The deterministic, stateless part of an operation's validity.
 
 It depends on the operation's bytes and on the epoch alone, never on how far a replica has come, so
-all honest replicas of an epoch give the same answer (ADR 0002). What depends on the state is
+all honest replicas of an epoch give the same answer. What depends on the state is
 decided when the operation executes, in ledger.py.
 """
 

@@ -4,7 +4,7 @@ Every member has a score for every key, H(domain | member | key), and the r memb
 highest scores keep it. Every node with the same member list computes the same holders, without a
 ring or a table to agree on. A new member takes over only the keys for which it is now among the
 first r, and a departing one leaves only its own keys to the next in rank
-(docs/adr/0010-redundancy.md).
+(docs/design/storage.md).
 """
 
 import hashlib

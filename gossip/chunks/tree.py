@@ -11,7 +11,7 @@ from collections.abc import Sequence
 
 LEAF_BYTES = 64 * 1024
 # A chunk is an aligned run of leaves whose length is a power of two, so that its hash is a node of
-# the tree. That also holds for the last run, which may be shorter (docs/adr/0009).
+# the tree. That also holds for the last run, which may be shorter (docs/design/storage.md).
 LEAVES_PER_CHUNK = 16
 CHUNK_BYTES = LEAVES_PER_CHUNK * LEAF_BYTES
 ROOT_DOMAIN = b"SHOAL-ANCHOR\x01"

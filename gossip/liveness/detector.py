@@ -7,7 +7,7 @@ its relays becomes suspect. The suspicion is signed and piggybacked on other mes
 member dead for others.
 
 In a mesh of more than 16 members a node monitors only its neighbours, so that its cost does not
-grow with the mesh. A node that is late, or whose peers are, sends less (docs/adr/0042).
+grow with the mesh. A node that is late, or whose peers are, sends less (docs/design/network.md).
 
 A closed link is a fast hint, since the kernel of a killed process closes its connections at once.
 It makes the node probe sooner and wait less, but proves nothing by itself. Deadlines are learned,

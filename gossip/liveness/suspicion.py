@@ -2,7 +2,7 @@
 
 A member counts as dead only if this node's own probes failed *and* two other members suspect the
 same incarnation (fewer if fewer are left). So neither one Byzantine node nor a fault in this node's
-own connection is enough (docs/adr/0014). Suspicions alone only make this node probe the member
+own connection is enough. Suspicions alone only make this node probe the member
 itself.
 
 All times are seconds awake (timeouts.AwakeClock).

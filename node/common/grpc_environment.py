@@ -3,8 +3,8 @@
 import os
 from importlib.metadata import PackageNotFoundError, version
 
-# With EventEngine sockets, gRPC's idle threads wake up many times after each message
-# (docs/adr/0042). A version that lacks these switches would print an error for each.
+# With EventEngine sockets, gRPC's idle threads wake up many times after each message.
+# A version that lacks these switches would print an error for each.
 OLDER_POLLING = "-event_engine_client,-event_engine_listener,-event_engine_for_all_other_endpoints"
 OLDER_POLLING_VERSIONS = ("1.85.",)
 

@@ -23,7 +23,7 @@ LINK_SHARE = 0.5
 _SPEED = re.compile(r"(\d{1,9}(?:\.\d{1,9})?) ?([kMG])bit(?:/s)?")
 _BITS = {"k": 1e3, "M": 1e6, "G": 1e9}
 # One Muon step makes as much progress as 1.3 to 1.4 AdamW steps, measured in three systems
-# (docs/adr/0031).
+# (docs/design/training.md).
 MUON_WORTH = 1.4
 
 

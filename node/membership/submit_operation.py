@@ -2,7 +2,7 @@
 
 The ledger decides; a refusal here only saves the round trip. The two exceptions are checks that the
 ledger cannot make, as it has no clock and only the newest epoch: whether an invitation has expired,
-and whether it names another history of the mesh (docs/adr/0016).
+and whether it names another history of the mesh (docs/design/network.md).
 """
 
 import asyncio

@@ -3,7 +3,7 @@
 The genesis does not guarantee that: stolen keys of former validators could sign another history
 that starts from the same genesis. So the invitation contains the number and digest of its inviter's
 epoch, which gives a joining node a trusted point in the chain that is as recent as the invitation
-(weak subjectivity; docs/adr/0016).
+(weak subjectivity; docs/design/network.md).
 """
 
 import asyncio

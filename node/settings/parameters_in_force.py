@@ -3,7 +3,7 @@
 An epoch's record carries them as bytes that are opaque to consensus: empty for the genesis values,
 or all changeable parameters in a fixed layout. A quorum can agree on any bytes, so invalid ones
 change nothing. This is a pure function of the record and therefore the same on every node. A
-checkpoint is computed with the parameters of the epoch whose validators certify it (docs/adr/0012).
+checkpoint is computed with the parameters of the epoch whose validators certify it.
 `shoal verify` has its own parser (node/verify/parameters.py).
 """
 

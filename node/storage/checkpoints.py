@@ -14,7 +14,7 @@ adapter_model.safetensors, adapter_config.json: instead of model.safetensors if 
 checkpoint.json    the same facts in readable form; never trusted
 
 A list is a count u32, then each item after its length u32, big-endian. `shoal verify`
-(verify/verify.py) checks such a directory independently; docs/adr/0009 explains the layout.
+(verify/verify.py) checks such a directory independently (docs/design/storage.md).
 
 A directory gets its final name once all of its content is on disk. After reading it back, check it
 against the certificate before using it.

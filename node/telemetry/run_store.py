@@ -4,7 +4,7 @@ A row is one line of JSON and one write, so a killed process loses at most its l
 skip an incomplete line. The file is locked while its run lasts, which shows that it is active. When
 it has ROWS_MAX rows of a kind, the older ones are thinned out evenly, so a long run keeps its shape
 and loses details. The oldest files are deleted when there are too many
-(docs/adr/0021).
+(docs/design/storage.md).
 """
 
 import errno

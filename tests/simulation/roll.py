@@ -1,6 +1,6 @@
 """The member list, recomputed independently from the executed operations.
 
-Written from the rules alone (docs/adr/0016), not from consensus/: a newcomer needs the invitation
+Written from the rules alone, not from consensus/: a newcomer needs the invitation
 of a current member, issued since that member joined, and no invitation admits more newcomers than
 it states. Only expulsions are left open, since they take a quorum: a member that anybody wanted to
 expel, or objected to, may be in or out from then on.

@@ -26,7 +26,7 @@ ADAMW_RMS = 0.2
 Polynomial = tuple[float, float, float]
 # Together they bring values from 0.005 to 1 within 0.52 of 1, the best possible with three. Each
 # tolerates inputs 2 % above its range, because of rounding. Four polynomials, which come closer, do
-# not train better (docs/adr/0031).
+# not train better.
 POLYNOMIALS: tuple[Polynomial, ...] = (
     (8.1400, -23.0368, 16.3967),
     (3.8518, -2.7640, 0.5084),

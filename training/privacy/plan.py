@@ -30,7 +30,7 @@ RATE_TIMES = 3
 # of a language model's layers.
 ADAPTERS = {"rank": 4, "alpha": 8}
 LAST_SHARE = 0.1
-# Defaults for full_batch.py (docs/adr/0036). The rate is divided by the norm of the features, and
+# Defaults for full_batch.py. The rate is divided by the norm of the features, and
 # the clipping norm is multiplied by it.
 FULL_BATCH_STEPS, FULL_BATCH_RATE, FULL_BATCH_CLIP = 100, 1.6, 1 / 8
 # A full-batch step grows with the number of records, so the learning rate falls once that number

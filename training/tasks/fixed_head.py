@@ -52,7 +52,7 @@ def reset_pooler(module: Any) -> None:
     """Initialise the pooler as transformers does for a model that has none.
 
     BERT's pooler was trained for next sentence prediction, and adapts slowly to a fixed output
-    layer (docs/adr/0040).
+    layer (docs/design/training.md).
     """
     pooler = getattr(module.base_model, "pooler", None)
     for layer in () if pooler is None else pooler.modules():
