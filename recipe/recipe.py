@@ -78,8 +78,7 @@ class Recipe:
     # Count a long system message as a few tokens (training/lm/repeated_prompts.py).
     discounts_prompts: bool = False
 
-    # Only stored meshes set the rest, and validators need the last three to compute a checkpoint.
-    legacy_data_rules: bool = False
+    # Only stored meshes set the next three, which validators need to compute a checkpoint.
     # The outer learning rate after a warm-up; 0 measures it at each checkpoint.
     outer_rate: float = 0.0
     # Measure it on a few rounds only.

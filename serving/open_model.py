@@ -101,7 +101,7 @@ def open_model(
 
 
 def _recipe_of(directory: Path) -> Recipe:
-    """Return the recipe of a checkpoint's mesh, which says how it reads data."""
+    """Return the recipe of a checkpoint's mesh."""
     try:
         return parse_document((directory / "genesis.json").read_bytes()).recipe
     except (OSError, PeerError):

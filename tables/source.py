@@ -9,10 +9,10 @@ from pathlib import Path
 from shoal.tables.errors import InputError
 
 FILES, ENCODING, RECORD, FORMAT = "files", "encoding", "record", "format"
-NAMES, MAPPING = "names", "mapping"
+NAMES, MAPPING, STRAYS = "names", "mapping", "strays"
 # Only training uses these.
 _OF_TRAINING = ("text", "messages", "prompt", "completion", "label", "learn", "answers", "split")
-OPTION_NAMES = (*_OF_TRAINING, FILES, ENCODING, RECORD, FORMAT, NAMES, MAPPING)
+OPTION_NAMES = (*_OF_TRAINING, FILES, ENCODING, RECORD, FORMAT, NAMES, MAPPING, STRAYS)
 _OPTION = rf"(?:{'|'.join(OPTION_NAMES)})=[^?&]+"
 OPTIONS = re.compile(rf"\?({_OPTION}(?:&{_OPTION})*)$")
 COMPRESSED = (".gz", ".zst", ".bz2", ".xz")

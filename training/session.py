@@ -15,6 +15,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from shoal.tables.source import STRAYS, options_of
 from shoal.training.data.documents import ReadProgress
 from shoal.training.device import device_of_rank, make_current, pick_device
 from shoal.training.errors import TrainingError, fall_back
@@ -68,6 +69,8 @@ class TrainingSession:
         this process among those that share each batch."""
         self._config, self._clock = config, clock
         self.workload, self._all_data = loaded or read_data(config)
+        if STRAYS in options_of(config.data or ""):
+            fall_back(f"because of ?{STRAYS}=keep, ?record= may not apply to all of the data")
         name = device_of_rank(config.device, rank) if config.processes > 1 else config.device
         make_current(device := pick_device(name))
         self.model = model = self.workload.build(config.seed, device)
@@ -118,8 +121,7 @@ class TrainingSession:
         trainer: BudgetedTrainer
         common: dict[str, Any] = {"privacy": privacy, "spent": [Steps(*n) for n in config.spent]}
         if config.account and (data := self.workload.fingerprint(config.data, self._all_data)):
-            account = Account(*config.account)._replace(is_older_mesh=config.is_older_mesh)
-            common["log"] = SpendingLog(account, data, privacy)
+            common["log"] = SpendingLog(Account(*config.account), data, privacy)
         if not privacy.full_batch:
             gradients = self.workload.record_gradients(model, self.data, privacy.clip)
             trainer = PrivateTrainer(model, gradients, schedule, **common, **options)

@@ -156,8 +156,6 @@ class SessionConfig(WorkloadSettings):
     spent: list[Any] = []
     # The fields of an Account (privacy/spending_log.py), for a node with differential privacy.
     account: list[Any] = []
-    # Whether the mesh predates the checks of ?record= (data/stored_records.py).
-    is_older_mesh: bool = False
 
     @classmethod
     def from_json(cls, values: Mapping[str, Any]) -> Self:

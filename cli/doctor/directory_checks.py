@@ -108,7 +108,7 @@ class TextFacts:
     away: bool = False
 
 
-def text_facts(source: str, *, legacy: bool = False) -> TextFacts:
+def text_facts(source: str) -> TextFacts:
     """Read the beginning of a node's data with its mesh's rules, without network access."""
     if source.startswith("builtin"):
         shard = re.fullmatch(r"builtin:(\d{1,4})/(\d{1,4})", source)
@@ -119,7 +119,7 @@ def text_facts(source: str, *, legacy: bool = False) -> TextFacts:
         return TextFacts(source, TEXT_BYTES_MAX)
     seen, until = 0, time.monotonic() + TEXT_S_MAX
     try:
-        for document in FileDocuments.of(local_data(source, fetch=False), legacy=legacy):
+        for document in FileDocuments.of(local_data(source, fetch=False)):
             seen += size_of(document)
             if seen >= TEXT_BYTES_MAX or time.monotonic() > until:
                 return TextFacts(source, seen)

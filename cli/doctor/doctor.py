@@ -258,8 +258,7 @@ def _disk_check_names(target: Target) -> tuple[str, ...]:
 
 async def _disk(target: Target) -> list[Finding]:
     home, settings = target.directory, target.settings
-    legacy = target.genesis is not None and target.genesis.recipe.legacy_data_rules
-    text = aside(lambda: directory_checks.text_facts(settings.train.data, legacy=legacy), None)
+    text = aside(lambda: directory_checks.text_facts(settings.train.data), None)
     place = home or Path.cwd()
     disk = aside(lambda: disk_checks.disk_facts(place, count=home is not None), None)
     facts, data_facts = await asyncio.gather(disk, text)

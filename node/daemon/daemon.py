@@ -67,6 +67,7 @@ from shoal.node.storage.checkpoints import CheckpointStore
 from shoal.node.storage.database import Database
 from shoal.node.storage.frame_files import FILE_BYTES_MIN, FrameFiles
 from shoal.node.storage.genesis import Genesis, load_genesis
+from shoal.node.stored.older_data import with_migrated_data
 from shoal.node.telemetry.prometheus import MetricsServer, serve_metrics
 from shoal.node.telemetry.run_events import Tracker
 from shoal.node.telemetry.status_client import as_plain
@@ -226,6 +227,7 @@ async def run_node(
     """Build a node from its directory, run it, and close everything in order."""
     opened = await open_node(settings)
     try:
+        settings = await with_migrated_data(settings, opened.genesis, opened.database, opened.spent)
         keep_settings(settings.node.directory)
         forget(settings.node.directory)
         log.info(
@@ -318,7 +320,6 @@ def worker_configuration(
         "schedule_tokens": mesh.schedule_tokens,
         "residual": place_of_residual(train, genesis),
         "spent": list(spent),
-        "is_older_mesh": genesis.access is None,
     }
 
 

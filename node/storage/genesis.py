@@ -52,21 +52,10 @@ from shoal.training.privacy.settings import Privacy
 from shoal.training.workloads import Description, describe
 
 GENESIS_DOMAIN = b"SHOAL-GENESIS\x01"
-FORMAT = 2
-# Adds sampling, for models too large for aggregation/weighting/sample.py to measure in full.
-FORMAT_SAMPLED = 3
-# Adds differential privacy and secure aggregation.
-FORMAT_PRIVATE = 4
-# Format 5 adds runs that end and adapters on only some layers, and format 6 built-in tasks.
-# Adds training in shuffled epochs, frozen tensors that are left out of deltas, new data rules,
-# weights and metrics in secure aggregation, stages of a run, weights that shrink in a new stage,
-# and rounds that shorten with label skew.
-FORMAT_EPOCHS = 7
-# Adds the recipe with its strategy, constants, and the rules of access, by which a mesh is closed.
-FORMAT_RECIPE = 8
-# All that a join port of a closed mesh tells a client without an invitation. Older versions of
-# Shoal send none, and on reading this they advise an update.
-CLOSED_DOCUMENT = json.dumps({"format": FORMAT_RECIPE}).encode()
+# node/stored/older_genesis.py reads the earlier formats.
+FORMAT = 8
+# All that a join port of a closed mesh tells a client without an invitation.
+CLOSED_DOCUMENT = json.dumps({"format": FORMAT}).encode()
 # 2048 tensors with the longest names take 0.7 MiB. Parsed JSON takes forty times its length.
 DOCUMENT_BYTES_MAX = 1024 * 1024
 # The limit on JSON lists and objects; a tensor has one of each. A million empty ones parse slowly.
@@ -340,7 +329,7 @@ def make_document(
         **({} if privacy is None else {"privacy": privacy.to_json()}),
         **({} if builtin_text is None else {"builtin_text": builtin_text}),
         **({"origin": [*map(asdict, origin)]} if origin else {}),
-        "format": FORMAT_RECIPE,
+        "format": FORMAT,
         "access": access.to_json(),
         "recipe": recipe.to_json(),
         "frozen_tensors": schema.frozen,
@@ -383,27 +372,19 @@ def parse_document(document: bytes) -> Genesis:
         raise PeerError("genesis-size", "genesis.json has too many lists and objects")
     try:
         content = json.loads(document)
-        if content["format"] not in range(FORMAT, FORMAT_RECIPE + 1):
+        if content["format"] not in range(older_genesis.FIRST_FORMAT, FORMAT + 1):
             raise PeerError(
                 "genesis-format",
                 f"the mesh uses genesis format {content['format']}, but this Shoal reads up "
-                f"to {FORMAT_RECIPE}; update Shoal",
+                f"to {FORMAT}; update Shoal",
             )
-        is_recent = content["format"] >= FORMAT_PRIVATE
-        is_private = content["format"] == FORMAT_PRIVATE or (is_recent and "privacy" in content)
-        is_current, workload = content["format"] == FORMAT_RECIPE, describe(content["model"])
+        content = older_genesis.upgraded(content)
         schema = ModelSchema.from_json(
             content["schema"],
-            frozen=content["frozen_tensors"] if content["format"] >= FORMAT_EPOCHS else 0,
-            constants=content["constant_tensors"] if is_current else 0,
-            state=content["state_tensors"] if is_current else 0,
+            frozen=content["frozen_tensors"],
+            constants=content["constant_tensors"],
+            state=content["state_tensors"],
         )
-        if is_current:
-            recipe = Recipe.from_json(content["recipe"])
-        else:
-            kind = {"is_task": workload.predicts, "has_labels": bool(workload.labels)}
-            recipe = older_genesis.recipe_of(content["model"], **kind)
-        is_large = schema.weights.layout.total > sample.PARAMETERS
         genesis = Genesis(
             document=document,
             schema=schema,
@@ -418,12 +399,12 @@ def parse_document(document: bytes) -> Genesis:
             },
             name=str(content["name"]),
             lora=Lora.from_json(content["lora"]) if "lora" in content else None,
-            sampled=is_large if is_recent else content["format"] == FORMAT_SAMPLED,
-            workload=workload,
-            recipe=recipe,
-            privacy=Privacy.from_json(content["privacy"]) if is_private else None,
+            sampled=older_genesis.is_sampled(content["format"], schema.weights.layout.total),
+            workload=describe(content["model"]),
+            recipe=Recipe.from_json(content["recipe"]),
+            privacy=Privacy.from_json(content["privacy"]) if "privacy" in content else None,
             builtin_text=content.get("builtin_text"),
-            access=Access.from_json(content["access"]) if is_current else None,
+            access=None if content["access"] is None else Access.from_json(content["access"]),
             job=tuple(content.get("job", ())),
             origin=parse_origin(content.get("origin", ())),
         )

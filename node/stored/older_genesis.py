@@ -1,13 +1,26 @@
-"""The recipe of a mesh of genesis format 2 to 7, which kept it in its model's configuration.
+"""Read a genesis of format 2 to 8 as if today's Shoal had written it.
 
-No other file reads these keys. Two of them switched on local rules that no longer exist.
+The document itself cannot be migrated, because its hash is the mesh id. Before format 8, the recipe
+was kept in the model's configuration. No other file reads those keys.
 """
 
 from collections.abc import Mapping
 from typing import Any
 
+from shoal.aggregation.weighting import sample
 from shoal.recipe.recipe import DEFAULT, FIXED, RANGES, SEPARATE, STOCK, Recipe
+from shoal.training.workloads import describe
 
+FIRST_FORMAT = 2
+# Adds sampling, for models too large for aggregation/weighting/sample.py to measure in full.
+_SAMPLED = 3
+# Adds differential privacy and secure aggregation.
+_PRIVATE = 4
+# Format 5 adds runs that end and adapters on only some layers, and format 6 built-in tasks.
+# Adds frozen tensors that are left out of deltas, and much that is now in the recipe.
+_EPOCHS = 7
+# Adds the recipe with its strategy, constants, and the rules of access.
+_RECIPE = 8
 KEYS = frozenset(
     f"shoal_{name}"
     for name in (
@@ -15,6 +28,41 @@ KEYS = frozenset(
         *("output_factor", "counts_prompt_start", "relative_rates", "balanced_labels"),
     )
 )
+
+
+def upgraded(content: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the content of a genesis with today's keys. Without `access`, the mesh is public."""
+    if (version := content["format"]) >= _RECIPE:
+        # The first release of format 8 wrote this field, always as false.
+        recipe = {name: it for name, it in content["recipe"].items() if name != "legacy_data_rules"}
+        return {**content, "recipe": recipe, "access": dict(content["access"])}
+    workload = describe(content["model"])
+    kind = {"is_task": workload.predicts, "has_labels": bool(workload.labels)}
+    return {
+        **{name: each for name, each in content.items() if name != "privacy"},
+        **({"privacy": content["privacy"]} if _is_private(content) else {}),
+        "recipe": recipe_of(content["model"], **kind).to_json(),
+        "frozen_tensors": content["frozen_tensors"] if version >= _EPOCHS else 0,
+        "constant_tensors": 0,
+        "state_tensors": 0,
+        "access": None,
+    }
+
+
+def _is_private(content: Mapping[str, Any]) -> bool:
+    return bool(
+        content["format"] == _PRIVATE or (content["format"] > _PRIVATE and "privacy" in content)
+    )
+
+
+def is_sampled(version: int, parameters: int) -> bool:
+    """Return whether gain and trust are measured on a part of a model of this size."""
+    return parameters > sample.PARAMETERS if version >= _PRIVATE else version == _SAMPLED
+
+
+def has_first_data_rules(config: Mapping[str, Any]) -> bool:
+    """Return whether a mesh from before format 8 has read its data without published splits."""
+    return config.get("shoal_data_rules") is not True
 
 
 def recipe_of(config: Mapping[str, Any], *, is_task: bool, has_labels: bool) -> Recipe:
@@ -36,7 +84,6 @@ def recipe_of(config: Mapping[str, Any], *, is_task: bool, has_labels: bool) -> 
             "augment": True,
             "replay": 0.0 if fine_tunes else 0.2,
             "discounts_prompts": bool(marks.get("counts_prompt_start")),
-            "legacy_data_rules": marks.get("data_rules") is not True,
             "outer_rate": marks.get("gain", 0.0) if is_task else 0.0,
             "samples_rounds": not is_task and marks.get("sampled_gain") is True,
             "ignores_timing": is_task and marks.get("exact_speeds") is not True,

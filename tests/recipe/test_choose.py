@@ -228,7 +228,6 @@ def test_a_mode_that_turns_off_proportional_batches_says_so(mode, why):
         (TEXTS, "augment", True),
         (TEXTS, "new_pooler", True),
         (TEXTS, "outer_rate", 2.0),
-        (TEXTS, "legacy_data_rules", True),
         (FACTS["probe"], "batch", 8),
         (TRANSLATOR, "head", FIXED),
         (CHAT, "batch", 8),

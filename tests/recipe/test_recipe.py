@@ -29,7 +29,6 @@ UNUSUAL = Recipe(
     augment=True,
     replay=0.2,
     discounts_prompts=True,
-    legacy_data_rules=True,
     outer_rate=2.0,
     samples_rounds=True,
     ignores_timing=True,

@@ -232,7 +232,7 @@ def conversations(
             yield conversation_of(turns, learns_all=learns_all)
 
 
-def flatten_chatgpt(row: Row, *, legacy: bool) -> Row:
+def flatten_chatgpt(row: Row) -> Row:
     """Flatten a ChatGPT conversation tree to its visible messages; return other rows unchanged.
 
     The visible messages are those of the branch that was open last, without tool calls.
@@ -246,11 +246,8 @@ def flatten_chatgpt(row: Row, *, legacy: bool) -> Row:
         message = node.get("message") or {}
         content = message.get("content") or {}
         role = (message.get("author") or {}).get("role")
-        parts = content.get("parts") or ()
-        text = "\n".join(part for part in parts if isinstance(part, str))
-        if not legacy:
-            is_hidden = (message.get("metadata") or {}).get("is_visually_hidden_from_conversation")
-            text = "" if is_hidden else _visible_text(parts)
+        is_hidden = (message.get("metadata") or {}).get("is_visually_hidden_from_conversation")
+        text = "" if is_hidden else _visible_text(content.get("parts") or ())
         if (
             role in ("user", ASSISTANT)
             and message.get("recipient", "all") == "all"

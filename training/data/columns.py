@@ -74,7 +74,6 @@ class DocumentColumns:
     selected: Mapping[str, str] = field(default_factory=dict)
     learns_all: bool = False
     record: str = ""
-    legacy: bool = False
     _guessed: dict[str, str] = field(default_factory=dict)
     # Empty columns, which are used only if no other column has that role.
     _empty: frozenset[str] = frozenset()
@@ -108,8 +107,7 @@ class DocumentColumns:
                 return _notes(self._roles(tuple(row)), filled)
             except NoColumns as error:
                 failure = error
-        if not self.legacy:
-            require_text(rows, AS_IT_IS)
+        require_text(rows, AS_IT_IS)
         self._guessed = _guess_roles(values)
         if not self._guessed:
             if names == ("tokens", "tags"):
@@ -183,8 +181,6 @@ class ExampleColumns(NamedTuple):
     label: str
     inputs: Sequence[str]
     targets: Sequence[str]
-    # As in DataSource.
-    legacy: bool = False
     # Whether the target is a passage for retrieval.
     has_passages: bool = False
 
@@ -200,7 +196,7 @@ class ExampleColumns(NamedTuple):
     def select(self, names: Sequence[str]) -> list[str]:
         """Return the columns with known names; raises NoColumns if there are none."""
         inputs, target = self.by_name(names)
-        if not target and not self.legacy and LABEL in self.targets:
+        if not target and LABEL in self.targets:
             target = pick_column(None, [TARGET], [name for name in names if name != inputs])
         if found := [*filter(None, (inputs, target))]:
             return found
@@ -212,7 +208,7 @@ class ExampleColumns(NamedTuple):
         inputs, target = named = self.by_name(names)
         used = ("", "id", *map(plain, named))
         others = [name for name in names if plain(name) not in used]
-        if not self.legacy and LABEL in self.targets and not target:
+        if LABEL in self.targets and not target:
             target = guess_label(rows, [name for name in others if not is_identifier(name)], inputs)
             others = [name for name in others if name != target]
         if target and not inputs and others:
@@ -220,7 +216,7 @@ class ExampleColumns(NamedTuple):
         elif len(others) == (inputs, target).count("") > 0:
             inputs, target = (name or others.pop(0) for name in (inputs, target))
         advice = "append ?text=NAME&label=NAME to the data path"
-        if not self.legacy and not named[0]:
+        if not named[0]:
             require_text(rows, "?text=NAME&label=NAME to read a column as text")
         if not inputs or not target:
             quoted = json.dumps(names[:8], ensure_ascii=False)[1:-1][:200]

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Self
 
 from shoal.tables.json_values import BLOCK_CHARACTERS
-from shoal.tables.source import DOCUMENTATION, RECORD, suffix_of
+from shoal.tables.source import DOCUMENTATION, RECORD, STRAYS, suffix_of
 from shoal.tables.text_encoding import is_text
 from shoal.training.data import chats, office
 from shoal.training.data.columns import AS_IT_IS, DocumentColumns, require_text
@@ -60,9 +60,9 @@ class FileDocuments(DataSource):
     report: Report = field(default_factory=Report)
 
     @classmethod
-    def of(cls, source: str, tell: ReadProgress | None = None, **rules: bool) -> Self:
+    def of(cls, source: str, tell: ReadProgress | None = None, *, for_test: bool = False) -> Self:
         """Like `parse`. `tell` is called about once per second during an iteration."""
-        documents = cls.parse(source, **rules)
+        documents = cls.parse(source, for_test=for_test)
         documents.progress = tell
         return documents
 
@@ -70,9 +70,9 @@ class FileDocuments(DataSource):
     def identity(self) -> tuple[str, ...]:
         """Identifies these documents, apart from the files' content."""
         columns = (f"{role}={name}" for role, name in self.columns.items())
-        record = self.record and f"{RECORD}={self.record}, leniency {self.leniency}"
+        record = self.record and f"{RECORD}={self.record}, {STRAYS}={self.keeps_strays}"
         extra = [record, self.answers and f"{ANSWERS}={self.answers}", SPLIT * self.is_shared]
-        extra += [self.format, "" if self.legacy else f"published splits={not self.ignores_splits}"]
+        extra += [self.format, f"published splits={not self.ignores_splits}"]
         options = (self.encoding or "", str(self.learns_all), *filter(None, extra))
         return (str(self.path.resolve()), *columns, *options, *self.patterns)
 
@@ -81,7 +81,7 @@ class FileDocuments(DataSource):
         files = self.files()
         if self.path.is_dir() and (self.patterns or not self.is_dataset):
             reasons = {path: self._skip_reason(path) for path in files}
-            if not self.legacy and not self.patterns:
+            if not self.patterns:
                 reasons |= dict.fromkeys(_documentation(files, reasons), ABOUT_THE_DATA)
             self.report.left_out |= {str(path): reasons[path] for path in files if reasons[path]}
             files = [path for path in files if not reasons[path]]
@@ -194,8 +194,7 @@ class FileDocuments(DataSource):
             is_chat = chats.is_whatsapp(_first_line(file))
             is_sniffed = self.report.files <= SNIFFED_FILES and not (is_chat or self.format)
             if is_sniffed and _is_table_as_text(file):
-                if not self.legacy:
-                    require_text([*map(numbered, split_anywhere(file.lines()))], AS_IT_IS)
+                require_text([*map(numbered, split_anywhere(file.lines()))], AS_IT_IS)
                 self.report.note(path, TABLE_AS_TEXT)
             with file.text() as text:
                 blocks = iter(partial(text.read, BLOCK_CHARACTERS), "")
@@ -210,7 +209,7 @@ class FileDocuments(DataSource):
         self, path: Path, grouping: Grouping, split: str, name: str, rows: Rows
     ) -> Iterator[Document]:
         def content(row: Row) -> Row:
-            return chats.flatten_chatgpt(grouping.without_id(row), legacy=self.legacy)
+            return chats.flatten_chatgpt(grouping.without_id(row))
 
         head = [*islice(rows, HEAD_ROWS)]
         first = [row for _, row in head]
@@ -242,14 +241,13 @@ class FileDocuments(DataSource):
     ) -> Iterator[Document]:
         if not self.answers:
             self.report.note(path, chats.NOTE)
-        if not self.legacy:
-            note = partial(self.report.note, path, "the messenger's own notices are removed")
-            messages = chats.without_notices(messages, note, is_whatsapp=is_whatsapp)
+        note = partial(self.report.note, path, "the messenger's own notices are removed")
+        messages = chats.without_notices(messages, note, is_whatsapp=is_whatsapp)
         return chats.conversations(messages, self.answers, learns_all=self.learns_all)
 
     def _columns(self) -> DocumentColumns:
         column = "" if level_of(self.record) else self.record
-        return DocumentColumns(self.columns, self.learns_all, column, self.legacy)
+        return DocumentColumns(self.columns, self.learns_all, column)
 
     def _skip_reason(self, path: Path) -> str:
         """Return why a file in a directory is skipped, or "" if it is read."""
@@ -258,7 +256,7 @@ class FileDocuments(DataSource):
             return ""
         if suffix in ADVICE:
             return ADVICE[suffix]
-        if suffix and not self.patterns and (self.legacy or suffix not in DATA_SUFFIXES):
+        if suffix and not self.patterns and suffix not in DATA_SUFFIXES:
             return f"to read {suffix} files, append ?files=*{suffix} to the data path"
         try:
             return "" if is_text(path) else "not a text file"
@@ -273,7 +271,7 @@ def _is_table(file: DataFile) -> bool:
         return False
     if file.suffix in AMBIGUOUS and file.is_workbook():
         return True
-    if not file.legacy and file.suffix in (*DATA_SUFFIXES, XML):
+    if file.suffix in (*DATA_SUFFIXES, XML):
         return file.looks_like_table()
     # Excel exports text with a tab-separated header.
     names = _first_line(file).removesuffix("\n").split("\t")

@@ -22,7 +22,7 @@ from shoal.training.data.columns import ExampleColumns, cell, is_prose
 from shoal.training.data.layout import HEAD_ROWS, are_entity_tags
 from shoal.training.data.parallel import parallel_files
 from shoal.training.data.published_splits import TRAIN, named_split
-from shoal.training.data.records import ROW, Leniency
+from shoal.training.data.records import ROW
 from shoal.training.data.report import Report, Unreadable
 from shoal.training.data.rows import FORMATS, SNIFFED_FILES, XML, DataFile, Row, Rows
 from shoal.training.data.source import ADVICE, DATA_SUFFIXES, DataSource
@@ -83,29 +83,24 @@ class ExampleReader:
         columns: Columns,
         has_task: bool = False,
         *,
-        leniency: Leniency = Leniency.NONE,
-        **rules: bool,
+        for_test: bool = False,
     ) -> None:
-        """`rules` are the options of `DataSource.parse`.
-
-        With `has_task`, the task is already chosen, so even a single folder of texts is a label.
-        """
+        """With `has_task`, the task is chosen, so even a single folder of texts is a label."""
         self.source, self._has_task = source, has_task
         self.report = Report()
-        self._source = parsed = DataSource.parse(source, **rules)
+        self._source = parsed = DataSource.parse(source, for_test=for_test)
         # Until the task is chosen, a refusal would be mistaken for data of another task.
-        parsed.leniency = leniency if has_task else Leniency.STRAYS
+        self.keeps_strays = parsed.keeps_strays = parsed.keeps_strays or not has_task
         self._grouping = parsed.grouping(self.report)
         # The media files of splits that are not read.
         self._other_splits: set[Path] = set()
         self._media, self._arrange = columns.media, columns.arrange
-        self._has_passages = columns.has_passages and not parsed.legacy
+        self._has_passages = columns.has_passages
         self._columns = ExampleColumns(
             parsed.columns,
             parsed.label,
             columns.inputs,
             columns.target,
-            parsed.legacy,
             self._has_passages,
         )
 
@@ -177,7 +172,7 @@ class ExampleReader:
             return [(self._named_file(), "")], {}
         media = [path for path in files if path.suffix.lower() in self._media]
         tables = [self._open(path) for path in files if suffix_of(path) in FORMATS]
-        if not source.legacy and not media:
+        if not media:
             tables = self._text_tables(files, tables)
             if folders := self._label_folders(files, tables):
                 return folders, {}
@@ -213,7 +208,7 @@ class ExampleReader:
 
     def _parallel(self, files: Sequence[Path]) -> dict[Path, list[Path]]:
         has_labels = LABEL in self._columns.targets
-        return {} if self._source.legacy or self._media or has_labels else parallel_files(files)
+        return {} if self._media or has_labels else parallel_files(files)
 
     def _text_tables(self, files: Sequence[Path], tables: list[DataFile]) -> list[DataFile]:
         """Add parallel files, and tables whose extensions do not identify them."""
@@ -299,9 +294,7 @@ class ExampleReader:
             row = self._grouping.without_id(original)
             # Translation datasets nest both languages in one column.
             cells = inner if isinstance(inner := row.get("translation"), dict) else row
-            if self._source.legacy:
-                yield number, cells, original
-            elif annotations.is_rejected(cells):
+            if annotations.is_rejected(cells):
                 self.report.note(name, 'rows whose "answer" is not "accept" are skipped')
             else:
                 is_selected = self._source.columns or self._source.label
@@ -310,13 +303,13 @@ class ExampleReader:
 
     def _table(self, file: DataFile, name: str, rows: Rows) -> Iterator[Example]:
         source, path, plain = self._source, file.path, self._plain(name, rows)
-        head = [*islice(plain, HEAD_ROWS if source.legacy and not self._arrange else LAYOUT_ROWS)]
+        head = [*islice(plain, LAYOUT_ROWS)]
         if not head:
             raise Unreadable("the table has no rows")
         first, has_ids = [row for _, row, _ in head], self._grouping.column and not file.texts
         if has_ids:
             self._grouping.require_column(path, [original for _, _, original in head])
-        lists = [] if source.legacy else annotations.single_class_columns(first)
+        lists = annotations.single_class_columns(first)
         first = [annotations.unwrapped(row, lists) for row in first]
         relevance = passages.relevance_column(first) if self._has_passages else ""
         inputs, target, note, negative_columns = self._layout(first, relevance)
@@ -325,7 +318,7 @@ class ExampleReader:
                 f'it names no existing files (the first is "{inputs(first[0])!s:.60}"); select the '
                 "column of file names with ?text=NAME"
             )
-        if not source.legacy and are_entity_tags([target(row) for row in first]):
+        if are_entity_tags([target(row) for row in first]):
             raise TrainingError(
                 f"{path} has one word and its tag in each row; save it as CoNLL, with a tab before "
                 "the tag and a blank line after each sentence, or with one sentence in each row"

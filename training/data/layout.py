@@ -47,14 +47,10 @@ class HeaderFinder:
     """Finds the header of a table by the names that `select` knows, or else by its shape."""
 
     select: Select
-    # Meshes with legacy data rules do not compare a possible header with the rows below it.
-    legacy: bool
 
     def of_lines(self, lines: Sequence[str]) -> tuple[str, Header]:
         """Return the separator and header with the most known names, else the most equal rows."""
-        separators = SEPARATORS if self.legacy else (*SEPARATORS, DOUBLE_COLON)
-        sample = lines[:HEAD_ROWS] if self.legacy else lines
-        parsed = {each: sampled_rows(sample, each) for each in separators}
+        parsed = {each: sampled_rows(lines, each) for each in (*SEPARATORS, DOUBLE_COLON)}
         known = {each: header for each in parsed if (header := self._known_header(parsed[each]))}
 
         def score(separator: str) -> tuple[int, int]:
@@ -64,7 +60,7 @@ class HeaderFinder:
 
         def regularity(separator: str) -> tuple[int, ...]:
             count, width = common_width(parsed[separator])
-            if self.legacy or not count:
+            if not count:
                 return count, width
             # Texts contain commas and semicolons, but hardly ever tabs.
             is_rare = separator in ("\t", DOUBLE_COLON)
@@ -86,7 +82,7 @@ class HeaderFinder:
         for number, cells in enumerate(rows[:HEAD_ROWS]):
             with suppress(NoColumns):
                 known = self.select(cells)
-                if self.legacy or len(known) > 1 or not _is_coincidence(rows, number, known):
+                if len(known) > 1 or not _is_coincidence(rows, number, known):
                     scores[number] = len(known)
         best = max(scores, key=scores.__getitem__, default=None)
         return None if best is None else Header(rows[best], best)
@@ -99,10 +95,10 @@ class HeaderFinder:
         least = min(most, max(2, most - 1))
         header = next((index for index, count in enumerate(filled) if count >= least), 0)
         names = rows[header] if rows else []
-        is_data = not self.legacy and (_recurs(names, rows, names) or any(map(_is_sentence, names)))
+        is_data = _recurs(names, rows, names) or any(map(_is_sentence, names))
         if is_data or any(_is_value(each.strip()) for each in names):
             # Some programs end each line with a separator.
-            while not self.legacy and names and not any(any(row[len(names) - 1 :]) for row in rows):
+            while names and not any(any(row[len(names) - 1 :]) for row in rows):
                 names = names[:-1]
             return Header([*numbered(names)], header - 1)
         return Header(names, header)

@@ -10,7 +10,6 @@ import re
 import unicodedata
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
-from enum import IntEnum
 from itertools import chain
 from pathlib import Path
 from typing import Any
@@ -41,16 +40,6 @@ _NO_ID = re.compile(
 
 class RecordError(TrainingError):
     """The data cannot be divided into the records that ?record= asks for."""
-
-
-class Leniency(IntEnum):
-    """How much a starting node tolerates of what earlier versions accepted (stored_records.py)."""
-
-    NONE = 0
-    # Nothing is refused. A file outside the folders of records is a record by itself.
-    STRAYS = 1
-    # In addition, no folder is a record.
-    NO_FOLDERS = 2
 
 
 def record_id(value: Any) -> str:
@@ -84,19 +73,19 @@ class Grouping:
     All methods may raise TrainingError. They add the units that they use to the report.
     """
 
-    def __init__(self, option: str, path: Path, leniency: Leniency, report: Report) -> None:
+    def __init__(self, option: str, path: Path, report: Report, *, keeps_strays: bool) -> None:
         """`path` is the file or directory of the source."""
-        self._option, self._leniency, self._report = option, leniency, report
+        self._option, self._keeps_strays, self._report = option, keeps_strays, report
         self._root = path if os.path.isdir(path) else path.parent
         self.level = level_of(option)
         self.column = "" if self.level else option
-        # Only a lenient reading may train on the column of IDs.
+        # Only a source that keeps strays may train on the column of IDs.
         self.keeps_id = False
         self._is_validation: dict[str, bool] = {}
 
     def refuse(self, message: str) -> None:
-        """Raise RecordError, unless the source is read leniently."""
-        if not self._leniency:
+        """Raise RecordError, unless the source keeps strays."""
+        if not self._keeps_strays:
             raise RecordError(message)
 
     def require_column(self, table: Path, first: Sequence[Row]) -> None:
@@ -131,7 +120,7 @@ class Grouping:
 
     def of_file(self, path: Path, split: str, otherwise: str = FILE) -> str:
         """Return the record of a file. `otherwise` is the unit if it has none."""
-        if not self._option or self._leniency == Leniency.NO_FOLDERS:
+        if not self._option:
             return self._in_unit(otherwise, "")
         level = self.level or 1
         if found := "".join(map(record_id, self.folders(path, split)[level - 1 : level])):

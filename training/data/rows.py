@@ -82,7 +82,6 @@ class DataFile:
     # For Arrow data: read all columns, replace label IDs by their names, and do not decode media.
     labelled: bool = False
     # As in DataSource.
-    legacy: bool = False
     format: str = ""
     # The files whose lines translate those of this one.
     translations: Sequence[Path] = ()
@@ -130,7 +129,7 @@ class DataFile:
         """Return the separator and header of CSV. They are detected once, which can be slow."""
         if self._layout is None:
             with self.text() as text:
-                self._layout = HeaderFinder(self.select, self.legacy).of_lines(sample_lines(text))
+                self._layout = HeaderFinder(self.select).of_lines(sample_lines(text))
         return self._layout
 
     def tables(self) -> Iterator[tuple[str, Rows]]:
@@ -143,12 +142,10 @@ class DataFile:
             for sheet, cells in office.sheets(self.path):
                 if any(map(any, cells)):
                     name = f"{self.path}, {sheet}"
-                    header = HeaderFinder(self.select, self.legacy).header(cells[:SAMPLE_ROWS])
+                    header = HeaderFinder(self.select).header(cells[:SAMPLE_ROWS])
                     yield name, _body(self, name, enumerate(cells, 1), header, "")
         elif self.translations:
             yield str(self.path), _parallel_rows(self)
-        elif self.legacy:
-            yield str(self.path), FORMATS.get(self.suffix, _csv_rows)(self)
         elif self.suffix == ".json":
             yield from _json_tables(self)
         else:
@@ -211,7 +208,7 @@ def _by_split_column(
 
 
 def _json_lines_rows(file: DataFile) -> Rows:
-    is_list_per_line = not file.legacy and has_list_per_line(file.lines())
+    is_list_per_line = has_list_per_line(file.lines())
     with file.text() as text:
         yield from _json_objects(file, text, ROW_CHARACTERS_MAX, may_be_list=not is_list_per_line)
 
@@ -259,7 +256,7 @@ def _json_objects(
 ) -> Rows:
     for line, value in json_values(file.path, text, object_max, may_be_list=may_be_list):
         row = _json_row(value)
-        if row is None or (file.legacy and isinstance(value, list)):
+        if row is None:
             raise TrainingError(f"{file.path}:{line}: {NOT_A_ROW}")
         yield line, row
 
@@ -306,7 +303,7 @@ def _body(
     for index, (number, cells) in enumerate(rows):
         if not any(map(str.strip, cells)):
             continue
-        is_fence = not (file.legacy or any(cells[1:])) and bool(_CODE_FENCE.fullmatch(cells[0]))
+        is_fence = not any(cells[1:]) and bool(_CODE_FENCE.fullmatch(cells[0]))
         if index <= header.row:
             is_fenced |= is_fence
             if cells != header.names:
@@ -323,7 +320,7 @@ def _body(
             )
         missing = [None] * (width - len(cells))
         totals.append((number, dict(zip(header.names, [*cells, *missing], strict=False))))
-        if file.legacy or not is_summary(cells):
+        if not is_summary(cells):
             yield from totals
             totals.clear()
     if len(totals) == 1:
@@ -336,17 +333,17 @@ def _body(
 def _conll_rows(file: DataFile) -> Rows:
     """Read CoNLL: one word and its tag per line, and a blank line after each sentence."""
     with file.text() as text:
-        parsed = enumerate(map(str.split if file.legacy else conll_fields, text), start=1)
+        parsed = enumerate(map(conll_fields, text), start=1)
         lines = ((number, fields) for number, fields in parsed if fields is not None)
         for is_filled, group in groupby(lines, key=lambda line: bool(line[1])):
             numbers, fields = zip(*group, strict=True)
-            if not is_filled or (file.legacy and fields[0][0] == DOCUMENT_START):
+            if not is_filled:
                 continue
             has_header = numbers[0] == 1 and plain(fields[0][-1]).endswith(("tag", "tags", "label"))
-            if not file.legacy and (has_header or fields[0][0] == DOCUMENT_START):
+            if has_header or fields[0][0] == DOCUMENT_START:
                 fields = fields[1:]
             # Some corpora number the words of each sentence.
-            is_counted = not file.legacy and all(
+            is_counted = all(
                 len(each) > 2 and each[0] == str(place) for place, each in enumerate(fields, 1)
             )
             tokens, tags = ([each[column] for each in fields] for column in (is_counted, -1))
@@ -450,7 +447,7 @@ def _dataset_tables(file: DataFile) -> Iterator[tuple[str, Rows]]:
     splits = []
     with suppress(OSError, ValueError, KeyError, TypeError):
         splits = [*map(str, json.loads((file.path / "dataset_dict.json").read_bytes())["splits"])]
-    if file.legacy or TRAIN not in splits or not {*map(named_split, splits)} - {TRAIN, ""}:
+    if TRAIN not in splits or not {*map(named_split, splits)} - {TRAIN, ""}:
         if others := ", ".join(each for each in splits if each != TRAIN):
             file.report.note(file.path, f"only the training split is read, not {others}")
         yield str(file.path), _dataset_rows(file)

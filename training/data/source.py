@@ -12,6 +12,7 @@ from shoal.tables.source import (
     MAPPING,
     NAMES,
     RECORD,
+    STRAYS,
     files_in,
     is_saved_dataset,
     listed,
@@ -24,12 +25,12 @@ from shoal.training.data.column_names import COMPLETION, LABEL, PROMPT, plain
 from shoal.training.data.columns import PURPOSES
 from shoal.training.data.layout import Select
 from shoal.training.data.published_splits import TEST, TRAIN, TRAIN_ONLY, VALIDATION, find_splits
-from shoal.training.data.records import Grouping, Leniency
+from shoal.training.data.records import Grouping
 from shoal.training.data.report import Report, Unreadable
 from shoal.training.data.rows import FORMATS, DataFile, Rows
 from shoal.training.errors import TrainingError
 
-LEARN, ANSWERS = "learn", "answers"
+LEARN, ANSWERS, KEEP = "learn", "answers", "keep"
 SPLIT, MEMBERS, NO_SPLITS = "split", "members", "none"
 # The formats that users can choose, by their usual extensions.
 CHOSEN_FORMATS = ("txt", "csv", "jsonl", "json", "conll")
@@ -75,14 +76,13 @@ class DataSource:
     format: str = ""
     # The names of labels or tags that the data has as numbers.
     label_names: tuple[str, ...] = ()
-    # Whether the mesh has legacy data rules (models/config.py).
-    legacy: bool = False
     # Whether to read the publisher's test split instead of the training and validation splits.
     for_test: bool = False
-    leniency: Leniency = field(default=Leniency.NONE, kw_only=True)
+    # Whether data to which `record` cannot apply is read instead of refused.
+    keeps_strays: bool = False
 
     @classmethod
-    def parse(cls, source: str, *, legacy: bool = False, for_test: bool = False) -> Self:
+    def parse(cls, source: str, *, for_test: bool = False) -> Self:
         """Parse a path, optionally followed by options."""
         options = options_of(source)
         if MAPPING in options:
@@ -99,10 +99,13 @@ class DataSource:
             raise TrainingError(
                 f'{source}: learn must be "answers" or "all", not "{options[LEARN]}"'
             )
-        if options.get(SPLIT, MEMBERS) not in (MEMBERS, NO_SPLITS):
+        splits = {*listed(options.get(SPLIT, ""))}
+        if not splits <= {MEMBERS, NO_SPLITS}:
             raise TrainingError(
                 f'{source}: split must be "members" or "none", not "{options[SPLIT]}"'
             )
+        if options.get(STRAYS, KEEP) != KEEP:
+            raise TrainingError(f'{source}: strays must be "keep", not "{options[STRAYS]}"')
         if options.get(FORMAT, "txt") not in CHOSEN_FORMATS:
             raise TrainingError(f"{source}: format must be one of {', '.join(CHOSEN_FORMATS)}")
         return cls(
@@ -113,11 +116,11 @@ class DataSource:
             learns_all=options.get(LEARN) == "all",
             record=options.get(RECORD, ""),
             answers=options.get(ANSWERS, ""),
-            is_shared=options.get(SPLIT) == MEMBERS,
-            ignores_splits=options.get(SPLIT) == NO_SPLITS,
+            is_shared=MEMBERS in splits,
+            ignores_splits=NO_SPLITS in splits,
             format=options.get(FORMAT, ""),
             label_names=listed(options.get(NAMES, "")),
-            legacy=legacy,
+            keeps_strays=STRAYS in options,
             for_test=for_test,
             label=options.get(LABEL, ""),
         )
@@ -147,13 +150,11 @@ class DataSource:
 
     def open(self, path: Path, select: Select, report: Report) -> DataFile:
         """Return one of the files, to be read with these options."""
-        return DataFile(
-            path, select, self.encoding, legacy=self.legacy, format=self.format, report=report
-        )
+        return DataFile(path, select, self.encoding, format=self.format, report=report)
 
     def grouping(self, report: Report) -> Grouping:
         """Return what assigns records during one pass over the data."""
-        grouping = Grouping(self.record, self.path, self.leniency, report)
+        grouping = Grouping(self.record, self.path, report, keeps_strays=self.keeps_strays)
         selected = ",".join([*self.columns.values(), self.label]).split(",")
         if plain(grouping.column) in filter(None, map(plain, selected)):
             grouping.refuse(
@@ -193,7 +194,7 @@ class DataSource:
     def _chosen(
         self, names: Sequence[str], tables: frozenset[str], prefix: str, report: Report
     ) -> dict[str, str]:
-        found = {} if self.legacy or self.ignores_splits else find_splits(names, tables)
+        found = {} if self.ignores_splits else find_splits(names, tables)
         present = {each.split for each in found.values()}
         advice = f"to read everything as one dataset, append ?{SPLIT}={NO_SPLITS} to the data path"
         if found and TRAIN not in present and not self.for_test:

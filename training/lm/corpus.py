@@ -26,7 +26,7 @@ from shoal.training.data.builtin_text import builtin_documents
 from shoal.training.data.conversations import Conversation, Document, record_of, size_of
 from shoal.training.data.documents import FileDocuments, ReadProgress
 from shoal.training.data.published_splits import TRAIN, VALIDATION
-from shoal.training.data.records import ONE_RECORD, Leniency, RecordError
+from shoal.training.data.records import ONE_RECORD, RecordError
 from shoal.training.data.split import DOCUMENTS_SHARE, content_hash, is_held_out
 from shoal.training.errors import TrainingError
 from shoal.training.lm.encoding import TARGET, DocumentEncoder, Marks
@@ -122,22 +122,19 @@ def load(
     cache: Path | None = None,
     bound: int = MEMORY_BYTES,
     progress: ReadProgress | None = None,
-    legacy: bool = False,
     one_stream: bool = False,
     by_record: bool = False,
-    leniency: Leniency = Leniency.NONE,
 ) -> Corpus:
     """Load and tokenise "builtin:I/N", a file or a directory.
 
     cache: the directory for tokens that exceed `bound` bytes, reused until the files change; None
-    keeps them in memory. progress, legacy, leniency: see FileDocuments. one_stream, by_record: see
+    keeps them in memory. progress: see FileDocuments. one_stream, by_record: see
     DocumentEncoder. Raises TrainingError if the data cannot be used.
     """
-    documents = documents_of(source, progress, legacy=legacy)
+    documents = documents_of(source, progress)
     encoder = DocumentEncoder(tokenizer, one_stream=one_stream, by_record=by_record)
     try:
         if isinstance(documents, FileDocuments):
-            documents.leniency = leniency
             split = _split_files(documents, encoder, cache, bound)
         else:
             split = split_held_out(documents, encoder)
@@ -164,11 +161,11 @@ def no_text_error(source: str, summary: Summary) -> TrainingError:
 
 
 def documents_of(
-    source: str, progress: ReadProgress | None = None, **rules: bool
+    source: str, progress: ReadProgress | None = None, *, for_test: bool = False
 ) -> Iterable[Document]:
     """Return the documents of a source; raises TrainingError as `load`."""
     if not source.startswith("builtin"):
-        return FileDocuments.of(source, progress, **rules)
+        return FileDocuments.of(source, progress, for_test=for_test)
     if RECORD in options_of(source):
         raise TrainingError(
             f"{source}: the built-in text has no records of people; remove ?record=, or pass your "
@@ -194,7 +191,9 @@ def _is_shared(documents: Iterable[Document]) -> bool:
 def _is_grouped(documents: Iterable[Document]) -> bool:
     """Whether ?record= decides the split even without differential privacy."""
     return (
-        isinstance(documents, FileDocuments) and bool(documents.record) and not documents.leniency
+        isinstance(documents, FileDocuments)
+        and bool(documents.record)
+        and not documents.keeps_strays
     )
 
 

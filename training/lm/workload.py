@@ -14,8 +14,6 @@ import torch
 from shoal.recipe.choose import Choices, LanguageFacts, for_language_model, for_own_code
 from shoal.training.data.conversations import Document, Question
 from shoal.training.data.documents import FileDocuments, ReadProgress
-from shoal.training.data.records import Leniency
-from shoal.training.data.stored_records import read_at_start
 from shoal.training.errors import TrainingError, fall_back
 from shoal.training.lm import generation, label_answers, plan, sizing
 from shoal.training.lm.activations import TokenActivations
@@ -32,7 +30,7 @@ from shoal.training.lm.encoding import FIRST, TARGET, DocumentEncoder
 from shoal.training.lm.evaluation import document_batches, validation_batches
 from shoal.training.lm.model import Batch, LanguageModel
 from shoal.training.lm.preview import describe, preview
-from shoal.training.lm.records import TextGradients, count_records
+from shoal.training.lm.records import TextGradients
 from shoal.training.lm.repeated_prompts import NO_REPETITION, Repetition, repetition_in
 from shoal.training.lm.rewording import varied_epochs, with_varied_questions
 from shoal.training.lm.shared_corpus import part_of
@@ -54,7 +52,7 @@ from shoal.training.optional import seam
 from shoal.training.privacy.fingerprints import Fingerprint
 from shoal.training.privacy.record_gradients import SYNTHETIC_TOKENS
 from shoal.training.scores import ScreeningLoss
-from shoal.training.settings import Defaults, Machine, SessionConfig, WorkloadSettings
+from shoal.training.settings import Defaults, Machine, WorkloadSettings
 from shoal.training.workload import Evaluation, Feed, ModelRequest, Preview, Proposal, Workload
 
 # With `fit_batch`, an epoch has at least this many steps. With larger batches, a small dataset
@@ -165,21 +163,14 @@ class LanguageWorkload(Workload):
         return describe(data, size, self.settings.sequence, is_private=is_private)
 
     def read(self, source: str, progress: ReadProgress | None = None) -> Corpus:
-        def read(leniency: Leniency) -> Corpus:
-            return load(
-                source,
-                self.tokenizer,
-                cache=self.settings.cache,
-                progress=progress,
-                legacy=self.settings.recipe.legacy_data_rules,
-                one_stream=self._masked,
-                by_record=self.settings.privacy is not None,
-                leniency=leniency,
-            )
-
-        if isinstance(self.settings, SessionConfig) and self.settings.is_older_mesh:
-            return read_at_start(self.settings, read, count_records)
-        return read(Leniency.NONE)
+        return load(
+            source,
+            self.tokenizer,
+            cache=self.settings.cache,
+            progress=progress,
+            one_stream=self._masked,
+            by_record=self.settings.privacy is not None,
+        )
 
     def build(self, seed: int, device: torch.device | None = None) -> LanguageModel:
         settings, config = self.settings, self.settings.model
@@ -358,9 +349,8 @@ class LanguageWorkload(Workload):
         if source.startswith("builtin"):
             return None
         # The grouping does not matter here, and `read` has checked it.
-        legacy = self.settings.recipe.legacy_data_rules
-        documents = FileDocuments.of(source, legacy=legacy)
-        documents.leniency = Leniency.NO_FOLDERS
+        documents = FileDocuments.of(source)
+        documents.keeps_strays = True
         return Fingerprint.of(source, chain.from_iterable(map(_texts_of, documents)))
 
     def synthetic(self, data: Corpus, records: int) -> Corpus:
@@ -376,8 +366,7 @@ class LanguageWorkload(Workload):
         return load_checkpoint(self.settings, directory, compact=True)
 
     def evaluate_source(self, module: Any, source: str, device: torch.device) -> Evaluation:
-        legacy = self.settings.recipe.legacy_data_rules
-        documents = documents_of(source, legacy=legacy, for_test=True)
+        documents = documents_of(source, for_test=True)
         model = LanguageModel(module, device)
         model.chunks_loss, sequence = True, self.settings.sequence
         if "sequence" not in self.settings.model_fields_set:

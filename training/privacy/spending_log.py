@@ -8,7 +8,6 @@ same remainder.
 
 import fcntl
 import json
-import math
 import os
 import sqlite3
 from collections.abc import Callable, Iterator, Sequence
@@ -42,8 +41,6 @@ class Account(NamedTuple):
     mesh: str = ""
     node: str = ""
     max_epsilon: float = 0.0
-    # Earlier releases promised each node its own budget. Only `max_epsilon` takes that away.
-    is_older_mesh: bool = False
 
 
 class _Entry(NamedTuple):
@@ -112,13 +109,10 @@ class SpendingLog:
         def cost(steps: list[Steps]) -> float:
             return epsilon_of(steps, privacy.delta)
 
-        everywhere = _costliest(entries, cost)
-        if account.is_older_mesh and not account.max_epsilon:
-            return [Limit((), privacy.epsilon), Limit(everywhere, math.inf)]
         in_mesh = [each for each in entries if each.mesh == account.mesh]
         return [
             Limit(_costliest(in_mesh, cost), privacy.epsilon),
-            Limit(everywhere, account.max_epsilon or privacy.epsilon),
+            Limit(_costliest(entries, cost), account.max_epsilon or privacy.epsilon),
         ]
 
     def _lock_file(self, node: str) -> Path:

@@ -10,7 +10,7 @@ from shoal.training.data.conversations import format_names
 from shoal.training.data.examples import Example, ExampleReader
 from shoal.training.data.passages import IRRELEVANT
 from shoal.training.data.published_splits import VALIDATION
-from shoal.training.data.records import ONE_RECORD, Leniency, RecordError, unit_lines
+from shoal.training.data.records import ONE_RECORD, RecordError, unit_lines
 from shoal.training.data.report import Report
 from shoal.training.data.spellings import Spellings
 from shoal.training.data.split import EXAMPLES_SHARE, content_hash, is_held_out
@@ -61,20 +61,15 @@ def count_records(examples: Iterable[Example]) -> int:
     return len({each.record or number for number, each in enumerate(examples)})
 
 
-def read_examples(
-    task: BuiltinTask, source: str, *, for_test: bool = False, leniency: Leniency = Leniency.NONE
-) -> Dataset:
+def read_examples(task: BuiltinTask, source: str, *, for_test: bool = False) -> Dataset:
     """Read a source. If the model already has labels, examples with other labels are skipped.
 
     Raises TrainingError if the source is unreadable or has fewer than two usable examples.
     """
-    legacy = task.recipe.legacy_data_rules
-    reader = ExampleReader(
-        source, task.columns, has_task=True, leniency=leniency, legacy=legacy, for_test=for_test
-    )
+    reader = ExampleReader(source, task.columns, has_task=True, for_test=for_test)
     # A token classifier's outputs have a prefix that the labels in its data lack.
     prefix = task.outputs_for([""])[-1] if len(task.labels) > 1 else ""
-    spellings = Spellings(each.removeprefix(prefix) for each in ([] if legacy else task.labels))
+    spellings = Spellings(each.removeprefix(prefix) for each in task.labels)
     dataset, refused, first = Dataset(reader.report), Counter[Path](), dict[Path, str]()
     negatives = ListedNegatives()
     for example in reader:
@@ -113,7 +108,7 @@ def read_examples(
             f"{source} has too few usable examples for {task.name}: "
             + _cause(task, dataset, source, [*map(str, refused)])
         )
-    if not (for_test or leniency) and count_records(dataset.examples) == 1:
+    if not (for_test or reader.keeps_strays) and count_records(dataset.examples) == 1:
         raise RecordError(f"{source}: {ONE_RECORD}")
     return dataset
 

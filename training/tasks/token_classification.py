@@ -64,7 +64,8 @@ class TokenClassifier(BuiltinTask):
     def validated(self, inputs: Any, target: Any) -> tuple[str, list[Span]]:
         annotations = self._as_list(target)
         are_numbers = annotations and all(str(each).isdecimal() for each in annotations)
-        if are_numbers and not self.recipe.legacy_data_rules:
+        # A model may have been trained with numbers as its labels.
+        if are_numbers and not any(each[2:].isdecimal() for each in self.labels):
             raise ValueError(
                 "the tags are numbers; append their names in order to the data path, as in "
                 "?names=O,B-PER,I-PER"
@@ -88,9 +89,8 @@ class TokenClassifier(BuiltinTask):
             return cell
         text = text_of(cell)
         if text.startswith("["):
-            literal = text if self.recipe.legacy_data_rules else with_commas(text)
             with suppress(SyntaxError, ValueError, TypeError, RecursionError, MemoryError):
-                return list(ast.literal_eval(literal))
+                return list(ast.literal_eval(with_commas(text)))
         return text.split()
 
     def labels_in(self, target: list[Span]) -> list[str]:

@@ -16,7 +16,6 @@ from shoal.recipe.next_round import dominant_label
 from shoal.recipe.recipe import ALIGNED, FIXED, PROBE, SEPARATE, STOCK
 from shoal.training.data.documents import ReadProgress
 from shoal.training.data.examples import Example
-from shoal.training.data.stored_records import read_at_start
 from shoal.training.errors import TrainingError, fall_back, task_errors
 from shoal.training.models.build import seeded
 from shoal.training.models.config import ADAPTER_PREFIX, ADAPTER_WEIGHTS, KEPT_TENSORS
@@ -31,14 +30,13 @@ from shoal.training.privacy.fingerprints import Fingerprint
 from shoal.training.privacy.full_batch import Probe
 from shoal.training.privacy.record_gradients import SYNTHETIC_TOKENS
 from shoal.training.scores import FULL_EXAMPLES_MAX, Score, ScreeningLoss, batched
-from shoal.training.settings import Defaults, Machine, SessionConfig, WorkloadSettings
+from shoal.training.settings import Defaults, Machine, WorkloadSettings
 from shoal.training.task import Cursor
 from shoal.training.tasks import fixed_head, linear_probe, plan, pretrained_head
 from shoal.training.tasks.base import BuiltinTask
 from shoal.training.tasks.classification import Classifier, TextClassifier
 from shoal.training.tasks.dataset import (
     Dataset,
-    count_records,
     describe,
     merge_spellings,
     preview,
@@ -176,12 +174,6 @@ class BuiltinWorkload(Workload):
 
     def read(self, source: str, progress: ReadProgress | None = None) -> Dataset:
         with task_errors(self.task.name):
-            if isinstance(self.settings, SessionConfig) and self.settings.is_older_mesh:
-                return read_at_start(
-                    self.settings,
-                    lambda leniency: read_examples(self.task, source, leniency=leniency),
-                    lambda data: count_records(data.train),
-                )
             return self._datasets.get(source) or read_examples(self.task, source)
 
     def build(self, seed: int, device: torch.device | None = None) -> BuiltinModel:

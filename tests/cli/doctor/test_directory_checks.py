@@ -132,12 +132,6 @@ def test_text_that_cannot_be_trained_on(tmp_path: Path) -> None:
     assert off.verdict is NOT_CHECKED
 
 
-def test_an_older_mesh_keeps_its_data_rules(tmp_path: Path) -> None:
-    for name in ("train.txt", "test.txt"):
-        (tmp_path / name).write_text("some words\n")
-    assert [text_facts(str(tmp_path), legacy=n).bytes_seen for n in (False, True)] == [11, 22]
-
-
 def test_much_text_is_not_read_to_its_end(tmp_path: Path) -> None:
     for number in range(8):
         (tmp_path / f"{number}.txt").write_text("a line of text that goes on\n" * 10_000)

@@ -55,4 +55,4 @@ def test_a_new_mesh_ignores_the_keys_of_older_formats(tmp_path, has_data):
     (text := tmp_path / "a.txt").write_text("Some words. " * 2000)
     make(tmp_path / "mesh", nodes=1, model=model, **({"data": str(text)} if has_data else {}))
     genesis, _, _ = load_genesis(tmp_path / "mesh/node0/genesis")
-    assert not (genesis.recipe.legacy_data_rules or genesis.recipe.fine_tunes)
+    assert not genesis.recipe.fine_tunes

@@ -7,12 +7,12 @@ from dataclasses import replace
 import pytest
 
 from shoal.node.storage.genesis import parse_document
-from shoal.node.stored.older_genesis import KEYS, recipe_of
+from shoal.node.stored.older_genesis import KEYS, has_first_data_rules, recipe_of
 from shoal.recipe.recipe import DEFAULT, FIXED, SEPARATE, STOCK, Recipe, RecipeError
 from shoal.training.privacy.settings import Privacy
 from tests.support.mesh import found_mesh
 
-BEFORE_7 = Recipe(name=DEFAULT, augment=True, replay=0.2, legacy_data_rules=True)
+BEFORE_7 = Recipe(name=DEFAULT, augment=True, replay=0.2)
 FINE_TUNING = Recipe(name=DEFAULT, fine_tunes=True, momentum=0.5, augment=True)
 MARKS = {"by_epochs": True, "data_rules": True}
 
@@ -46,11 +46,12 @@ def test_a_model_without_marks_has_the_rules_of_formats_2_to_6():
     assert translated() == BEFORE_7
     task = translated(is_task=True, has_labels=True)
     assert (task.fine_tunes, task.head, task.dropout, task.batch) == (False, STOCK, True, 0)
-    assert task.legacy_data_rules and task.momentum == 0.9 and not task.outer_rate
+    assert task.momentum == 0.9 and not task.outer_rate
 
 
 def test_a_model_from_scratch_of_format_7_has_only_the_new_data_rules():
-    assert translated(data_rules=True) == replace(BEFORE_7, legacy_data_rules=False)
+    assert translated(data_rules=True) == BEFORE_7
+    assert has_first_data_rules({}) and not has_first_data_rules({"shoal_data_rules": True})
 
 
 def test_a_chat_model_of_format_7():

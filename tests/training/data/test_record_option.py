@@ -14,14 +14,10 @@ from shoal.node.creation.model_source import node_sources
 from shoal.node.creation.partition_data import partitioned
 from shoal.training.data.examples import ExampleReader
 from shoal.training.data.records import record_id
-from shoal.training.data.stored_records import read_at_start
-from shoal.training.errors import FallbackWarning, TrainingError
+from shoal.training.errors import TrainingError
 from shoal.training.lm.corpus import load
-from shoal.training.lm.records import count_records
 from shoal.training.lm.tokenizer import ByteTokenizer
 from shoal.training.models.config import BUILTIN_TASK
-from shoal.training.privacy.settings import Privacy
-from shoal.training.settings import SessionConfig
 from shoal.training.tasks.dataset import describe, read_examples
 from shoal.training.tasks.detection import detect_task
 from shoal.training.tasks.registry import task_of
@@ -222,25 +218,3 @@ def test_the_commands_state_the_unit(tmp_path, capsys):
     table(tmp_path / "data")
     assert init(tmp_path, "bert", data="data?record=patient") == 0
     assert line in " ".join(capsys.readouterr().out.split())
-
-
-def start(source, privacy=None, spent=()):
-    settings = SessionConfig.model_construct(privacy=privacy, spent=[*spent], is_older_mesh=True)
-    return read_at_start(
-        settings, lambda it: corpus(source, by_record=bool(privacy), leniency=it), count_records
-    )
-
-
-def test_a_stored_node_starts_and_says_what_is_not_grouped(tmp_path):
-    stray = write(folders(tmp_path), "stray.txt", "A line of text.\n" * 100)
-    with pytest.warns(FallbackWarning, match=r"stray\.txt is not in the folder"):
-        assert bytes(start(f"{stray}?record=p").train) == bytes(corpus(stray).train)
-    with pytest.warns(FallbackWarning, match=r"stray\.txt is not in the folder"):
-        assert start(f"{tmp_path}?record=p", Privacy(epsilon=4, lot=5)).summary.records == 21
-
-
-def test_only_a_node_that_trained_on_files_may_go_on_with_them(tmp_path):
-    source, privacy = f"{folders(tmp_path)}?record=p", Privacy(epsilon=4, lot=40)
-    assert start(source, privacy).summary.records == 20
-    with pytest.warns(FallbackWarning, match="epsilon holds for one file"):
-        assert start(source, privacy, spent=[[0.5, 1.0, 3]]).summary.records == 80

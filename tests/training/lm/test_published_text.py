@@ -40,10 +40,10 @@ def test_published_splits_are_respected(tmp_path, files):
     assert "it is the test split" in str(corpus.summary.left_out)
 
 
-def test_older_meshes_keep_their_documents_and_their_cache(tmp_path):
+def test_data_without_its_splits_has_a_cache_of_its_own(tmp_path):
     source = write(tmp_path / "data", {"train.jsonl": rows("a"), "test.jsonl": rows("c")})
-    for legacy, expected in [(True, "ac"), (False, "a"), (True, "ac")]:
-        corpus = load(source, ByteTokenizer(), cache=tmp_path / "cache", bound=1, legacy=legacy)
+    for option, expected in [("?split=none", "ac"), ("", "a"), ("?split=none", "ac")]:
+        corpus = load(source + option, ByteTokenizer(), cache=tmp_path / "cache", bound=1)
         assert letters(corpus.train) == expected and len(corpus.held_out)
     assert len([*(tmp_path / "cache").iterdir()]) == 2
 
@@ -76,13 +76,6 @@ def test_a_table_of_numbers_is_text_only_on_request(tmp_path, name, line):
     with pytest.raises(TrainingError, match=r"numbers and no text.*[?]format=txt"):
         list(FileDocuments.of(source))
     assert list(FileDocuments.of(f"{source}?format=txt")) == [9 * line]
-
-
-def test_an_older_mesh_still_reads_numbers_as_text(tmp_path):
-    source = write(tmp_path, {"a.txt": 9 * "1,2,red\n3,4,blue\n"})
-    assert len([*FileDocuments.of(source, legacy=True)]) == 1
-    with pytest.raises(TrainingError, match="numbers and no text"):
-        list(FileDocuments.of(f"{source}/a.txt"))
 
 
 def test_a_table_in_a_text_file_is_reported(tmp_path):
@@ -128,7 +121,6 @@ def test_whatsapp_notices_are_nobodys_words(tmp_path, written, words):
     chat = "".join(f"3/1/25, 9:02 AM - {each}\n" for each in messages)
     source = write(tmp_path, {"chat.txt": chat})
     assert contents(source) == ["Open?", f"Yes.\n{words}".strip()]
-    assert contents(source, legacy=True)[1].startswith(f"Yes.\n{written}")
 
 
 @pytest.mark.parametrize(
@@ -149,4 +141,3 @@ def test_chatgpt_answers_are_what_was_shown_or_spoken(tmp_path, part):
     export = json.dumps([{"mapping": mapping, "current_node": "assistant"}])
     source = write(tmp_path, {"conversations.json": export})
     assert contents(source) == ["Where?", "In Oslo."]
-    assert contents(source, legacy=True) == (["Where?", part] if isinstance(part, str) else [])

@@ -21,8 +21,8 @@ def notes(place="notes.csv", numbers=range(RECORDS), form="Note {} says so."):
 
 @pytest.fixture
 def start(tmp_path):
-    def start(node, mesh="mesh", data=None, limit=0.0, earlier=(), is_older=False):
-        account = Account(str(tmp_path), mesh, node, limit, is_older)
+    def start(node, mesh="mesh", data=None, limit=0.0, earlier=()):
+        account = Account(str(tmp_path), mesh, node, limit)
         log = SpendingLog(account, data or notes(), PRIVACY)
         return log, log.open(RECORDS, earlier)
 
@@ -70,15 +70,6 @@ def test_a_second_mesh_needs_a_larger_limit_and_reports_the_total(start):
     allowed = spend(start("third", "a third", limit=13.0), 100)
     assert allowed.total == pytest.approx(12.25, abs=0.02)
     assert allowed.state().epsilon <= 8, "members learn nothing about other meshes"
-
-
-def test_a_stored_mesh_keeps_a_budget_for_each_node_unless_the_site_has_a_limit(start):
-    spend(start("first", is_older=True), 100)
-    second = spend(start("second", is_older=True), 30)
-    assert second.steps_left == 70 and "the total is 12.2" in second.remark
-    assert spend(start("second", is_older=True), 0).steps_left == 70
-    assert spend(start("third", limit=8.0, is_older=True), 0).steps_left == 0
-    assert start("fourth", "a new mesh")[1].steps_left == 0
 
 
 def test_a_running_node_reserves_its_remaining_steps(start):

@@ -10,7 +10,6 @@ import pytest
 from PIL import Image
 from sklearn.metrics import f1_score
 
-from shoal.recipe.recipe import Recipe
 from shoal.training.data.media import cut_at_pauses, decode_image, sound
 from shoal.training.errors import TrainingError
 from shoal.training.tasks.classification import ImageClassifier, TextClassifier
@@ -106,10 +105,6 @@ def test_what_cannot_be_learned_is_counted_or_refused(tmp_path):
     path.write_text("x,y,z\none,two,three\n")
     with pytest.raises(TrainingError, match=r'too few usable examples.*using "z" as the input'):
         read(TextClassifier, path)
-    older_mesh = TextClassifier({}, Path())
-    older_mesh.recipe = Recipe(legacy_data_rules=True)
-    with pytest.raises(TrainingError, match='which of the columns "x", "y", "z" are the input'):
-        read_examples(older_mesh, str(path))
 
 
 def test_pictures_by_a_table_beside_them(tmp_path):

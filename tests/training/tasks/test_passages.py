@@ -40,10 +40,9 @@ def test_each_listed_passage_is_an_example(table):
 @pytest.mark.parametrize("name", ["negative", "Negative_2", "hardNegatives", "neg2"])
 def test_triplets_have_negatives(table, name):
     rows = [(*each, "No idea.", f" {OTHER}\r\n") for each in PAIRS]
-    data = read(EMBED, path := table(("anchor", "positive", "negative_1", name), rows))
+    data = read(EMBED, table(("anchor", "positive", "negative_1", name), rows))
     assert pairs(data.examples) == PAIRS
     assert {each.negatives for each in data.examples} == {("No idea.", OTHER)}
-    assert not any(each.negatives for each in read(EMBED, path, legacy=True).examples)
 
 
 @pytest.mark.parametrize("cell", [None, " ", [], [""], [{"id": 1}], PAIRS[0][1]])
@@ -74,8 +73,7 @@ def test_a_note_on_the_files_of_several_members_is_shown_once(table):
 def test_the_context_of_a_question_is_its_passage(table):
     path = table(("question", "context", "answer"), [(*each, "the van") for each in PAIRS])
     assert pairs(read(EMBED, path).examples) == PAIRS
-    for data in (read(EMBED, f"{path}?label=answer"), read(EMBED, path, legacy=True)):
-        assert {each.target for each in data.examples} == {"the van"}
+    assert {each.target for each in read(EMBED, f"{path}?label=answer").examples} == {"the van"}
 
 
 @pytest.mark.parametrize(
@@ -90,12 +88,11 @@ def test_the_context_of_a_question_is_its_passage(table):
 def test_irrelevant_passages_are_negatives(table, name, yes, no):
     rows = [row for q, p in PAIRS for row in ((q, p, yes), (q, OTHER, no))]
     rows[0] = (*PAIRS[0], "n/a")
-    data = read(EMBED, path := table(("query", "passage", name), rows))
+    data = read(EMBED, table(("query", "passage", name), rows))
     assert pairs(data.examples) == PAIRS
     assert f'"{name}": rows that it marks as irrelevant' in describe([data])[1]
     assert {each.negatives for each in data.examples} == {(OTHER,)}
     assert not data.report.notes
-    assert len(read(EMBED, path, legacy=True).examples) == len(rows)
 
 
 def test_numbered_topics_are_not_relevance_labels(table):

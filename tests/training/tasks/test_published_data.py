@@ -25,9 +25,9 @@ ROWS = [(f"parcel {n} is late, again", ("review", "refund")[n % 2]) for n in ran
 TAGGED = ("Ann Berg came", [("WHO", 0, 8)])
 
 
-def task(name, labels=(), *, legacy=False):
+def task(name, labels=()):
     config = {BUILTIN_TASK: name, "id2label": dict(enumerate(labels))}
-    return task_of(config, Path(), Recipe(fine_tunes=True, legacy_data_rules=legacy))
+    return task_of(config, Path(), Recipe(fine_tunes=True))
 
 
 def read(name, source, **options):
@@ -179,8 +179,6 @@ def test_folders_of_texts_are_labels(tmp_path, model):
     tested = read_examples(task(CLASSES), str(tmp_path), for_test=True)
     assert [each.inputs[:5] for each in tested.examples] == 6 * ["test/"]
     assert detect_task(model, f"{tmp_path}?format=txt") is None
-    with pytest.raises(TrainingError, match="too few usable examples"):
-        read(CLASSES, tmp_path, legacy=True, labels=["a", "b"])
 
 
 def test_folders_of_texts_may_have_a_validation_split(tmp_path):
@@ -215,7 +213,7 @@ def test_conllu_has_parts_of_speech(tmp_path):
         assert pairs(read(TAGS, source).examples) == 3 * [(TAGGED[0], spans)]
     with pytest.raises(TrainingError, match=r"words with tags.*[?]format=txt"):
         list(FileDocuments.of(str(path)))
-    assert [*FileDocuments.of(str(path), legacy=True)] == [path.read_text()]
+    assert [*FileDocuments.of(f"{path}?format=txt")] == [path.read_text()]
 
 
 @pytest.mark.parametrize(
@@ -361,13 +359,6 @@ def test_published_splits_are_respected(tmp_path, save):
     assert sorted(pairs(read(CLASSES, f"{source}?split=none").examples)) == sorted(ROWS)
 
 
-def test_an_older_mesh_keeps_its_examples_and_its_split(tmp_path):
-    split = read(CLASSES, as_files("train.csv", "dev.csv", "test.csv")(tmp_path / "a"), legacy=True)
-    whole = read(CLASSES, table(tmp_path / "b.csv", ROWS))
-    assert len(split.examples) == len(ROWS)
-    assert sorted(pairs(split.held_out)) == sorted(pairs(whole.held_out))
-
-
 def images(folder, *names):
     for name in names:
         (folder / name).mkdir(parents=True, exist_ok=True)
@@ -443,7 +434,6 @@ def test_spellings_of_a_label(tmp_path, known, spelled, is_same):
     assert ("is read as" if is_same else "1 of 3 examples cannot be used") in str(
         describe([joined])
     )
-    assert read(CLASSES, second, labels=[known, "other"], legacy=True).unusable == 1
 
 
 def test_spellings_of_an_entity(tmp_path):

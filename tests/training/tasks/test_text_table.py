@@ -39,9 +39,9 @@ def table(place, header, row, name="rows.csv"):
     return str(place / name)
 
 
-def read(source, task=None, *, legacy=False, **config):
+def read(source, task=None, **config):
     task = task or detect_task(BERT, source)
-    recipe = Recipe(fine_tunes=True, legacy_data_rules=legacy)
+    recipe = Recipe(fine_tunes=True)
     data = read_examples(task_of({BUILTIN_TASK: task, **config}, Path(), recipe), source)
     first = data.examples[0]
     return task, getattr(first.inputs, "texts", first.inputs), first.target, data
@@ -115,10 +115,9 @@ def test_what_follows_a_table_is_no_example(tmp_path, header, row, footer):
     assert len(data.examples) == len(PHRASES) and "skipped" in str(data.report.notes)
 
 
-def test_a_total_is_an_example_within_a_table_and_in_an_older_mesh(tmp_path):
+def test_a_total_is_an_example_within_a_table(tmp_path):
     (source := tmp_path / "a.csv").write_text("text,score\naverage,3\ngood,4\nTotal,7\n")
-    counts = [len(read(str(source), SCORE, legacy=n)[-1].examples) for n in (False, True)]
-    assert counts == [2, 3]
+    assert len(read(str(source), SCORE)[-1].examples) == 2
 
 
 @pytest.mark.parametrize(
