@@ -54,7 +54,6 @@ COPY tables tables
 COPY training training
 COPY analysis analysis
 COPY serving serving
-COPY simulator simulator
 COPY cli cli
 COPY node node
 COPY configs configs

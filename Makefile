@@ -35,7 +35,7 @@ $(VENV)/.installed: pyproject.toml constraints.txt scripts/install.sh
 	touch $@
 
 $(VENV)/.installed-dev: pyproject.toml constraints.txt scripts/install.sh
-	PYTHON=$(PYTHON) sh scripts/install.sh $(VENV) dev,plots,lora,bitsandbytes,docs
+	PYTHON=$(PYTHON) sh scripts/install.sh $(VENV) dev,lora,bitsandbytes,docs
 	touch $@ $(VENV)/.installed
 
 proto: install-dev ## regenerate the committed protobuf stubs

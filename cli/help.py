@@ -9,7 +9,7 @@ from typer.core import TyperGroup
 from shoal.node.common.errors import UserError
 
 PURPOSES: Mapping[str, Sequence[str]] = {
-    "Start": ("demo", "data", "init", "run", "join", "follow", "simulate", "strategies"),
+    "Start": ("demo", "data", "init", "run", "join", "follow", "strategies"),
     "Jobs": ("dataset", "dictionary", "job", "stats", "fit", "survival"),
     "Monitor": (
         "status",

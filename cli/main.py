@@ -37,7 +37,6 @@ from shoal.cli import (
     run,
     runs,
     serve,
-    simulate,
     strategies,
 )
 from shoal.cli.demo import command as demo
@@ -276,7 +275,6 @@ identity.register(app)
 peers.register(app)
 dashboard.register(app)
 doctor.register(app)
-simulate.register(app)
 strategies.register(app)
 chat.register(app)
 serve.register(app)

@@ -1,4 +1,4 @@
-"""Flat float32 vectors: NumPy arrays in a node, and tensors on a GPU or in `shoal simulate`.
+"""Flat float32 vectors: NumPy arrays in a node, and tensors in the training process.
 
 Code that accepts both uses only the operators that they have in common, so it needs no torch and
 rounds identically in both.

@@ -39,9 +39,8 @@ ALLOWED = {
     "training": {"compression", "gossip", "aggregation", "recipe", "tables"},
     "analysis": {"tables"},
     "node": CORE,
-    "simulator": {*CORE, "node"},
     "serving": {*CORE, "node"},
-    "cli": {*CORE, "node", "simulator", "serving"},
+    "cli": {*CORE, "node", "serving"},
 }
 FOLDERS = tuple(ALLOWED)
 # The subpackages of node/, from the ground up: each may import those on the lines above its own.
@@ -334,9 +333,7 @@ def test_the_second_opinion_is_independent_of_the_first(path: Path) -> None:
             assert module.split(".")[0] in allowed - network, module
 
 
-@for_each(
-    sources("compression", "gossip", "consensus", "recipe", "node/member", "simulator/strategies")
-)
+@for_each(sources("compression", "gossip", "consensus", "recipe", "node/member"))
 def test_the_cores_have_no_clock_no_chance_and_no_io(path: Path) -> None:
     banned = {"time", "random", "secrets", "asyncio", "socket", "os", "pathlib", "datetime"}
     tree = ast.parse(path.read_text())

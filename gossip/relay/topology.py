@@ -8,21 +8,16 @@ overwhelming probability an expander, so a message crosses it in about log(n) st
 Protocols that sample neighbours from addresses which peers recommend can be poisoned: an attacker
 recommends its own nodes until a victim links to no others. Here every member knows the whole
 agreed list, so there are no recommendations.
-
-Strategies that only mix with neighbours choose among named graphs; the simulator's mixing.py has
-the weights of their edges.
 """
 
 import hashlib
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping
 from functools import lru_cache
 from itertools import pairwise
-from math import isqrt
 
 FULL_MESH_MAX = 16
 DEGREE = 8
 DOMAIN = b"SHOAL-TOPOLOGY\x01"
-GRAPHS = ("ring", "torus", "exponential", "random-regular", "complete")
 # Each member's neighbours, ascending; symmetric, without links to oneself.
 Graph = Mapping[bytes, tuple[bytes, ...]]
 
@@ -42,66 +37,21 @@ def neighbours(
     """
     if me not in members:
         return ()
-    if not is_large(len(members)):
+    degree += degree % 2
+    if not is_large(len(members)) or len(members) <= degree + 1:
         return tuple(sorted({*members} - {me}))
-    return _mesh_graph(frozenset(members), epoch_seed, degree + degree % 2)[me]
+    return _mesh_graph(frozenset(members), epoch_seed, degree)[me]
 
 
 # A simulation asks once for each member.
 @lru_cache(maxsize=4)
 def _mesh_graph(members: frozenset[bytes], seed: bytes, degree: int) -> Graph:
-    return graph("random-regular", members, seed, degree)
-
-
-def graph(
-    kind: str, members: Collection[bytes], seed: bytes = b"", degree: int = DEGREE
-) -> dict[bytes, tuple[bytes, ...]]:
-    """The graph of that name over the members in ascending order; connected, links mutual.
-
-    ring: i +- 1. torus: the squarest grid with exactly n places, wrapped around; a ring if n is
-    prime. exponential: i +- 2^k (Ying et al., 2021, both directions), so log2(n) steps cross it.
-    random-regular: `degree` links each from disjoint cycles drawn by `seed`, an expander with
-    overwhelming probability. complete: all. With too few members for its links, a graph is
-    complete.
-    """
-    assert kind in GRAPHS, "a graph has one of the names of GRAPHS"
-    everybody = sorted(set(members))
-    count = len(everybody)
-    if kind == "random-regular" and count > degree + 1:
-        links = _links(everybody, seed, degree // 2)
-    else:
-        pairs = ((i, (i + step) % count) for step in _steps(kind, count) for i in range(count))
-        links = {frozenset((everybody[i], everybody[j])) for i, j in pairs if i != j}
-        if kind == "torus":
-            links = _torus(everybody)
+    everybody = sorted(members)
     linked: dict[bytes, set[bytes]] = {member: set() for member in everybody}
-    for one, other in links:
+    for one, other in _links(everybody, seed, degree // 2):
         linked[one].add(other)
         linked[other].add(one)
     return {member: tuple(sorted(others)) for member, others in linked.items()}
-
-
-def matching(members: Collection[bytes], seed: bytes, round: int) -> dict[bytes, bytes]:
-    """Random disjoint pairs for one round, as a map both ways; an odd member is left out."""
-    order = _shuffled(sorted(set(members)), seed, round)
-    pairs = list(zip(order[::2], order[1::2], strict=False))
-    return {a: b for pair in pairs for a, b in (pair, pair[::-1])}
-
-
-def _steps(kind: str, count: int) -> Sequence[int]:
-    if kind == "exponential":
-        return [1 << power for power in range(max(1, (count - 1).bit_length()))]
-    return [1] if kind in ("ring", "torus") else range(1, count)
-
-
-def _torus(members: list[bytes]) -> set[frozenset[bytes]]:
-    count = len(members)
-    rows = max(rows for rows in range(1, isqrt(count) + 1) if count % rows == 0)
-    columns = count // rows
-    grid = [members[row * columns : (row + 1) * columns] for row in range(rows)]
-    right = ((row[c], row[(c + 1) % columns]) for row in grid for c in range(columns))
-    down = ((grid[r][c], grid[(r + 1) % rows][c]) for r in range(rows) for c in range(columns))
-    return {frozenset(pair) for pair in (*right, *down) if pair[0] != pair[1]}
 
 
 def _links(members: list[bytes], seed: bytes, cycles: int) -> set[frozenset[bytes]]:

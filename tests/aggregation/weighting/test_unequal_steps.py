@@ -5,19 +5,15 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from shoal.aggregation.rules.mesh_parameters import MeshParameters
 from shoal.aggregation.rules.senders import sparsify
 from shoal.aggregation.weighting.contributions import contribution_of
 from shoal.aggregation.weighting.gain import Contribution
 from shoal.compression.residual import Residual
 from shoal.gossip.delta import DeltaHeader
 from shoal.gossip.terms import DeltaTerms, clip_scales, message_norms
-from shoal.simulator.strategies.delta_log import DeltaLog
-from shoal.simulator.strategies.strategy import Work
 from tests.gossip.builders import (
     SCHEMA,
     epoch,
@@ -148,20 +144,3 @@ def test_the_sender_takes_out_of_its_residual_what_was_heard_and_the_weighting_i
     scale = np.repeat([2.0**t.fraction_bits for t in SCHEMA.tensors], kept.counts.sum(axis=1))
     heard = table.reshape(-1)[table_ids(kept)] / scale
     assert np.allclose(heard, counted * kept.values(scales), atol=2.0**-24)
-
-
-def test_in_closed_rounds_too() -> None:
-    """What the round's own clip took off goes back; what the steps took off does not."""
-    log = DeltaLog(
-        SCHEMA, NORMALISED, closed=True, mesh=MeshParameters(normalise_steps=True, start_share=0.0)
-    )
-    genesis = hashed_weights("genesis") * 0.1
-    moves = {}
-    for steps in (8, 32):
-        state = log.begin(member(1), genesis)
-        began = log.start(state)
-        state, said = log.send(state, Work(began, began + 1e-3, steps, 100))
-        assert said is not None
-        state = log.receive(state, [said])
-        moves[steps] = state.live.anchor.to_weights() - began
-    assert torch.allclose(moves[32], moves[8] / 4, atol=1e-7)

@@ -17,7 +17,6 @@ from torch.nn import functional
 from shoal.training.lm.tokenizer import Tokens
 from shoal.training.optim.local_steps import GRADIENT_NORM_MAX
 from shoal.training.optim.optimiser import BETAS
-from shoal.training.optim.schedule import LATE_WARMUP_STEPS
 
 CONTEXT = 8
 EMBEDDING = 16
@@ -140,15 +139,7 @@ class StackedAdamW:
         self._first = torch.zeros(models, parameters)
         self._second = torch.zeros(models, parameters)
         self._steps = torch.zeros(models)
-        self._late = torch.zeros(models, dtype=torch.bool)
         self._weight_decay = weight_decay
-
-    def reset(self, model: int) -> None:
-        """Reset a model's optimiser, which then warms up again (local_steps.py)."""
-        self._first[model] = 0.0
-        self._second[model] = 0.0
-        self._steps[model] = 0.0
-        self._late[model] = True
 
     def step(
         self, models: torch.Tensor, rows: torch.Tensor, gradient: torch.Tensor, rate: float
@@ -162,11 +153,9 @@ class StackedAdamW:
         second = self._second[models].mul_(BETAS[1])
         second.addcmul_(gradient, gradient, value=1 - BETAS[1])
         self._first[models], self._second[models] = first, second
-        warm = torch.where(self._late[models][:, None], steps / LATE_WARMUP_STEPS, 1.0)
-        rates = rate * warm.clamp_max(1.0)
         root = (second / (1 - BETAS[1] ** steps)).sqrt_().add_(EPSILON)
-        rows.mul_(1 - rates * self._weight_decay)
-        rows.sub_(rates / (1 - BETAS[0] ** steps) * (first / root))
+        rows.mul_(1 - rate * self._weight_decay)
+        rows.sub_(rate / (1 - BETAS[0] ** steps) * (first / root))
 
 
 @dataclass(frozen=True, slots=True)
@@ -185,45 +174,21 @@ def train(
     model: StackedModel,
     optimizer: StackedAdamW,
     text: StackedText,
-    models: Sequence[int],
-    rows: torch.Tensor,
+    starts: torch.Tensor,
     steps: Steps,
-) -> tuple[torch.Tensor, torch.Tensor]:
-    """Train some of the models: returns new rows, float32 [m, P], and mean losses, float32 [m].
-
-    models: their indices; rows: their starting points, left unchanged.
-    """
-    trained, losses = [], []
+) -> torch.Tensor:
+    """Train the first m models from `starts`, float32 [m, P], and return their new rows."""
+    ends, blocks = starts.clone(), torch.split(torch.arange(len(starts)), BLOCK)
     # Each block of models makes all its steps before the next, so that its data stays in the cache.
-    for first in range(0, len(models), BLOCK):
-        block = models[first : first + BLOCK]
-        ends, loss = _train_block(model, optimizer, text, block, rows[first:][:BLOCK], steps)
-        trained.append(ends)
-        losses.append(loss)
-    return torch.cat(trained), torch.cat(losses)
-
-
-def _train_block(
-    model: StackedModel,
-    optimizer: StackedAdamW,
-    text: StackedText,
-    models: Sequence[int],
-    rows: torch.Tensor,
-    steps: Steps,
-) -> tuple[torch.Tensor, torch.Tensor]:
-    index = torch.tensor(list(models))
-    rows = rows.clone()
-    total = torch.zeros(len(rows))
-    for offset, rate in enumerate(steps.rates):
-        windows = text.batch(
-            models, step=steps.first + offset, batch=steps.batch, predicted=steps.predicted
-        )
-        leaf = rows.detach().requires_grad_()
-        losses = model.losses(leaf, windows)
-        (gradient,) = torch.autograd.grad(losses.sum(), leaf)
-        optimizer.step(index, rows, gradient, rate)
-        total += losses.detach()
-    return rows, total / len(steps.rates)
+    for block, rows in zip(blocks, torch.split(ends, BLOCK), strict=True):
+        for step, rate in enumerate(steps.rates, steps.first):
+            windows = text.batch(
+                block.tolist(), step=step, batch=steps.batch, predicted=steps.predicted
+            )
+            leaf = rows.detach().requires_grad_()
+            (gradient,) = torch.autograd.grad(model.losses(leaf, windows).sum(), leaf)
+            optimizer.step(block, rows, gradient, rate)
+    return ends
 
 
 def evaluate(model: StackedModel, rows: torch.Tensor, windows: torch.Tensor) -> torch.Tensor:
