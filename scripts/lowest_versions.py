@@ -27,6 +27,7 @@ TESTS = (
     "tests/training/privacy/test_budget.py::test_the_noise_is_the_least_that_lasts",
     "tests/training/data/test_file_formats.py",
     "tests/tables/test_files.py",
+    "tests/tables/test_text_encoding.py",
     "tests/analysis/test_report.py",
     "tests/analysis/test_prediction.py",
 )

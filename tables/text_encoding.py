@@ -1,11 +1,9 @@
-"""Open a file as text: decompress it and detect its encoding.
+"""Open a file as text, for all readers: xopen decompresses it, and chardet finds its encoding.
 
-Detection uses the content rather than the name: the magic bytes of gzip, zstd, bzip2 and xz, and
-byte-order marks. Without a mark, text is UTF-8, or UTF-16 if every second byte of its spaces and
-digits is zero. Legacy encodings cannot be distinguished, so the user must specify them.
+chardet may only choose among the Unicode encodings. Its guesses at legacy encodings are often wrong
+for short files, and wrong text would go unnoticed, so the user must name those.
 """
 
-import bz2
 import codecs
 import gzip
 import io
@@ -13,86 +11,44 @@ import lzma
 import zlib
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
+from itertools import islice
 from pathlib import Path
-from typing import IO, BinaryIO, TextIO, cast
+from typing import BinaryIO, TextIO
 
-import zstandard
+import xopen
 
 from shoal.tables.errors import InputError
 
 HEAD_BYTES = 64 * 1024
-BLOCK_BYTES = 1 << 20
-# `zstd --long=31` writes the largest window. Memory is only used as far as the file fills it.
-ZSTD_WINDOW_BYTES_MAX = 1 << 31
 EXCERPT_CHARACTERS = 40
-# UTF-32 first: its mark begins like that of UTF-16.
-BYTE_ORDER_MARKS = (
-    (codecs.BOM_UTF8, "utf-8-sig"),
-    (codecs.BOM_UTF32_LE, "utf-32"),
-    (codecs.BOM_UTF32_BE, "utf-32"),
-    (codecs.BOM_UTF16_LE, "utf-16"),
-    (codecs.BOM_UTF16_BE, "utf-16"),
-)
-_CORRUPT = (EOFError, gzip.BadGzipFile, lzma.LZMAError, zlib.error, zstandard.ZstdError)
-# Control characters that occur in text: tab, line ends, form feed, escape and DOS end of file.
-CONTROLS_IN_TEXT = frozenset(b"\t\n\r\f\x1a\x1b")
-# The fraction of other control characters above which a file is not text.
-CONTROLS_SHARE_MAX = 0.01
-
-
-@contextmanager
-def open_text(file: BinaryIO, encoding: str | None = None) -> Iterator[TextIO]:
-    """Yield the text of an open file, with "\\n" line ends. The file stays open.
-
-    `encoding` applies to files that have no byte-order mark and are not UTF-8. `explained`
-    translates the errors that reading can raise.
-    """
-    # A mark in the middle of UTF-8 text stays, since it is a character there.
-    found = _encoding(_head(decompressed(file)))
-    if found == "utf-8" and encoding is not None and not _is_utf8(decompressed(file)):
-        found = encoding
-    text = io.TextIOWrapper(cast(BinaryIO, decompressed(file)), encoding=found)
-    try:
-        yield text
-    finally:
-        if (content := text.detach()) is not file:
-            content.close()
+UNICODE = ("utf-8", "utf-8-sig", *(f"utf-{n}{end}" for n in (16, 32) for end in ("", "-le", "-be")))
+# xopen uses ISA-L for gzip on the platforms that have it.
+_GZIP_ERRORS = (gzip.BadGzipFile, (xopen.isal_zlib or zlib).error)
+_CORRUPT = (EOFError, *_GZIP_ERRORS, lzma.LZMAError, xopen.zstd.ZstdError)
 
 
 @contextmanager
 def text_of_file(path: Path, encoding: str | None = None) -> Iterator[TextIO]:
-    """Like `open_text`, for a path; raises InputError."""
-    with explained(path), path.open("rb") as file, open_text(file, encoding) as text:
-        yield text
+    """Yield the text of a file, with "\\n" line ends; raises InputError.
+
+    `encoding` applies only if the file is not Unicode, so that a directory may have both kinds.
+    """
+    with explained(path):
+        found = _unicode_encoding(path, blocks=None if encoding else 1) or encoding or "utf-8"
+        with _content(path) as content, io.TextIOWrapper(content, found) as text:
+            yield text
 
 
 def is_text(path: Path) -> bool:
     """Return whether a file begins with text, in Unicode or a legacy encoding; raises OSError."""
-    with path.open("rb") as file:
-        try:
-            head = _head(decompressed(file))
-        except (OSError, *_CORRUPT):
-            return False
-    encoding = _encoding(head)
-    text = head if encoding == "utf-8" else head.decode(encoding, "ignore").encode()
-    return _count_controls(text) <= CONTROLS_SHARE_MAX * len(text)
-
-
-def decompressed(file: BinaryIO) -> IO[bytes]:
-    """Return the content of a file that may be compressed, from its start."""
-    file.seek(0)
-    first = file.read(6)
-    file.seek(0)
-    if first.startswith(b"\x1f\x8b"):
-        return cast(IO[bytes], gzip.GzipFile(fileobj=file))
-    if first.startswith(b"\x28\xb5\x2f\xfd"):
-        decompressor = zstandard.ZstdDecompressor(max_window_size=ZSTD_WINDOW_BYTES_MAX)
-        return decompressor.stream_reader(file, read_across_frames=True, closefd=False)
-    if first.startswith(b"BZh"):
-        return cast(IO[bytes], bz2.BZ2File(file))
-    if first == b"\xfd7zXZ\x00":
-        return cast(IO[bytes], lzma.LZMAFile(file))
-    return file
+    try:
+        return _unicode_encoding(path, blocks=1, legacy="utf-8") is not None
+    except (OSError, *_CORRUPT) as error:
+        # bz2 reports damage as an OSError without a number.
+        if getattr(error, "errno", None):
+            raise
+        return False
 
 
 def known_encoding(name: str) -> str:
@@ -112,68 +68,58 @@ def explained(path: Path) -> Iterator[None]:
     """Translate errors from reading a file to one line that names it and the cause."""
     try:
         yield
-    except _CORRUPT as error:
+    except (OSError, *_CORRUPT) as error:
+        if reason := getattr(error, "strerror", None):
+            raise InputError(f"{path}: {reason}; check the file and its permissions") from None
         raise InputError(f"{path}: cannot be decompressed: {error}; get a new copy") from None
-    except UnicodeError:
-        raise InputError(_describe_decode_error(path)) from None
-    except OSError as error:
-        reason = error.strerror or str(error)
-        raise InputError(f"{path}: {reason}; check the file and its permissions") from None
+    except UnicodeError as error:
+        raise InputError(_describe_decode_error(path, getattr(error, "encoding", ""))) from None
 
 
-def _head(content: IO[bytes]) -> bytes:
-    head = b""
-    while len(head) < HEAD_BYTES and (part := content.read(HEAD_BYTES - len(head))):
-        head += part
-    return head
+@contextmanager
+def _content(path: Path) -> Iterator[BinaryIO]:
+    with io.BufferedReader(raw := io.FileIO(path)) as file:
+        # xopen would trust the extension, but browsers unpack downloads without renaming them.
+        raw.name = ""
+        with xopen.xopen(file, "rb", threads=0) as content:
+            yield content
 
 
-def _encoding(head: bytes) -> str:
-    for mark, name in BYTE_ORDER_MARKS:
-        if head.startswith(mark):
-            return name
-    even, odd = head[::2].count(0), head[1::2].count(0)
-    zeros = even or odd
-    if bool(even) == bool(odd):
-        return "utf-8"
-    # In UTF-16, half the bytes of Latin text are zero, and other scripts also produce other control
-    # bytes. A few zeros alone indicate a damaged UTF-8 file.
-    if zeros < len(head) // 4 and _count_controls(head) == zeros:
-        return "utf-8"
-    name = "utf-16-be" if even else "utf-16-le"
-    text = head[: len(head) & ~1].decode(name, "replace")
-    invalid = text.count("\ufffd") + _count_controls(text.encode())
-    return name if invalid <= CONTROLS_SHARE_MAX * len(text) else "utf-8"
+def _unicode_encoding(path: Path, blocks: int | None, legacy: str | None = None) -> str | None:
+    """Return the encoding of a file's first blocks: `legacy` for other text, and None for data."""
+    import chardet
+
+    with _content(path) as content:
+        read = partial(content.read, HEAD_BYTES)
+        # Plain ASCII says nothing about the rest. Four more bytes complete the last character.
+        telling = (n for n in islice(iter(read, b""), blocks) if not n.isascii() or b"\0" in n)
+        sample = next((block + content.read(4) for block in telling), b"")
+    return chardet.detect(sample, include_encodings=UNICODE, no_match_encoding=legacy)["encoding"]
 
 
-def _count_controls(text: bytes) -> int:
-    """Count the control characters that do not normally occur in text."""
-    return sum(text.count(byte) for byte in range(32) if byte not in CONTROLS_IN_TEXT)
-
-
-def _is_utf8(content: IO[bytes]) -> bool:
-    try:
-        for _ in codecs.iterdecode(iter(lambda: content.read(BLOCK_BYTES), b""), "utf-8"):
-            pass
-    except UnicodeDecodeError:
-        return False
-    return True
-
-
-def _describe_decode_error(path: Path) -> str:
+def _describe_decode_error(path: Path, encoding: str) -> str:
     """Describe the first line that cannot be decoded, unless the file is not text at all."""
     if not is_text(path):
         return f"{path}: unsupported binary format; save a table as .csv or .parquet"
-    with path.open("rb") as file:
-        for number, line in enumerate(decompressed(file), start=1):
+    has_utf8 = False
+    with _content(path) as content:
+        for number, line in enumerate(content if encoding == "utf-8" else (), start=1):
             try:
-                line.decode()
+                has_utf8 |= not line.decode().isascii()
             except UnicodeDecodeError as error:
                 begin = max(0, error.start - EXCERPT_CHARACTERS // 2)
                 excerpt = line[begin : begin + EXCERPT_CHARACTERS].decode("cp1252", "replace")
                 text = "".join(each if each.isprintable() else " " for each in excerpt).strip()
-                return (
-                    f"{path}:{number}: not UTF-8; convert the file, or append ?encoding=NAME to "
-                    f'the data path. In cp1252 (Windows, Western Europe) this line reads "{text}"'
+                cause = (
+                    "not UTF-8, unlike the lines above; correct this line"
+                    if has_utf8
+                    else "not UTF-8; convert the file, or append ?encoding=NAME to the data path"
                 )
-    return f"{path}: its text does not match its byte-order mark; save it again as UTF-8"
+                return (
+                    f"{path}:{number}: {cause}. In cp1252 (Windows, Western Europe) this line "
+                    f'reads "{text}"'
+                )
+    return (
+        f"{path}: its text does not match its byte-order mark or the encoding that you named; "
+        "save it again as UTF-8"
+    )

@@ -102,7 +102,7 @@ def test_a_file_is_refused(tmp_path, text, message):
 @pytest.mark.parametrize("name", ["a.parquet", "a.dta", "a.json", "a.feather", "a.csv", "absent"])
 def test_a_damaged_file_is_named_only_at_the_site(tmp_path, name):
     if "." in name:
-        (tmp_path / name).write_bytes(b"secret \xff\x00\x00\x01" * 50)
+        (tmp_path / name).write_bytes((b"secret " + bytes(range(256))) * 50)
     with pytest.raises(TableError, match="cannot be read") as caught:
         read_table(str(tmp_path / name), ["x"])
     assert name in caught.value.local and name not in caught.value.shared

@@ -6,6 +6,7 @@ memory. Errors are TrainingErrors that name the file, the row and the cause.
 
 import csv
 import json
+import os
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
@@ -13,7 +14,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import chain, groupby, islice, zip_longest
 from pathlib import Path
-from typing import Any, BinaryIO, TextIO
+from typing import Any, TextIO
 from xml.etree.ElementTree import ParseError, XMLPullParser
 
 from shoal.tables.json_tables import tables_in
@@ -29,7 +30,7 @@ from shoal.tables.optional import library
 from shoal.tables.separated import split_lines
 from shoal.tables.sheets import WORKBOOK_MAGIC, WORKBOOK_SUFFIXES
 from shoal.tables.source import COMPRESSED, suffix_of
-from shoal.tables.text_encoding import explained, is_text, open_text
+from shoal.tables.text_encoding import explained, is_text, text_of_file
 from shoal.training.data import office
 from shoal.training.data.column_names import SPLIT, ignored_note, is_known, plain
 from shoal.training.data.layout import (
@@ -89,7 +90,7 @@ class DataFile:
     texts: Sequence[tuple[Path, str]] = ()
     # Receives notes on guesses.
     report: Report = field(default_factory=Report)
-    _stream: BinaryIO | None = None
+    _stream: TextIO | None = None
     _layout: tuple[str, Header] | None = field(default=None, init=False)
 
     @property
@@ -100,7 +101,9 @@ class DataFile:
     @property
     def position(self) -> int:
         """The number of bytes read so far, while the file is open as text."""
-        return 0 if self._stream is None or self._stream.closed else self._stream.tell()
+        if self._stream is None or self._stream.closed:
+            return 0
+        return os.lseek(self._stream.fileno(), 0, os.SEEK_CUR)
 
     def head(self, size: int) -> bytes:
         """Return the first bytes."""
@@ -114,9 +117,8 @@ class DataFile:
     @contextmanager
     def text(self) -> Iterator[TextIO]:
         """Open the file as text, decompressed and decoded."""
-        with explained(self.path), self.path.open("rb") as self._stream:  # noqa: SIM117
-            with open_text(self._stream, self.encoding) as text:
-                yield text
+        with text_of_file(self.path, self.encoding) as self._stream:
+            yield self._stream
 
     def lines(self) -> list[str]:
         """Return the first lines, or none if the file is not text."""
