@@ -17,8 +17,8 @@ from shoal.analysis.rough import Source, blur, sorted_values
 from shoal.analysis.site_data import WHOLE, SiteData
 from shoal.analysis.study import Study
 from shoal.analysis.threshold import anywhere
-from shoal.tables.dictionary import toml_line
 from shoal.tables.table import Floats, Integers, Mask
+from shoal.tables.toml_text import toml_line
 
 # A column of only these numbers may be a code.
 _CODES = tuple(range(-1, 11))

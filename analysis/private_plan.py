@@ -14,9 +14,10 @@ from shoal.analysis.reading import entry_of
 from shoal.analysis.request import COLUMNS_MAX, STATS, Request
 from shoal.analysis.site_data import Rows
 from shoal.analysis.variables import BINARY, VALUE_MAX, evaluate
-from shoal.tables.dictionary import Entry, Kind, toml_line
+from shoal.tables.dictionary import Entry, Kind
 from shoal.tables.errors import TableError
 from shoal.tables.table import Column, Integers, Table
+from shoal.tables.toml_text import toml_line
 
 # The most cells of one column in one group, besides a few for the ends and the missing values.
 BINS_MAX = 100

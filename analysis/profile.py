@@ -18,9 +18,10 @@ from shoal.analysis.site_data import WHOLE, SiteData
 from shoal.analysis.study import Study
 from shoal.analysis.threshold import announce, anywhere
 from shoal.analysis.variables import BINARY, has_numbers, is_binary
-from shoal.tables.dictionary import Entry, Kind, plain_dictionary, toml_line
+from shoal.tables.dictionary import Entry, Kind, plain_dictionary
 from shoal.tables.spelling import find_name, name_key, tidy
 from shoal.tables.table import Integers, Mask, Table
+from shoal.tables.toml_text import toml_line
 
 DECIMALS_MAX = 6
 

@@ -10,11 +10,12 @@ from shoal.analysis.identifiers import is_identifier
 from shoal.analysis.request import COLUMNS_MAX, POISSON, STATS, Request
 from shoal.analysis.site_data import HELD_OUT, PLACE, TIME, USABLE, USED, WEIGHT, WHOLE, Rows
 from shoal.analysis.variables import codes_of, is_binary, number_in, refuse_rows, renamed
-from shoal.tables.dictionary import Entry, Kind, toml_line
+from shoal.tables.dictionary import Entry, Kind
 from shoal.tables.errors import TableError
 from shoal.tables.read import read_table, record_column
 from shoal.tables.spelling import find_name, read_date, whole_spelling
 from shoal.tables.table import Column, Floats, Integers, Table
+from shoal.tables.toml_text import toml_line
 
 # Times that agree in this many digits are tied, as the differences of two ages may be.
 _TIME_DIGITS = 10

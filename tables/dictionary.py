@@ -1,7 +1,6 @@
 """The data dictionary: what each variable of a study means. It needs only the standard library."""
 
 import json
-import re
 import sys
 import tomllib
 from collections.abc import Collection, Mapping
@@ -85,11 +84,6 @@ def read_toml(path: str | Path) -> dict[str, Any]:
         raise InputError(f"{path}: not valid TOML in UTF-8: {error}") from None
 
 
-def toml_line(name: str, value: Any) -> str:
-    """Return the line of TOML that gives a name its value."""
-    return f"{name if re.fullmatch('[A-Za-z0-9_-]+', name) else _toml(name)} = {_toml(value)}"
-
-
 def check_settings(settings: Any, known: Collection[str]) -> None:
     """Raise InputError unless this is a table with only known keys."""
     if not isinstance(settings, Mapping):
@@ -164,13 +158,3 @@ def _plain_entry(entry: Entry) -> dict[str, Any]:
         "missing": [*entry.missing],
     }
     return {key: value for key, value in settings.items() if value}
-
-
-def _toml(value: Any) -> str:
-    if isinstance(value, Mapping):
-        return f"{{ {', '.join(toml_line(*each) for each in value.items())} }}"
-    if isinstance(value, list | tuple):
-        return f"[{', '.join(map(_toml, value))}]"
-    if isinstance(value, float):
-        return number_spelling(value)
-    return json.dumps(value, ensure_ascii=False)

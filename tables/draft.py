@@ -18,7 +18,7 @@ import numpy as np
 from shoal.tables.cells import Cells
 from shoal.tables.check import LISTED_MAX, count_texts
 from shoal.tables.columns import is_like_date, read_column
-from shoal.tables.dictionary import Entry, Kind, checked_text, plain_dictionary, toml_line
+from shoal.tables.dictionary import Entry, Kind, checked_text, plain_dictionary
 from shoal.tables.errors import InputError, TableError
 from shoal.tables.read import explained_to_others, read_cells
 from shoal.tables.rule import Rule
@@ -33,6 +33,7 @@ from shoal.tables.spelling import (
     whole_spelling,
 )
 from shoal.tables.table import Column, Floats
+from shoal.tables.toml_text import toml_line
 
 # A category with fewer rows may point to a person.
 RARE_ROWS = 5

@@ -14,7 +14,7 @@ import pyarrow as pa
 
 from shoal.tables.cells import Cells, Part, cells_of_arrow, cells_of_objects
 from shoal.tables.columns import read_column
-from shoal.tables.dictionary import VARIABLES_MAX, Entry, Kind, toml_line
+from shoal.tables.dictionary import VARIABLES_MAX, Entry, Kind
 from shoal.tables.errors import InputError, TableError
 from shoal.tables.files import files_of, mapping_of, parts_of
 from shoal.tables.grid import Reading, fault_in
@@ -23,6 +23,7 @@ from shoal.tables.rule import Rule
 from shoal.tables.source import FORMAT, NAMES, RECORD, listed, options_of
 from shoal.tables.spelling import find_name, name_key, tidy
 from shoal.tables.table import Column, Integers, Table
+from shoal.tables.toml_text import toml_line
 
 ROWS_MAX = 100_000_000
 NO_DICTIONARY: Mapping[str, Entry] = MappingProxyType({})

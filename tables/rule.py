@@ -5,11 +5,12 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any
 
-from shoal.tables.dictionary import Entry, toml_line
+from shoal.tables.dictionary import Entry
 from shoal.tables.errors import TableError
 from shoal.tables.mapping import ColumnMapping
 from shoal.tables.spelling import whole_spelling
 from shoal.tables.table import Integers
+from shoal.tables.toml_text import toml_line
 
 
 @dataclass(frozen=True, eq=False)

@@ -14,11 +14,11 @@ from shoal.node.creation.link_budget import describe_dense, describe_exact, desc
 from shoal.node.creation.plan import MeshPlan
 from shoal.node.settings.node_settings import TrainSettings
 from shoal.node.settings.policy import access_text
-from shoal.node.settings.toml_file import toml_value
 from shoal.node.storage.genesis import privacy_text
 from shoal.node.verify.origin import origin_lines
 from shoal.recipe.run_plan import run_plan
 from shoal.recipe.table import Row, rows_of, table_lines
+from shoal.tables.toml_text import toml_value
 from shoal.training.workloads import describe as describe_workload
 
 

@@ -24,10 +24,9 @@ from shoal.node.jobs.standing import Standing
 from shoal.node.jobs.state import time_text
 from shoal.node.settings.disclosures import JOB_DISCLOSURES, Disclosed
 from shoal.node.settings.policy import limits_of
-from shoal.node.settings.toml_file import toml_value
 from shoal.node.storage.genesis import Genesis, privacy_text
 from shoal.node.verify.origin import origin_lines
-from shoal.tables.dictionary import toml_line
+from shoal.tables.toml_text import toml_line, toml_value
 from shoal.training.task_name import CONFIG_KEY
 
 LISTED_MAX, LABELS_SHOWN = 1000, 12

@@ -39,7 +39,8 @@ from shoal.node.common.addresses import (
 from shoal.node.common.atomic_files import write_durably
 from shoal.node.common.errors import UserError
 from shoal.node.common.proxy import Proxy, without_password
-from shoal.node.settings.toml_file import line_of, merge, nested, read_toml, toml_value
+from shoal.node.settings.toml_file import line_of, merge, nested, read_toml
+from shoal.tables.toml_text import toml_value
 from shoal.training.settings import TrainingOptions
 
 OFF = "off"

@@ -14,7 +14,7 @@ from shoal.node.settings.access import Access, approval_rule, is_public
 from shoal.node.settings.disclosures import Disclosed
 from shoal.node.settings.node_settings import PolicySettings, load_settings
 from shoal.node.settings.presets import Preset, check_names, stored_privacy, with_preset
-from shoal.node.settings.toml_file import toml_value
+from shoal.tables.toml_text import toml_value
 from shoal.training.errors import TrainingError
 from shoal.training.privacy.settings import EXAMPLES, MASKED, NONE, SWITCHES, Privacy
 

@@ -17,9 +17,9 @@ from shoal.aggregation.strategies.built_in import BUILT_IN
 from shoal.node.settings.access import Access
 from shoal.node.settings.node_settings import SECTIONS, Settings
 from shoal.node.settings.presets import SECURE_AGGREGATION
-from shoal.node.settings.toml_file import toml_value
 from shoal.recipe import recipe
 from shoal.recipe.recipe import DELTA_LOG
+from shoal.tables.toml_text import toml_value
 from shoal.training.privacy.settings import CHOICES, Privacy
 from shoal.training.privacy.settings import RANGES as PRIVACY_RANGES
 

@@ -1,9 +1,5 @@
-"""Read TOML files with errors that name the line, and write simple ones.
+"""Read TOML files with errors that name the line."""
 
-The standard library cannot write TOML; only strings, numbers, booleans and lists are needed.
-"""
-
-import json
 import re
 import tomllib
 from collections.abc import Mapping
@@ -22,7 +18,7 @@ def read_toml(path: Path) -> dict[str, Any]:
             raise UserError(
                 f"{path} is larger than 1 MiB and cannot be a Shoal configuration; check the path"
             )
-        return tomllib.loads(path.read_text(encoding="utf-8"))
+        return tomllib.loads(path.read_text(encoding="utf-8-sig"))
     except FileNotFoundError:
         raise UserError(
             f"{path} does not exist; create a mesh with `shoal init`, or join one with `shoal join`"
@@ -43,7 +39,7 @@ def line_of(path: Path, section: str, key: str) -> int | None:
     None for dotted and inline forms.
     """
     current = ""
-    for number, line in enumerate(path.read_text(encoding="utf-8").splitlines(), start=1):
+    for number, line in enumerate(path.read_text(encoding="utf-8-sig").splitlines(), start=1):
         if header := re.match(r"\s*\[\s*([\w.-]+)\s*\]", line):
             current = header[1]
             if not key and current == section:
@@ -53,17 +49,6 @@ def line_of(path: Path, section: str, key: str) -> int | None:
             if here == (section, key):
                 return number
     return None
-
-
-def toml_value(value: object) -> str:
-    """Format a value as TOML; anything but a number, boolean or list becomes a string."""
-    if isinstance(value, bool):
-        return "true" if value else "false"
-    if isinstance(value, int | float):
-        return repr(value)
-    if isinstance(value, list | tuple):
-        return "[" + ", ".join(toml_value(item) for item in value) + "]"
-    return json.dumps(str(value), ensure_ascii=False).replace("\x7f", "\\u007f")
 
 
 def merge(base: Mapping[str, Any], over: Mapping[str, Any]) -> dict[str, Any]:

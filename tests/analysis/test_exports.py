@@ -13,7 +13,7 @@ import statsmodels.formula.api as smf
 from shoal.analysis.errors import AnalysisError
 from shoal.analysis.in_process import run_in_process
 from shoal.analysis.request import Request
-from shoal.tables.dictionary import toml_line
+from shoal.tables.toml_text import toml_line
 from tests.analysis.cohort import coefficients
 
 SEEDS = range(int(os.environ.get("SHOAL_TEST_EXPORTS", 40)))

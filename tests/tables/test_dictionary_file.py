@@ -5,16 +5,10 @@ import tomllib
 
 import pytest
 
-from shoal.tables.dictionary import (
-    Entry,
-    Kind,
-    parse_dictionary,
-    plain_dictionary,
-    read_dictionary,
-    toml_line,
-)
+from shoal.tables.dictionary import Entry, Kind, parse_dictionary, plain_dictionary, read_dictionary
 from shoal.tables.errors import InputError
 from shoal.tables.mapping import read_mapping
+from shoal.tables.toml_text import toml_line
 
 TEXT = """
 age = { type = "number", unit = "years", range = [18, 110], missing = [999, "k.A."] }

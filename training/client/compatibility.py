@@ -184,7 +184,7 @@ def _check_base(model: Any, genesis: Mapping[str, Any], node: Path, local: Seque
     candidates = [source]
     with suppress(OSError, KeyError, ValueError):
         # The model may have been loaded from another copy of the same weights.
-        settings = tomllib.loads((node / "node.toml").read_text(encoding="utf-8"))
+        settings = tomllib.loads((node / "node.toml").read_text(encoding="utf-8-sig"))
         candidates.append(node / settings["train"]["base"])
     base = next((each for each in candidates if each and has_files(each, files)), None)
     if base is not None:
