@@ -20,11 +20,12 @@ from shoal.node.creation.machine import workload_values
 from shoal.node.settings.data_sources import split_source, with_options
 from shoal.node.settings.hub import local_data
 from shoal.node.settings.node_settings import CONFIG_NAME, Settings
-from shoal.node.settings.toml_file import line_of, read_toml, toml_value
+from shoal.node.settings.toml_file import line_of, read_toml
 from shoal.node.storage.database import Database
 from shoal.node.storage.genesis import Genesis
 from shoal.node.stored.older_genesis import has_first_data_rules
 from shoal.tables.source import RECORD, STRAYS
+from shoal.tables.toml_text import toml_value
 from shoal.training.data.documents import FileDocuments
 from shoal.training.data.records import RecordError
 from shoal.training.data.rows import DataFile
