@@ -58,7 +58,7 @@ class Wait(Flag):
     # For the result of the previous exact round or secure sum. Otherwise the number of steps in an
     # update, and with it the final accuracy, would depend on how long checkpoints take.
     SUM = auto()
-    # For every member that has spent less of its privacy budget (node/daemon/lockstep.py).
+    # For every member that has spent less of its privacy budget (node/daemon/rounds/lockstep.py).
     BEHIND = auto()
 
 

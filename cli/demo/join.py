@@ -19,7 +19,7 @@ NAME = "newcomer"
 # Generous, so that only a hung demo times out.
 JOIN_SECONDS = 120.0
 LOOK_SECONDS = 0.05
-# Logged by a node after its first delta (node/daemon/round.py).
+# Logged by a node after its first delta (node/daemon/rounds/loop.py).
 FIRST_DELTA = '"delta.first"'
 
 

@@ -42,9 +42,9 @@ from shoal.node.creation.machine import workload_values
 from shoal.node.daemon import until_done as run_end
 from shoal.node.daemon.node import Node, Stored
 from shoal.node.daemon.node_state import NodeState
-from shoal.node.daemon.privacy_spent import SPENT
 from shoal.node.daemon.recorder import recording
 from shoal.node.daemon.round_facts import RoundFacts
+from shoal.node.daemon.rounds.privacy_spent import SPENT
 from shoal.node.daemon.shared_model import INLINE_BYTES, SharedModel
 from shoal.node.daemon.trainer import TrainerProcess
 from shoal.node.daemon.trainer_process import ProgramThread, Trainer, TrainerChild

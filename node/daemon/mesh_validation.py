@@ -28,8 +28,8 @@ from shoal.node.daemon.best_checkpoint import NEAR, Losses
 from shoal.node.daemon.evaluation import Evaluation
 from shoal.node.daemon.member_scores import MemberScores, ScoreKey, metric_messages
 from shoal.node.daemon.node_state import NodeState
+from shoal.node.daemon.rounds.slow_members import has_stopped, is_done, named
 from shoal.node.daemon.score_sum import ScoreSum
-from shoal.node.daemon.slow_members import has_stopped, is_done, named
 from shoal.node.daemon.trainer import TrainerProcess, TrainingFailed
 from shoal.node.identity.identity import Identity
 from shoal.node.network.transfers import FetchFailed

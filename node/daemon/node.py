@@ -37,7 +37,6 @@ from shoal.node.daemon.best_checkpoint import BestCheckpoint
 from shoal.node.daemon.disclosed_status import disclosed_status
 from shoal.node.daemon.driver import Driver
 from shoal.node.daemon.explain_reply import ExplainReply, explain_reply
-from shoal.node.daemon.lockstep import limit_s
 from shoal.node.daemon.mesh_validation import STORED, MeshValidation
 from shoal.node.daemon.message_capture import open_capture
 from shoal.node.daemon.model_card import keep_model_card
@@ -47,8 +46,10 @@ from shoal.node.daemon.peer_selection import PeerSelection, contacts, ledger_ver
 from shoal.node.daemon.publisher import Publisher
 from shoal.node.daemon.questions import ANSWERS, Questions
 from shoal.node.daemon.restores import Restores
-from shoal.node.daemon.round import RoundLoop
 from shoal.node.daemon.round_facts import RoundFacts
+from shoal.node.daemon.rounds.kinds import loop_of
+from shoal.node.daemon.rounds.lockstep import limit_s
+from shoal.node.daemon.rounds.loop import Hooks
 from shoal.node.daemon.run_extension import set_epochs
 from shoal.node.daemon.score_sum import STORED_SUM
 from shoal.node.daemon.screening import Screening
@@ -445,26 +446,13 @@ class Node:
         if self._genesis.parameters.short_rounds and is_disclosed:
             label = str(trainer.ready.get("dominant_label", ""))
             self.state.dominant_labels[self.state.node_id] = label
-        rounds = RoundLoop(
-            publisher=self.publisher,
-            trainer=trainer,
-            train=self._settings.train,
-            directory=self._settings.node.directory,
+        hooks = Hooks(
             tell=self.rows.tell,
-            privacy=self._genesis.budget,
-            is_secure=self._genesis.is_secure,
-            recipe=self._genesis.recipe,
-            labels=len(self._genesis.workload.labels),
             remember=self._database.put_meta,
-            span=self.state.run_span,
             begun=partial(self._evaluate_initial_model, trainer),
             ending=partial(self._validation.score_program, trainer),
-            shards=self.state.shards,
-            dominant_labels=self.state.labels_of_members,
-            presence=self.state.presence,
-            why_withheld=self.state.why_withheld,
-            awaits_restore=self.state.awaits_restore,
         )
+        rounds = loop_of(self._genesis)(self.state, self.publisher, trainer, hooks)
         async with asyncio.TaskGroup() as group:
             group.create_task(self.publisher.send_unsent(rounds.may_send_unsent))
             try:

@@ -16,8 +16,8 @@ from shoal.node.common.signals import Signal, scaled
 from shoal.node.daemon.best_checkpoint import BestCheckpoint
 from shoal.node.daemon.questions import Questions
 from shoal.node.daemon.round_facts import RoundFacts
+from shoal.node.daemon.rounds.slow_members import IDLE_STATES, Presence
 from shoal.node.daemon.shared_model import SharedModel
-from shoal.node.daemon.slow_members import IDLE_STATES, Presence
 from shoal.node.daemon.trainer import TrainerProcess
 from shoal.node.identity.identity import short
 from shoal.node.member.cut_trigger import run_span

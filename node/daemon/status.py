@@ -21,7 +21,7 @@ from shoal.gossip.liveness.messages import Opinion
 from shoal.node.common.owner import mode_warnings
 from shoal.node.daemon import harm_status
 from shoal.node.daemon.node_state import NodeState
-from shoal.node.daemon.slow_members import named
+from shoal.node.daemon.rounds.slow_members import named
 from shoal.node.identity.key_backup import backup_warnings
 from shoal.node.member.liveness import why
 from shoal.node.membership.membership import AWAITING_APPROVAL, why_out

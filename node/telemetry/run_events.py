@@ -1,6 +1,6 @@
 """The events of a run as rows: the run store keeps them, trackers show them.
 
-Rows are created where the facts are (daemon/round.py, daemon/worker.py, daemon/evaluation.py)
+Rows are created where the facts are (daemon/rounds/loop.py, daemon/worker.py, daemon/evaluation.py)
 and completed by the recorder. Totals count from the start of the run, so rows can be dropped later.
 Times are seconds since 1970 on this machine's clock; losses are nats per token, None if not finite.
 """

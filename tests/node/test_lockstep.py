@@ -8,7 +8,7 @@ import pytest
 from shoal.cli.main import main
 from shoal.gossip.errors import DeltaError
 from shoal.node.common.free_ports import free_ports
-from shoal.node.daemon.lockstep import Lockstep
+from shoal.node.daemon.rounds.lockstep import Lockstep
 from shoal.node.daemon.shared_model import SharedModel
 from shoal.node.daemon.trainer import TrainingFailed
 from shoal.node.daemon.until_done import run_summary

@@ -6,7 +6,12 @@ import pytest
 
 from shoal.aggregation.weighting.lead import Lead
 from shoal.node.daemon.round_facts import RoundFacts
-from shoal.node.daemon.slow_members import SUMS_MISSED_MAX, Presence, SlowMembers, has_stopped
+from shoal.node.daemon.rounds.slow_members import (
+    SUMS_MISSED_MAX,
+    Presence,
+    SlowMembers,
+    has_stopped,
+)
 from shoal.node.daemon.until_done import run_summary
 from shoal.node.member.cut_trigger import QUIET_S
 from shoal.node.settings.node_settings import TrainSettings

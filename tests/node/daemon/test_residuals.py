@@ -17,7 +17,7 @@ from shoal.compression.select import select
 from shoal.gossip.anchor import Anchor
 from shoal.gossip.schema import ModelSchema, TensorSchema
 from shoal.node.daemon.daemon import place_of_residual
-from shoal.node.daemon.round import OWN_PENDING_MAX
+from shoal.node.daemon.rounds.loop import OWN_PENDING_MAX
 from shoal.node.daemon.trainer import RoundResult
 from shoal.node.settings.node_settings import TrainSettings
 from shoal.recipe.run_plan import RunPlan

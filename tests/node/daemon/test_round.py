@@ -15,11 +15,14 @@ from shoal.gossip.anchor import Anchor
 from shoal.gossip.schema import ModelSchema, TensorSchema
 from shoal.gossip.terms import Restored
 from shoal.node.daemon.publisher import Publisher
-from shoal.node.daemon.round import RoundLoop
 from shoal.node.daemon.round_facts import RoundFacts
+from shoal.node.daemon.rounds.loop import Hooks, RoundLoop
+from shoal.node.daemon.rounds.open_loops import OpenLoop
+from shoal.node.daemon.rounds.slow_members import Presence
 from shoal.node.daemon.trainer import RoundResult
 from shoal.node.identity.identity import Identity
 from shoal.node.settings.node_settings import TrainSettings
+from shoal.recipe.recipe import Recipe
 from shoal.recipe.run_plan import RunPlan, Span
 from tests.gossip.builders import header, member
 
@@ -72,16 +75,31 @@ def make_loop(place: Path, model: Any, trainer: Any, **options: Any) -> RoundLoo
     certain, identity = asyncio.Event(), Identity.create(place / "key")
     certain.set()
     sender = ClearSender(model, identity.node_id)
-    return RoundLoop(
-        publisher=Publisher(identity, model, sender, RoundFacts(), certain),
-        trainer=trainer,
-        train=TrainSettings(),
-        directory=place,
-        tell=lambda row: None,
-        privacy=None,
-        remember=lambda name, value: asyncio.sleep(0),
-        **{"span": Span, "begun": lambda: asyncio.sleep(0), **options},
+    state = SimpleNamespace(
+        node_id=identity.node_id,
+        model=model,
+        facts=RoundFacts(),
+        settings=SimpleNamespace(train=TrainSettings(), node=SimpleNamespace(directory=place)),
+        genesis=SimpleNamespace(
+            recipe=Recipe(),
+            budget=None,
+            is_secure=False,
+            is_full_batch=False,
+            workload=SimpleNamespace(labels=range(options.get("labels", 0))),
+        ),
+        run_span=options.get("span", Span),
+        shards=options.get("shards", dict),
+        labels_of_members=options.get("dominant_labels", tuple),
+        presence=Presence,
+        why_withheld=str,
+        awaits_restore=bool,
     )
+
+    async def nothing(*arguments):
+        await asyncio.sleep(0)
+
+    hooks = Hooks(lambda row: None, nothing, options.get("begun", nothing), nothing)
+    return OpenLoop(state, Publisher(identity, model, sender, state.facts, certain), trainer, hooks)
 
 
 def make_model() -> Model:

@@ -1,7 +1,7 @@
 """A simulated member of a mesh with exact rounds, which may be a Byzantine proposer.
 
-It trains in the order of daemon/round.py, with the real `ExactRounds`. Each training adds 1 to a
-coordinate of its own in the tensor "marks", so an update shows which trainings it includes.
+It trains in the order of daemon/rounds/loop.py, with the real `ExactRounds`. Each training adds 1
+to a coordinate of its own in the tensor "marks", so an update shows which trainings it includes.
 """
 
 import asyncio
@@ -13,8 +13,8 @@ from shoal.consensus.pbft.effects import CutDue, TimerFired
 from shoal.gossip.errors import DeltaError
 from shoal.gossip.liveness.messages import State
 from shoal.gossip.schema import FLOAT32, ModelSchema, TensorSchema
-from shoal.node.daemon.exact_rounds import ExactRounds
-from shoal.node.daemon.slow_members import Presence
+from shoal.node.daemon.rounds.exact_rounds import ExactRounds
+from shoal.node.daemon.rounds.slow_members import Presence
 from shoal.node.member import calls
 from shoal.node.telemetry.run_events import Stages
 from tests.simulation.members.plan import PROPOSERS
@@ -102,7 +102,7 @@ class ExactProcess(Process):
         trained[MARKS:] = [self.mesh.chance.gauss(0, 1e-3) for _ in trained[MARKS:]]
 
         def work():
-            # As in daemon/round.py, a round that began before a restore is dropped.
+            # As in daemon/rounds/loop.py, a round that began before a restore is dropped.
             if start != self._restored:
                 return None
             sender.absorb(trained, 1, 10)

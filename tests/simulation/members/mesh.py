@@ -30,7 +30,7 @@ from shoal.gossip.anchor import Anchor
 from shoal.gossip.manifest import Manifest
 from shoal.gossip.relay.settled import SettledState
 from shoal.gossip.schema import ModelSchema, TensorSchema
-from shoal.node.daemon import exact_rounds
+from shoal.node.daemon.rounds import exact_rounds
 from shoal.node.identity.identity import verify
 from shoal.node.settings.node_settings import load_settings
 from tests.simulation.members import exact_process

@@ -62,7 +62,7 @@ EXCHANGE, TRIGGER, MODEL = (
     "node/member/cut_trigger",
     "node/daemon/shared_model",
 )
-CLOSING, ROUNDS = "node/member/closing", "node/daemon/exact_rounds"
+CLOSING, ROUNDS = "node/member/closing", "node/daemon/rounds/exact_rounds"
 RULE, MASKED_RULE, SENDERS = (
     f"aggregation/rules/exact{each}" for each in ("", "_masked", "_senders")
 )

@@ -199,7 +199,7 @@ class Process:
                         await self._equivocate(draft)
 
     def _speak(self, terms, start):
-        # As in daemon/round.py, a round that began before a restore is dropped.
+        # As in daemon/rounds/loop.py, a round that began before a restore is dropped.
         if not start == self._restored == terms.restored:
             return None
         self._residual_grows(start)

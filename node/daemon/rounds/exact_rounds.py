@@ -19,7 +19,7 @@ from shoal.compression.frame import FrameError
 from shoal.gossip.delta import HEADER_BYTES, DeltaHeader, DeltaReference
 from shoal.node.common.atomic_files import write_durably
 from shoal.node.daemon.publisher import Publisher
-from shoal.node.daemon.slow_members import Presence, named
+from shoal.node.daemon.rounds.slow_members import Presence, named
 from shoal.node.daemon.trainer import TrainerProcess
 from shoal.node.member.closing import awaited, is_lenient
 

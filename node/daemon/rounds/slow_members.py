@@ -7,8 +7,8 @@ from typing import NamedTuple
 import structlog
 
 from shoal.aggregation.weighting.lead import Lead, Wait
-from shoal.node.daemon.lockstep import Lockstep
 from shoal.node.daemon.round_facts import RoundFacts
+from shoal.node.daemon.rounds.lockstep import Lockstep
 from shoal.node.identity.identity import short
 from shoal.node.settings.node_settings import TrainSettings
 from shoal.node.telemetry.learning_state import BY_POLICY, WAIT_SETTINGS, skipped_text

@@ -1,0 +1,69 @@
+"""The round loop of the strategies with exact rounds, with or without secure aggregation."""
+
+from shoal.aggregation.rules.exact_senders import ExactSender
+from shoal.aggregation.rules.rule import Change, Closed
+from shoal.gossip.errors import DeltaError
+from shoal.node.daemon.node_state import NodeState
+from shoal.node.daemon.publisher import Publisher
+from shoal.node.daemon.rounds.exact_rounds import ExactRounds
+from shoal.node.daemon.rounds.loop import Hooks, RoundLoop
+from shoal.node.daemon.trainer import RoundResult, TrainerProcess
+from shoal.node.telemetry.run_events import Stages
+from shoal.recipe.next_round import RoundPlan
+
+
+class ExactLoop(RoundLoop):
+    """Trains one round at a time, from the result of the previous one (exact_rounds.py)."""
+
+    def __init__(
+        self, state: NodeState, publisher: Publisher, trainer: TrainerProcess, hooks: Hooks
+    ) -> None:
+        super().__init__(state, publisher, trainer, hooks)
+        self._own = ExactRounds(publisher, trainer, state.settings.node.directory, state.presence)
+
+    async def run(self) -> None:
+        self.facts.state = "waiting for membership"
+        await self._own.resume()
+        await super().run()
+
+    def _is_due(self, plan: RoundPlan) -> bool:
+        return not (self._orders.in_flight or plan.is_over) and self._own.may_train()
+
+    def _note_wait(self, plan: RoundPlan) -> float:
+        self._own.note_awaited()
+        return 0.0
+
+    async def _next_result(self) -> RoundResult | None:
+        self.facts.awaited = ()
+        # An exact round keeps its starting weights. A program may not have begun yet.
+        return await (super()._next_result() if self._is_program else self._trainer.next_result())
+
+    async def _continue_after(self, result: RoundResult, is_sent: bool, stages: Stages) -> None:
+        if not (is_sent or self._weights.is_outdated):
+            await self._own.store_unsent()
+
+    async def _refused(self, error: DeltaError) -> None:
+        """The sender keeps the update, and sends it again."""
+
+    def _on_change(self, change: Change) -> None:
+        if isinstance(change, Closed) and change.members is not None:
+            assert isinstance(self._sender, ExactSender), "the mesh has exact rounds"
+            problems, basis = self._model.problems, self._sender.basis
+            self._loop.call_soon_threadsafe(self._lost.closed, problems, basis)
+        super()._on_change(change)
+
+    def _is_closed(self) -> bool:
+        return self._orders.next().is_over
+
+    def _is_over(self) -> bool:
+        return super()._is_over() and self._model.tally.is_applied()
+
+    async def _idle(self) -> None:
+        await self._weights.send()
+        await super()._idle()
+
+    async def _end(self) -> None:
+        if self._is_program:
+            # The program ends with the result of its last round.
+            await self._wait_for_turn()
+        await super()._end()
