@@ -5,8 +5,10 @@ choose.py writes the recipe of a new mesh, and next_round.py turns it into the o
 
 import re
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, field, fields
+from dataclasses import asdict, dataclass, field
 from typing import Any, Self
+
+from shoal.recipe.checked import checked
 
 DEFAULT, PLAIN = "default", "plain"
 NAMES = (DEFAULT, PLAIN)
@@ -29,6 +31,7 @@ RANGES = {
     "replay": (0.0, 0.9),
     "outer_rate": (0.0, 4.0),
 }
+CHOICES = {"name": NAMES, "head": HEADS}
 UPDATE_BITS = (32, 16, 8)
 CLASS_NAME = re.compile(r"[A-Za-z0-9_.]{1,100}:[A-Za-z0-9_.]{1,100}")
 REASONS_MAX, REASON_CHARACTERS_MAX = 64, 300
@@ -92,25 +95,7 @@ class Recipe:
     @classmethod
     def from_json(cls, content: Mapping[str, Any]) -> Self:
         """Parse untrusted JSON, in which each field is optional; raises RecipeError."""
-        known, values = {each.name for each in fields(cls)}, dict(content)
-        for name, value in content.items():
-            # Ignoring a field would make this node train or certify differently from the others.
-            if name not in known:
-                raise RecipeError(f"the recipe has the unknown field {name!r:.60}; update Shoal")
-            kind = type(getattr(cls(), name))
-            is_whole = kind is float and type(value) is int and value.bit_length() < 64
-            values[name] = float(value) if is_whole else value
-            if type(values[name]) is not kind:
-                raise RecipeError(
-                    f"recipe.{name} must be of type {kind.__name__}, not {value!r:.60}"
-                )
-        recipe = cls(**values)
-        for name, (low, high) in RANGES.items():
-            if not low <= getattr(recipe, name) <= high:
-                raise RecipeError(f"recipe.{name} must be from {low:g} to {high:g}")
-        for name, words in (("name", NAMES), ("head", HEADS)):
-            if getattr(recipe, name) not in words:
-                raise RecipeError(f"recipe.{name} must be one of {', '.join(words)}")
+        recipe = cls(**checked("recipe", content, cls(), RecipeError, RANGES, CHOICES))
         recipe._check_strategy()
         texts = [*recipe.reasons, *recipe.reasons.values()]
         if len(recipe.reasons) > REASONS_MAX or not all(map(_is_line, texts)):

@@ -1,10 +1,11 @@
 """Who may download a mesh's model, and who may join it. The genesis fixes both."""
 
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, fields
+from dataclasses import asdict, dataclass
 from typing import Any, Self
 
 from shoal.consensus.ledger.admission import Approval
+from shoal.recipe.checked import checked
 from shoal.training.privacy.settings import Privacy
 
 
@@ -20,13 +21,7 @@ class Access:
     @classmethod
     def from_json(cls, content: Mapping[str, Any]) -> Self:
         """Parse untrusted JSON, in which each setting is optional; raises ValueError."""
-        known = [each.name for each in fields(cls)]
-        for name, value in content.items():
-            if name not in known:
-                raise ValueError(f"unknown setting access.{name!s:.60}; update Shoal")
-            if not isinstance(value, bool):
-                raise ValueError(f"access.{name} must be true or false, not {value!r:.60}")
-        return cls(**content)
+        return cls(**checked("access", content, cls(), ValueError))
 
     def to_json(self) -> dict[str, bool]:
         """Return the JSON that `from_json` reads."""

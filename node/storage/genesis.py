@@ -12,9 +12,10 @@ from contextlib import contextmanager
 from dataclasses import asdict, dataclass, replace
 from functools import cached_property
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
 
 import numpy as np
+from pydantic import BaseModel, BeforeValidator, Field
 
 from shoal.aggregation.rules.clear import ClearRule
 from shoal.aggregation.rules.exact import ExactRule
@@ -46,6 +47,7 @@ from shoal.node.stored import older_genesis
 from shoal.node.verify.origin import Guarantee, Origin, guarantee_of, history_caveat, parse_origin
 from shoal.recipe.recipe import DELTA_LOG, Recipe
 from shoal.recipe.run_plan import RunPlan, run_plan
+from shoal.training.errors import validated
 from shoal.training.lora import Lora
 from shoal.training.models.config import ADAPTER_MATRICES, MODULE_FILE, PARAMETERS_MAX, is_statistic
 from shoal.training.privacy.settings import Privacy
@@ -66,16 +68,29 @@ FRAME_BYTES_MAX = (1 << 32) - 1 - BLOB_OVERHEAD_BYTES
 VALIDATORS_MAX = 31
 # The key that marks the placeholder model of `shoal init --no-model`.
 NO_MODEL = "shoal_no_model"
+_Hex = Annotated[bytes, BeforeValidator(lambda text: bytes.fromhex(text))]
 
 
 @dataclass(frozen=True, slots=True)
 class InitialMember:
     """One of the first validators."""
 
-    node_id: bytes
+    node_id: Annotated[_Hex, Field(validation_alias="id")]
     address: str
     shard_tokens: int
     share_permille: int
+
+
+class _Fields(BaseModel):
+    """The fields of a document that have no parser of their own."""
+
+    name: str
+    model: dict[str, Any]
+    founders: tuple[InitialMember, ...]
+    anchor_root: _Hex
+    tokenizer: dict[str, _Hex]
+    builtin_text: bool | None = None
+    job: tuple[dict[str, str], ...] = ()
 
 
 @dataclass(frozen=True)
@@ -379,6 +394,7 @@ def parse_document(document: bytes) -> Genesis:
                 f"to {FORMAT}; update Shoal",
             )
         content = older_genesis.upgraded(content)
+        plain = validated(_Fields, content)
         schema = ModelSchema.from_json(
             content["schema"],
             frozen=content["frozen_tensors"],
@@ -388,24 +404,20 @@ def parse_document(document: bytes) -> Genesis:
         genesis = Genesis(
             document=document,
             schema=schema,
-            model_config=dict(content["model"]),
+            model_config=plain.model,
             parameters=MeshParameters(**content["parameters"]),
-            initial_members=tuple(
-                _parse_initial_member(initial_member) for initial_member in content["founders"]
-            ),
-            anchor_root=bytes.fromhex(content["anchor_root"]),
-            tokenizer_hashes={
-                str(file): bytes.fromhex(digest) for file, digest in content["tokenizer"].items()
-            },
-            name=str(content["name"]),
+            initial_members=plain.founders,
+            anchor_root=plain.anchor_root,
+            tokenizer_hashes=plain.tokenizer,
+            name=plain.name,
             lora=Lora.from_json(content["lora"]) if "lora" in content else None,
             sampled=older_genesis.is_sampled(content["format"], schema.weights.layout.total),
             workload=describe(content["model"]),
             recipe=Recipe.from_json(content["recipe"]),
             privacy=Privacy.from_json(content["privacy"]) if "privacy" in content else None,
-            builtin_text=content.get("builtin_text"),
+            builtin_text=plain.builtin_text,
             access=None if content["access"] is None else Access.from_json(content["access"]),
-            job=tuple(content.get("job", ())),
+            job=plain.job,
             origin=parse_origin(content.get("origin", ())),
         )
     except PeerError:
@@ -433,15 +445,6 @@ def check_tokenizer_names(names: Collection[str]) -> None:
             "genesis-tokenizer",
             f"the tokenizer file {taken[0]} has a name that checkpoints reserve; rename it",
         )
-
-
-def _parse_initial_member(content: Mapping[str, Any]) -> InitialMember:
-    return InitialMember(
-        node_id=bytes.fromhex(content["id"]),
-        address=str(content["address"]),
-        shard_tokens=int(content["shard_tokens"]),
-        share_permille=int(content["share_permille"]),
-    )
 
 
 def _check_genesis(genesis: Genesis) -> None:

@@ -94,7 +94,7 @@ def test_an_override_names_the_choice_that_it_turns_off(init):
     [
         ("--recipe=best", "must be one of default, plain"),
         ("--set=recipe.bach=4", "did you mean batch"),
-        ("--set=recipe.batch=many", "recipe.batch must be of type int"),
+        ("--set=recipe.batch=many", "recipe.batch must be an integer"),
         ("--set=recipe.momentum=2", "recipe.momentum must be from 0 to 0.999"),
         ("--set=recipe.head=probe", "recipe.head must be one of"),
         ("--set=recipe.augment=true", "recipe.augment has no effect on this model"),
@@ -125,4 +125,5 @@ def test_a_node_refuses_a_recipe_with_an_unknown_field(tmp_path, init):
     command = [PYTHON, "-m", "shoal.node", "run", str(home)]
     errors = (done := subprocess.run(command, capture_output=True, text=True, timeout=120)).stderr
     assert done.returncode
-    assert "unknown field 'future_rule'; update Shoal" in errors and errors.count("\n") == 1
+    assert "unknown setting recipe.future_rule" in errors and "update Shoal" in errors
+    assert errors.count("\n") == 1

@@ -243,9 +243,9 @@ def test_an_override_without_an_effect_is_refused(facts, field, value):
     ("given", "cause"),
     [
         ({"head": SEPARATE}, "must be one of stock, fixed for this model"),
-        ({"batch": "8"}, "must be of type int"),
+        ({"batch": "8"}, "must be an integer"),
         ({"momentum": 1.0}, "must be from 0 to 0.999"),
-        ({"colour": 1}, "unknown field"),
+        ({"colour": 1}, "unknown setting"),
     ],
 )
 def test_an_invalid_override_is_refused(given, cause):

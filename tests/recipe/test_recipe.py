@@ -46,7 +46,7 @@ def test_each_field_is_optional():
 
 
 def test_an_unknown_field_is_refused():
-    with pytest.raises(RecipeError, match="unknown field 'optimiser'; update Shoal"):
+    with pytest.raises(RecipeError, match=r"unknown setting recipe\.optimiser; .* update Shoal"):
         Recipe.from_json({**UNUSUAL.to_json(), "optimiser": "lion"})
 
 
@@ -62,7 +62,7 @@ def test_an_unknown_field_is_refused():
     ],
 )
 def test_a_value_of_the_wrong_type_is_refused(name, value):
-    with pytest.raises(RecipeError, match=f"recipe.{name} must be of type"):
+    with pytest.raises(RecipeError, match=f"recipe.{name} must be .*, not "):
         Recipe.from_json({name: value})
 
 

@@ -4,10 +4,11 @@ They are fixed when the mesh is created, apply to all members and cannot be chan
 """
 
 import math
-from collections.abc import Collection, Mapping
-from dataclasses import asdict, dataclass, fields
+from collections.abc import Collection
+from dataclasses import asdict, dataclass
 from typing import Any, Self
 
+from shoal.recipe.checked import checked
 from shoal.training.errors import TrainingError
 
 EXAMPLES, NONE = "examples", "none"
@@ -23,7 +24,7 @@ NEEDS_PROBE = "privacy.full_batch needs a classifier that trains only its output
 # The settings that add something to the sums of secure aggregation, and what they add.
 ALSO_SUMMED = {"weighted": "dataset sizes", "sum_metrics": "validation metrics"}
 SWITCHES = (*ALSO_SUMMED, "full_batch")
-# Inclusive ranges. A setting is an integer if both bounds are.
+# Inclusive ranges.
 RANGES: dict[str, tuple[float, float]] = {
     "epsilon": (0.01, 100.0),
     # Below this the accountant returns an infinite epsilon.
@@ -64,29 +65,16 @@ class Privacy:
     """use all records in each step, in lockstep with the other members; on for linear probes"""
 
     @classmethod
-    def from_json(cls, content: object) -> Self:
+    def from_json(cls, content: Any) -> Self:
         """Parse untrusted JSON, in which each setting is optional; raises TrainingError."""
-        if not isinstance(content, Mapping):
-            raise TrainingError("privacy must be a table of settings")
-        known = [field.name for field in fields(cls)]
-        if unknown := sorted(map(str, content.keys() - set(known))):
-            raise TrainingError(
-                f"unknown setting privacy.{unknown[0]:.60}; the settings are {', '.join(known)}"
-            )
+        checked("privacy", content, cls(), TrainingError, RANGES, CHOICES)
+        # An epsilon of 8 must not become 8.0, because the hash of the genesis covers its spelling.
         privacy = cls(**content)
-        for name, words in CHOICES.items():
-            if (word := getattr(privacy, name)) not in words:
-                raise TrainingError(
-                    f'{name} must be "{words[0]}" or "{words[1]}", not {word!r:.60}'
-                )
         if (privacy.mode, privacy.aggregation) == (NONE, CLEAR):
             raise TrainingError(
                 'mode "none" without secure aggregation protects nothing; set '
                 "privacy.secure_aggregation = true, or remove [privacy]"
             )
-        for name in SWITCHES:
-            if not isinstance(value := getattr(privacy, name), bool):
-                raise TrainingError(f"{name} must be true or false, not {value!r:.60}")
         if privacy.full_batch and not privacy.has_budget:
             raise TrainingError("full_batch needs differential privacy; remove it")
         for name, summed in ALSO_SUMMED.items():
@@ -94,14 +82,6 @@ class Privacy:
                 raise TrainingError(
                     f"{name} cannot be combined with differential privacy, whose guarantee does "
                     f'not cover {summed}; remove it, or set privacy.mode = "none"'
-                )
-        for name, (low, high) in RANGES.items():
-            value = getattr(privacy, name)
-            types = int if isinstance(low, int) and isinstance(high, int) else (int, float)
-            if isinstance(value, bool) or not isinstance(value, types) or not low <= value <= high:
-                whole = "an integer " if types is int else ""
-                raise TrainingError(
-                    f"{name} must be {whole}from {low:g} to {high:g}, not {value!r:.60}"
                 )
         return privacy
 

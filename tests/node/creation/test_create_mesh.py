@@ -307,7 +307,7 @@ def own_rows(place: Path) -> str:
 @pytest.mark.parametrize(
     ("flags", "why"),
     [
-        ({"privacy.epsilon": 0}, r"\[privacy\] epsilon must be from 0.01 to 100"),
+        ({"privacy.epsilon": 0}, r"privacy\.epsilon must be from 0.01 to 100"),
         ({"privacy.epsilom": 1}, "epsilom: there is no such setting; did you mean epsilon"),
         ({"train.processes": 2}, "train.processes cannot be combined with differential privacy"),
         ({"train.activation_checkpointing": True}, "activation_checkpointing cannot"),
@@ -375,7 +375,7 @@ def test_secure_aggregation_is_stored_as_masked_and_a_flag_overrides_a_preset(
         ({"mesh.trust": True}, "trust must be false with secure aggregation"),
         ({"mesh.staleness": 1}, "staleness must be 2 or more with secure aggregation"),
         ({"privacy.aggregation": "clear"}, 'mode "none" without secure aggregation protects'),
-        ({"privacy.aggregation": "hidden"}, 'aggregation must be "clear" or "masked"'),
+        ({"privacy.aggregation": "hidden"}, "aggregation must be one of clear, masked"),
         ({"privacy.secure_aggregation": False}, "contradicts privacy.aggregation"),
         ({"privacy.secure_aggregation": "yes"}, "must be true or false, not 'yes'"),
         ({"privacy.sum_metrics": True, "privacy.mode": "examples"}, "does not cover validation"),

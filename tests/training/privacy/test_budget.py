@@ -93,7 +93,7 @@ def test_single_records_cannot_be_counted() -> None:
         ({"epsilon": float("nan")}, "epsilon must be"),
         ({"lot": 1.5}, "lot must be an integer from 1 to"),
         ({"steps": True}, "steps must be"),
-        ({"mode": "central"}, 'mode must be "examples"'),
+        ({"mode": "central"}, "mode must be one of examples, none"),
         ({"eps": 1}, "unknown setting privacy.eps"),
         ([], "must be a table"),
     ],
