@@ -3,12 +3,15 @@
     python -m benchmarks.jobs many --jobs 100    the time to a first checkpoint, and idle memory
     python -m benchmarks.jobs tables DATA        the comparisons of tables.py, and their times
     python -m benchmarks.jobs rows 10000 100000  time and memory of analyses, by rows per site
+    python -m benchmarks.jobs disk train.csv     what a finished classifier leaves at each site
 
 Each prints lines of JSON.
 """
 
 import argparse
+import csv
 import json
+import random
 import statistics
 import subprocess
 import sys
@@ -74,6 +77,27 @@ def many(place: Path, count: int) -> None:
     _print(jobs=count, first_checkpoint_s=statistics.median(seconds), slowest_s=max(seconds))
     ratio = max(late / early for early, late in zip(before, after, strict=True))
     _print(idle_mb_before=before, idle_mb_after=after, largest_ratio=round(ratio, 3))
+
+
+def disk(place: Path, table: Path, count: int) -> None:
+    """Fine-tune MiniLM with default settings on three sites, each with `count` rows of a table."""
+    header, *lines = csv.reader(table.read_text(encoding="utf-8").splitlines(keepends=True))
+    labels = sorted({line[-1] for line in lines})[:8]
+    lines = random.Random(0).sample([each for each in lines if each[-1] in labels], 3 * count)
+    with Consortium.create(place, 3) as sites:
+        for index, jobs in enumerate(sites.jobs):
+            with (place / f"text{index}.csv").open("w", encoding="utf-8", newline="") as file:
+                csv.writer(file).writerows([header, *lines[index::3]])
+            jobs.add_dataset("text", Path(file.name))
+        model = ("--model", "hub:sentence-transformers/all-MiniLM-L6-v2")
+        sites.json("job", "propose", sites.directories[0], "first", "--dataset", "text", *model)
+        sites.accept("first", 1, 2)
+        sites.until(lambda: sites.facts(0, "first")["state"] == "finished", seconds=1800)
+        sites.reach("first", "finished")
+    for node in sites.directories:
+        sizes = {it.lstat().st_ino: it.lstat().st_size for it in node.rglob("*")}
+        checkpoints = len([*node.glob("jobs/first/checkpoints/[0-9]*")])
+        _print(checkpoints=checkpoints, megabytes=round(sum(sizes.values()) / 1e6))
 
 
 @contextmanager
@@ -171,10 +195,14 @@ def main() -> None:
     commands.add_parser("many").add_argument("--jobs", type=int, default=100)
     commands.add_parser("tables").add_argument("data", type=Path)
     commands.add_parser("rows").add_argument("sizes", type=int, nargs="+")
+    (of_disk := commands.add_parser("disk")).add_argument("data", type=Path)
+    of_disk.add_argument("--rows", type=int, default=200)
     arguments = parser.parse_args()
     with tempfile.TemporaryDirectory() as place:
         if arguments.command == "many":
             many(Path(place), arguments.jobs)
+        elif arguments.command == "disk":
+            disk(Path(place), arguments.data, arguments.rows)
         elif arguments.command == "tables":
             tables(Path(place), arguments.data)
         else:

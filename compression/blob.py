@@ -1,8 +1,10 @@
 """Bytes that may be too large for memory, and are then read a piece at a time."""
 
 import hashlib
-from collections.abc import Callable, Iterator
+from bisect import bisect_right
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from itertools import accumulate
 from typing import TypeAlias
 
 PIECE_BYTES = 1 << 20
@@ -15,6 +17,8 @@ class LazyBytes:
     read: Callable[[int, int], bytes]
     start: int
     size: int
+    # An offset, and the SHA-256 of the bytes from there to the end, if that is known already.
+    hashed: tuple[int, bytes] | None = None
 
     def __len__(self) -> int:
         return self.size
@@ -30,8 +34,20 @@ Blob: TypeAlias = bytes | LazyBytes
 def tail(blob: Blob, offset: int) -> Blob:
     """Return a blob from this offset on, without reading a lazy one."""
     if isinstance(blob, LazyBytes):
-        return LazyBytes(blob.read, blob.start + offset, blob.size - offset)
+        return LazyBytes(blob.read, blob.start + offset, blob.size - offset, blob.hashed)
     return blob[offset:]
+
+
+def joined(parts: Sequence[Blob]) -> LazyBytes:
+    """Return blobs one after the other, without reading them."""
+    starts = [*accumulate(map(len, parts), initial=0)]
+
+    def read(offset: int, count: int) -> bytes:
+        end = offset + count
+        numbers = range(bisect_right(starts, offset) - 1, bisect_right(starts, end, hi=len(parts)))
+        return b"".join(parts[n][max(0, offset - starts[n]) : end - starts[n]] for n in numbers)
+
+    return LazyBytes(read, 0, starts[-1])
 
 
 def pieces_of(blob: Blob, size: int = PIECE_BYTES) -> Iterator[bytes]:
@@ -41,6 +57,8 @@ def pieces_of(blob: Blob, size: int = PIECE_BYTES) -> Iterator[bytes]:
 
 def sha256_of(blob: Blob) -> bytes:
     """Return the SHA-256 of a blob."""
+    if isinstance(blob, LazyBytes) and blob.hashed and blob.hashed[0] == blob.start:
+        return blob.hashed[1]
     digest = hashlib.sha256()
     for piece in pieces_of(blob) if isinstance(blob, LazyBytes) else (blob,):
         digest.update(piece)

@@ -9,6 +9,7 @@ import os
 import shutil
 import tempfile
 import time
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from statistics import median
@@ -84,17 +85,16 @@ def _measure(directory: Path) -> tuple[str, tuple[float, ...]]:
 
 def _used_below(directory: Path) -> int:
     """Total size of the files below, up to a maximum number of files."""
-    total = counted = 0
+    # By inode, since checkpoints share files.
+    sizes: dict[int, int] = {}
     for folder, _, names in os.walk(directory):
         for name in names:
-            try:
-                total += os.lstat(os.path.join(folder, name)).st_size
-            except OSError:
-                continue
-            counted += 1
-            if counted >= _FILES_COUNTED_MAX:
-                return total
-    return total
+            with suppress(OSError):
+                found = os.lstat(os.path.join(folder, name))
+                sizes[found.st_ino] = found.st_size
+            if len(sizes) >= _FILES_COUNTED_MAX:
+                return sum(sizes.values())
+    return sum(sizes.values())
 
 
 def file_system_of(directory: Path, mounts: Path = Path("/proc/self/mounts")) -> str:
@@ -138,10 +138,9 @@ def judge_directory(facts: DiskFacts) -> Finding:
 def space_needed(anchor_bytes: int, retention: RetentionSettings) -> int:
     """Upper bound for the size of a node's directory, in bytes.
 
-    The genesis; the newest checkpoints plus one being written, each as anchor and safetensors;
-    and every chunk of the older ones.
+    The genesis, the newest checkpoints plus one being written, and all archived ones.
     """
-    whole = 2 * (retention.keep_whole + 1)
+    whole = retention.keep_whole + 1
     archived = retention.archived_max + len(retention.pinned)
     return anchor_bytes * (1 + whole + archived) + BESIDES_BYTES
 

@@ -55,7 +55,7 @@ from shoal.node.member.member import restore_replica
 from shoal.node.membership.membership import MembershipEnded
 from shoal.node.network.public_replies import public
 from shoal.node.network.server import Server
-from shoal.node.replication.damage import find_newest
+from shoal.node.replication.damage import find_newest, mend_shared
 from shoal.node.settings.access import approval_rule
 from shoal.node.settings.data_sources import budget_directory
 from shoal.node.settings.hub import base_setting, local_data
@@ -282,6 +282,9 @@ def newest_state(
     Damaged ones are set aside; the node rebuilds or fetches what it lacks while it runs.
     """
     found = find_newest(directory, genesis, tokenizer)
+    if found.damaged and (mended := mend_shared(directory, genesis, genesis_anchor, tokenizer)):
+        log.warning("checkpoint.mended", files=[*map(str, mended)])
+        found = find_newest(directory, genesis, tokenizer)
     store = CheckpointStore(directory / "checkpoints")
     for height, why in found.damaged.items():
         aside = str(store.set_aside(height))

@@ -155,8 +155,8 @@ class NodeWorker:
         if files is None:
             blob = await fetch()
         else:
-            with files.download() as download:
-                await fetch(write=download.write)
+            download = files.download()
+            await fetch(write=download.write)
             blob = download.blob()
         self._links.record(peer).received_bytes += len(blob)
         self._state.meters.received_bytes["bulk"] += len(blob)

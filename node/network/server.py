@@ -9,8 +9,6 @@ unencrypted.
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import ExitStack, suppress
-from io import BufferedReader
-from pathlib import Path
 from typing import Any, NoReturn, TypeVar
 
 import grpc
@@ -19,6 +17,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_health.v1._async import HealthServicer
 from grpc_reflection.v1alpha import reflection
 
+from shoal.compression.blob import Blob
 from shoal.consensus.ledger.ledger import MEMBERS_MAX
 from shoal.node.common.counters import Meters
 from shoal.node.common.errors import PeerError, UserError
@@ -36,7 +35,6 @@ from shoal.node.network.nat_relay import serve_nat_relay
 from shoal.node.network.server_backend import Backend
 from shoal.node.network.status_service import InspectServicer, ListJobs
 from shoal.node.network.transfer_messages import (
-    DATA_BYTES_MAX,
     Want,
     WantChunk,
     WantContacts,
@@ -110,25 +108,11 @@ def _found(value: T | None) -> T:
     return value
 
 
-async def _stream(path: Path) -> AsyncIterator[mesh_pb2.Chunk]:
+async def _stream(blob: Blob) -> AsyncIterator[mesh_pb2.Chunk]:
     """Stream a file; one that is deleted meanwhile is still read to its end."""
-    opening = asyncio.ensure_future(asyncio.to_thread(path.open, "rb"))
-    try:
-        file = await asyncio.shield(opening)
-    except FileNotFoundError:
-        raise _NotHereError from None
-    except asyncio.CancelledError:
-        # The caller left before the file was open, and nothing else would close it.
-        opening.add_done_callback(_close)
-        raise
-    with file:
-        while data := await asyncio.to_thread(file.read, DATA_BYTES_MAX):
-            yield mesh_pb2.Chunk(data=data)
-
-
-def _close(opening: "asyncio.Future[BufferedReader]") -> None:
-    if not opening.cancelled() and opening.exception() is None:
-        opening.result().close()
+    pieces = chunks(blob)
+    while chunk := await asyncio.to_thread(next, pieces, None):
+        yield chunk
 
 
 async def _abort(context: Any, code: grpc.StatusCode, why: str, proof: bytes = b"") -> NoReturn:
@@ -222,7 +206,7 @@ class MeshServicer(mesh_pb2_grpc.MeshServicer):
                 if parts is None:
                     raise _TooLargeError
                 yield make_genesis_header(parts)
-                async for chunk in _stream(genesis.anchor):
+                async for chunk in _stream(_found(await genesis.open_anchor())):
                     yield chunk
             case WantDescription(height):
                 described = _found(await holdings.describe(height))

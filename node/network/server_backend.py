@@ -23,8 +23,8 @@ class Serving(Protocol):
     async def chunk(self, height: int, address: bytes) -> bytes | None:
         """Return one chunk, or None."""
 
-    async def delta_log(self, height: int) -> Path | None:
-        """Return the path of a height's delta log, or None."""
+    async def delta_log(self, height: int) -> Blob | None:
+        """Return a height's delta log, or None."""
 
     async def held(self, height: int) -> tuple[HeldChunks, tuple[bytes, ...]] | None:
         """Return the pieces of a height that are here, and all chunk addresses, or None."""

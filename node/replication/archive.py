@@ -17,6 +17,7 @@ from typing import TypeVar
 
 import structlog
 
+from shoal.compression.blob import Blob
 from shoal.node.common.counters import Meters
 from shoal.node.network.transfer_messages import Description, HeldChunks
 from shoal.node.replication.chunk_store import Certify, ChunkDirectory
@@ -116,10 +117,10 @@ class Archive:
             self._meters.pieces["served"] += 1
         return data
 
-    async def delta_log(self, height: int) -> Path | None:
-        """Return the path of a height's delta log, or None if it is not here."""
+    async def delta_log(self, height: int) -> Blob | None:
+        """Return a height's delta log, or None if it is not here."""
         self._lease(height, DELTA_LOG)
-        return await asyncio.to_thread(self._delta_log, height)
+        return await asyncio.to_thread(_first, (it.deltas() for it in self._places(height)))
 
     def _delta_log(self, height: int) -> Path | None:
         logs = (place.delta_log for place in self._places(height))
@@ -212,7 +213,8 @@ class Archive:
             if data is not None:
                 target.write(address, data)
         if source.delta_log.is_file():
-            source.delta_log.replace(target.delta_log)
+            for each in (*source.path.glob("*.delta"), source.delta_log):
+                each.replace(target.path / each.name)
         log.info("checkpoint.archived", height=height, chunks=len(described.addresses))
 
     def retained(self, newest: int) -> list[int]:

@@ -11,8 +11,11 @@ pieces. Everything here blocks: call it from a thread.
 
 import re
 from collections.abc import Callable, Mapping
+from contextlib import suppress
+from functools import cached_property, lru_cache
 from pathlib import Path
 
+from shoal.compression.blob import Blob
 from shoal.consensus.errors import ConsensusError
 from shoal.gossip.chunks.chunks import (
     ADDRESS_BYTES,
@@ -20,16 +23,20 @@ from shoal.gossip.chunks.chunks import (
     chunk_count,
     chunk_size,
 )
+from shoal.gossip.chunks.tree import CHUNK_BYTES
 from shoal.gossip.errors import GossipError
 from shoal.gossip.manifest import HEADER
 from shoal.node.common.atomic_files import TEMPORARY, write_durably
 from shoal.node.common.errors import PeerError
 from shoal.node.network.transfer_messages import Description
-from shoal.node.storage.checkpoints import is_whole_list
+from shoal.node.storage.checkpoints import whole_deltas
+from shoal.node.storage.genesis import parse_document
+from shoal.node.storage.weight_files import StoredAnchor
 
 # Raises PeerError, GossipError or ConsensusError for a description that proves nothing.
 Certify = Callable[[Description], object]
 _PARTS = ("operation", "certificate", "settled")
+_genesis = lru_cache(maxsize=1)(parse_document)
 _ADDRESS = re.compile(r"[0-9a-f]{64}")
 
 
@@ -92,15 +99,34 @@ class ChunkDirectory:
         try:
             names = [entry.name for entry in self._chunks.iterdir()]
         except FileNotFoundError:
-            return frozenset()
+            return frozenset(self._weights[1] if self._weights else ())
         return frozenset(bytes.fromhex(name) for name in names if _ADDRESS.fullmatch(name))
 
     def read(self, address: bytes) -> bytes | None:
         """Return a chunk, unchecked; None if it is not here."""
-        try:
-            return (self._chunks / address.hex()).read_bytes()
-        except FileNotFoundError:
-            return None
+        with suppress(FileNotFoundError):
+            if self._weights is None or address not in self._weights[1]:
+                return (self._chunks / address.hex()).read_bytes()
+            start = CHUNK_BYTES * self._weights[1][address]
+            end = min(start + CHUNK_BYTES, self._anchor_bytes)
+            return bytes(self._weights[0].read(start // 4, end // 4))
+        return None
+
+    @cached_property
+    def _weights(self) -> tuple[StoredAnchor, dict[bytes, int]] | None:
+        """The weights files of a complete checkpoint without chunks, and each address's number."""
+        with suppress(OSError, GossipError, PeerError):
+            if not self._chunks.is_dir() and (described := self.description()):
+                schema = _genesis((self.path / "genesis.json").read_bytes()).schema
+                numbers = {address: number for number, address in enumerate(described.addresses)}
+                return StoredAnchor(self.path, schema), numbers
+        return None
+
+    def deltas(self) -> Blob | None:
+        """Return the delta log; None if it is missing, or a length in it is wrong."""
+        with suppress(OSError, GossipError):
+            return whole_deltas(self.delta_log)
+        return None
 
     def write(self, address: bytes, data: bytes) -> None:
         """Store a chunk whose address has been checked."""
@@ -122,9 +148,9 @@ class ChunkDirectory:
         except (PeerError, GossipError, ConsensusError):
             return [manifest]
         sizes = sizes_of(described)
-        chunks = [(self._chunks / address.hex(), address) for address in self.addresses()]
-        wrong = [path for path, each in chunks if path.stat().st_size != sizes.get(each)]
-        if self.delta_log.exists() and not is_whole_list(self.delta_log):
+        chunks = (each for each in self._chunks.glob("*") if _ADDRESS.fullmatch(each.name))
+        wrong = [it for it in chunks if it.stat().st_size != sizes.get(bytes.fromhex(it.name))]
+        if self.delta_log.exists() and self.deltas() is None:
             wrong.append(self.delta_log)
         return wrong
 

@@ -4,9 +4,11 @@ reports them.
 Only the newest one is read in full. For the others, the proof and the file sizes are checked.
 """
 
+import glob
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 
 from shoal.gossip.anchor import Anchor
@@ -15,8 +17,10 @@ from shoal.node.common.errors import DamagedError
 from shoal.node.replication.archive import damaged_in, heights_in
 from shoal.node.replication.chunk_store import ChunkDirectory
 from shoal.node.storage.certified_checkpoint import CertificateCache, check_state
-from shoal.node.storage.checkpoints import model_file, read_chunks
+from shoal.node.storage.checkpoints import has_content, mesh_files, read_integers, write_synced
 from shoal.node.storage.genesis import Genesis
+from shoal.node.storage.weight_files import FROZEN, StoredAnchor, weight_files
+from shoal.training.lora import INDEX
 
 
 @dataclass
@@ -44,6 +48,22 @@ def find_newest(directory: Path, genesis: Genesis, tokenizer: Mapping[str, bytes
     return found
 
 
+def mend_shared(
+    directory: Path, genesis: Genesis, initial: Anchor, tokenizer: Mapping[str, bytes]
+) -> list[Path]:
+    """Rewrite from the genesis the damaged files that several checkpoints share; returns them."""
+    small = mesh_files(genesis.document, genesis.model_config, tokenizer, genesis.adapter_config)
+    weights, mended = weight_files(initial, genesis.anchor_root, INDEX), []
+    for name in (*small, FROZEN, INDEX):
+        paths = [*directory.glob(f"checkpoints/[0-9]*/{glob.escape(name)}")]
+        for path in {it.stat().st_ino: it for it in paths if it.stat().st_nlink > 1}.values():
+            content = partial(iter, [small[name]]) if name in small else weights[name]
+            if not has_content(path, content()):
+                write_synced(path, content())
+                mended.append(path)
+    return mended
+
+
 def damaged_pieces(directory: Path, genesis: Genesis) -> list[Path]:
     """Return the files of old checkpoints that a start deletes, to fetch them again."""
     anchor_bytes = 4 * genesis.schema.layout.total
@@ -56,7 +76,9 @@ def _read_state(
     described = place.description()
     assert described is not None, "it has just been read"
     certified = certificates.check(described)
-    outcome = check_state(certified, described.settled, read_chunks(place.path), genesis)
+    outcome = check_state(
+        certified, described.settled, read_integers(place.path, genesis.schema), genesis
+    )
     return outcome.anchor, outcome.settled
 
 
@@ -68,8 +90,4 @@ def _require_model(path: Path, genesis: Genesis, tokenizer: Mapping[str, bytes])
     for text in path.glob("*.json"):
         if text.name not in tokenizer:
             json.loads(text.read_bytes())
-    weights = model_file(path)
-    with weights.open("rb") as file:
-        header = int.from_bytes(file.read(8), "little")
-    if weights.stat().st_size != 8 + header + sum(t.nbytes for t in genesis.schema.saved.tensors):
-        raise DamagedError(f"{weights.name} has the wrong size for this model")
+    StoredAnchor(path, genesis.schema)

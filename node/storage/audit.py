@@ -291,7 +291,7 @@ def _base(
 
 def _state(before: Path, genesis: Genesis, height: int) -> tuple[Anchor, SettledState]:
     """The state in a checkpoint directory, checked against its own record."""
-    files, parent = read_checkpoint(before, height), _record(before)
+    files, parent = read_checkpoint(before, height, genesis.schema), _record(before)
     try:
         settled = SettledState.from_bytes(files.settled)
         anchor = anchor_from_bytes(genesis.schema, files.anchor)

@@ -34,10 +34,16 @@ from shoal.gossip.terms import DeltaTerms
 from shoal.node.common.errors import PeerError
 from shoal.node.identity.identity import verify
 from shoal.node.network.transfer_messages import Description
-from shoal.node.storage.checkpoints import CheckpointFiles, CheckpointStore, read_chunks
+from shoal.node.storage.checkpoints import (
+    CheckpointFiles,
+    CheckpointStore,
+    read_integers,
+    read_manifest,
+)
 from shoal.node.storage.genesis import Genesis, anchor_from_bytes
 
 DIGEST_BYTES = 32
+FROZEN_BYTES_MIN = 1 << 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -199,11 +205,15 @@ def check_state(
 def read_anchor(directory: Path, schema: ModelSchema, height: int) -> Anchor:
     """Read the anchor of a height from a node's directory; 0 is the genesis.
 
-    It was checked when it was written. Raises OSError, GossipError or PeerError.
+    Raises OSError, GossipError or PeerError.
     """
     if height == 0:
         return anchor_from_bytes(schema, (directory / "genesis" / "anchor.bin").read_bytes())
-    return anchor_from_bytes(schema, read_chunks(directory / "checkpoints" / str(height)))
+    place = directory / "checkpoints" / str(height)
+    anchor = anchor_from_bytes(schema, read_integers(place, schema))
+    # Users open these files, and may have saved other weights over them.
+    read_manifest(place).require(schema, anchor.root())
+    return anchor
 
 
 def read_settled(directory: Path, genesis: Genesis, height: int) -> SettledState:
@@ -212,6 +222,15 @@ def read_settled(directory: Path, genesis: Genesis, height: int) -> SettledState
         return genesis.first_settled()
     path = directory / "checkpoints" / str(height) / "settled.bin"
     return SettledState.from_bytes(path.read_bytes())
+
+
+def _shares_frozen(genesis: Genesis) -> bool:
+    """Whether the frozen layers are worth a file of their own. User code expects a single file."""
+    schema, workload = genesis.schema, genesis.workload
+    frozen_bytes = 4 * (schema.weights.layout.total - schema.trainable.layout.total)
+    return frozen_bytes >= FROZEN_BYTES_MIN and not (
+        workload.needs_program or workload.runs_user_code
+    )
 
 
 def write_checkpoint(
@@ -247,6 +266,7 @@ def write_checkpoint(
         model_config=genesis.model_config,
         adapter_config=genesis.adapter_config,
         tokenizer=tokenizer,
+        shares_frozen=_shares_frozen(genesis),
         facts={
             "mesh_id": genesis.mesh_id.hex(),
             "height": found.height,

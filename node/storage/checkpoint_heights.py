@@ -5,7 +5,12 @@ from pathlib import Path
 
 # The weights file of a model that `shoal compress` has quantised.
 GGUF_WEIGHTS = "model.gguf"
-_WEIGHTS = ("model.safetensors", "adapter_model.safetensors", GGUF_WEIGHTS)
+_WEIGHTS = (
+    "model.safetensors",
+    "model.safetensors.index.json",
+    "adapter_model.safetensors",
+    GGUF_WEIGHTS,
+)
 
 
 def checkpoint_directories(node: Path) -> dict[int, Path]:

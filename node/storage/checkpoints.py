@@ -6,45 +6,60 @@ operation.bin      the operation that PBFT committed: cut, root, next terms
 certificate.bin    Q validators' commit signatures over it
 settled.bin        which deltas are final, applied or expired, as of this height
 manifest.bin       the addresses of the anchor's chunks (gossip/manifest.py)
-chunks/<address>   the anchor, int32 little-endian, in pieces of 1 MiB named by their hash
 deltas.bin         a list: the signed deltas of the cut, in its order; absent if some are missing
+<delta id>.delta   a large delta, of which deltas.bin has only the header and the signature
 model.safetensors, config.json, tokenizer files: opens with transformers' from_pretrained
 adapter_model.safetensors, adapter_config.json: instead of model.safetensors if the mesh trains
                    adapters; opens with peft's from_pretrained, on their base
+remainder.bin      what the weights lack of the anchor (weight_files.py)
 checkpoint.json    the same facts in readable form; never trusted
 
 A list is a count u32, then each item after its length u32, big-endian. `shoal verify`
 (verify/verify.py) checks such a directory independently (docs/design/storage.md).
 
+A file that has not changed is a hard link to that of the previous checkpoint, so it is written and
+stored once. Earlier releases stored the anchor a second time, as chunks/<address>.
+
 A directory gets its final name once all of its content is on disk. After reading it back, check it
 against the certificate before using it.
 """
 
+import hashlib
 import json
-import os
 import shutil
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
-from shoal.compression.blob import Blob, pieces_of
+from shoal.compression.blob import Blob, LazyBytes, joined, pieces_of
 from shoal.consensus.ledger.epochs import LINK_BYTES_MAX
 from shoal.consensus.ledger.fields import u32
 from shoal.consensus.ledger.records import OPERATION_BYTES_MAX
 from shoal.gossip.anchor import Anchor
-from shoal.gossip.chunks.chunks import split
+from shoal.gossip.delta import BLOB_OVERHEAD_BYTES, HEADER_BYTES, DeltaHeader
 from shoal.gossip.errors import GossipError
 from shoal.gossip.manifest import Manifest, chunk_sizes, manifest_bytes
 from shoal.gossip.relay.settled import SETTLED_BYTES_MAX
-from shoal.gossip.schema import FLOAT32, PARAMETERS_MAX
+from shoal.gossip.schema import PARAMETERS_MAX, ModelSchema
 from shoal.node.common.atomic_files import sync, sync_directory
 from shoal.node.common.errors import DamagedError
 from shoal.node.network.transfer_messages import CERTIFICATE_BYTES_MAX
-from shoal.node.storage.frame_files import FILE_BYTES_MIN, lazy_file
+from shoal.node.storage.frame_files import FILE_BYTES_MIN, lazy_file, link_durably
+from shoal.node.storage.weight_files import (
+    FROZEN,
+    REMAINDER,
+    TRAINED,
+    Content,
+    StoredAnchor,
+    weight_files,
+)
+from shoal.training.lora import INDEX
 from shoal.training.models.config import ADAPTER_CONFIG as ADAPTER_CONFIG
 from shoal.training.models.config import ADAPTER_WEIGHTS as ADAPTER_WEIGHTS
 from shoal.training.models.config import MODEL_WEIGHTS as MODEL_WEIGHTS
@@ -60,6 +75,10 @@ OWN_NAMES = frozenset(
         "manifest.bin",
         "chunks",
         "deltas.bin",
+        REMAINDER,
+        INDEX,
+        TRAINED,
+        FROZEN,
         MODEL_WEIGHTS,
         ADAPTER_WEIGHTS,
         ADAPTER_CONFIG,
@@ -69,8 +88,8 @@ OWN_NAMES = frozenset(
         "anchor.bin",
     }
 )
-# Values of a model to convert at a time. They stay in the CPU cache until they are written.
-PIECE_VALUES = 1 << 16
+# A file's key, which is equal if the content is, and its inode, size and time of modification.
+_Stamp = tuple[bytes, int, int, int]
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,64 +104,45 @@ class CheckpointFiles:
     links: tuple[bytes, ...] = ()
 
 
-def write_model(path: Path, anchor: Anchor, height: int, root: bytes) -> None:
-    """Write a safetensors file with the model's own tensor names.
-
-    The library would hold three copies of the model in memory, whereas this holds one piece. The
-    format is the length of a JSON header, the header, and the values in order.
-    """
-    header: dict[str, Any] = {
-        "__metadata__": {"format": "pt", "shoal_height": str(height), "shoal_root": root.hex()}
-    }
-    offset, schema = 0, anchor.schema
-    for tensor in schema.saved.tensors:
-        place = [offset, offset := offset + tensor.nbytes]
-        dtype, shape = tensor.dtype or FLOAT32, list(tensor.shape)
-        header[tensor.name] = {"dtype": dtype, "shape": shape, "data_offsets": place}
-    text = json.dumps(header, separators=(",", ":")).encode()
-    # The values begin at a multiple of eight bytes, or else the constants do, which may be wider.
-    before = 4 * schema.weights.layout.total if schema.constants else 0
-    text += b" " * (-(len(text) + before) % 8)
-    with path.open("wb") as file:
-        file.write(len(text).to_bytes(8, "little") + text)
-        for piece in anchor.pieces(PIECE_VALUES):
-            file.write(piece.astype("<f4", copy=False).data)
-        for _, part in schema.constant_places():
-            file.write(anchor.data[part])
-        file.flush()
-        sync(file.fileno())
-
-
 def model_file(directory: Path) -> Path:
-    """The weights in a checkpoint directory."""
+    """The weights in a checkpoint directory; `shards_of` has the files that this stands for."""
     adapters = directory / ADAPTER_WEIGHTS
     return adapters if adapters.exists() else directory / MODEL_WEIGHTS
 
 
-def _write(path: Path, data: bytes | memoryview) -> None:
+def write_synced(path: Path, pieces: Iterable[bytes | memoryview]) -> None:
+    """Write a file in place, so that its other names have the new content too."""
     with path.open("wb") as file:
-        file.write(data)
+        file.writelines(pieces)
         file.flush()
         sync(file.fileno())
 
 
-def _link_or_write(path: Path, data: memoryview, older: Path) -> None:
-    """Link to `older` if it has this content, as most chunks of a partly frozen model do."""
-    with suppress(OSError):
-        if older.read_bytes() == bytes(data):
-            path.hardlink_to(older)
-            return
-    _write(path, data)
+def has_content(path: Path, pieces: Iterable[bytes | memoryview]) -> bool:
+    """Whether a file consists of these pieces."""
+    with suppress(OSError), path.open("rb") as file:
+        return all(file.read(len(piece)) == bytes(piece) for piece in pieces) and not file.read(1)
+    return False
 
 
-def _write_list(path: Path, items: Sequence[Blob]) -> None:
-    with path.open("wb") as file:
-        file.write(u32(len(items)))
-        for item in items:
-            file.write(u32(len(item)))
-            file.writelines(pieces_of(item))
-        file.flush()
-        sync(file.fileno())
+def as_list(items: Sequence[Blob]) -> LazyBytes:
+    """Return the content of a list file."""
+    return joined([u32(len(items)), *(part for item in items for part in (u32(len(item)), item))])
+
+
+def _delta_file(directory: Path, blob: Blob) -> Path:
+    return directory / f"{hashlib.sha256(blob[:HEADER_BYTES]).hexdigest()}.delta"
+
+
+def write_deltas(directory: Path, deltas: Sequence[Blob]) -> None:
+    """Write deltas.bin, and link the deltas that have a file of their own."""
+    items = [
+        each[:BLOB_OVERHEAD_BYTES]
+        if isinstance(each, LazyBytes) and link_durably(each, _delta_file(directory, each))
+        else each
+        for each in deltas
+    ]
+    write_synced(directory / "deltas.bin", pieces_of(as_list(items)))
 
 
 def read_list(path: Path, item_bytes_max: int) -> Iterator[bytes]:
@@ -150,45 +150,53 @@ def read_list(path: Path, item_bytes_max: int) -> Iterator[bytes]:
     return (item[:] for item in read_blobs(path, item_bytes_max))
 
 
-def read_blobs(path: Path, item_bytes_max: int) -> Iterator[Blob]:
-    """Yield the items of a list file, of which the large ones are read on demand.
+def read_blobs(path: Path, item_bytes_max: int, lazy_from: int = FILE_BYTES_MIN) -> Iterator[Blob]:
+    """Yield the items of a list file. Those of `lazy_from` bytes or more are read on demand.
 
     Raises GossipError("bad-list") before reading an item that is too long or incomplete.
     """
-    left = path.stat().st_size
-    with path.open("rb") as file:
-        whole = lazy_file(file)
+    left = lazy_file(path)
 
-        def number() -> int:
-            nonlocal left
-            if left < 4:
-                raise GossipError("bad-list", f"{path.name} is truncated")
-            left -= 4
-            return int.from_bytes(file.read(4), "big")
+    def take(size: int) -> LazyBytes:
+        nonlocal left
+        taken, left = (
+            replace(left, size=size),
+            LazyBytes(left.read, left.start + size, len(left) - size),
+        )
+        return taken
 
-        for _ in range(number()):
-            size = number()
-            if size > min(left, item_bytes_max):
-                raise GossipError(
-                    "bad-list", f"{path.name} has an item with an invalid size of {size} bytes"
-                )
-            left -= size
-            if size < FILE_BYTES_MIN:
-                yield file.read(size)
-            else:
-                yield replace(whole, start=file.seek(size, os.SEEK_CUR) - size, size=size)
-        if left:
-            raise GossipError("bad-list", f"{path.name} has {left} extra bytes at its end")
+    def number() -> int:
+        if len(left) < 4:
+            raise GossipError("bad-list", f"{path.name} is truncated")
+        return int.from_bytes(take(4)[:], "big")
+
+    for _ in range(number()):
+        size = number()
+        if size > min(len(left), item_bytes_max):
+            raise GossipError(
+                "bad-list", f"{path.name} has an item with an invalid size of {size} bytes"
+            )
+        item = take(size)
+        if size == BLOB_OVERHEAD_BYTES and (linked := _delta_file(path.parent, item)).is_file():
+            item = lazy_file(linked)
+        if len(item) > item_bytes_max:
+            raise GossipError("bad-list", f"a delta that {path.name} links is too large")
+        yield item if len(item) >= lazy_from else item[:]
+    if left:
+        raise GossipError("bad-list", f"{path.name} has {len(left)} extra bytes at its end")
 
 
-def is_whole_list(path: Path) -> bool:
-    """Whether the lengths in a list file fit its size."""
-    try:
-        for _ in read_blobs(path, path.stat().st_size):
-            pass
-    except GossipError:
-        return False
-    return True
+def whole_deltas(path: Path) -> LazyBytes:
+    """Return a deltas.bin that includes its linked deltas.
+
+    Raises OSError, or GossipError if a length is wrong.
+    """
+    deltas = [*read_blobs(path, 1 << 32, lazy_from=0)]
+    for each in deltas:
+        header = DeltaHeader.from_bytes(each[:HEADER_BYTES])
+        if len(each) != BLOB_OVERHEAD_BYTES + header.frame_bytes:
+            raise GossipError("bad-list", f"{path.name} has an incomplete delta")
+    return as_list(deltas)
 
 
 def _read(path: Path, bytes_max: int) -> bytes:
@@ -198,14 +206,19 @@ def _read(path: Path, bytes_max: int) -> bytes:
     return path.read_bytes()
 
 
-def read_chunks(directory: Path) -> memoryview:
+def read_manifest(directory: Path) -> Manifest:
+    """Return the manifest of a checkpoint directory; raises OSError or GossipError."""
+    return Manifest.from_bytes(_read(directory / "manifest.bin", manifest_bytes(PARAMETERS_MAX)))
+
+
+def read_integers(directory: Path, schema: ModelSchema) -> memoryview:
     """Return the anchor of a checkpoint directory, checked only for its size.
 
     Raises OSError or GossipError.
     """
-    manifest = Manifest.from_bytes(
-        _read(directory / "manifest.bin", manifest_bytes(PARAMETERS_MAX))
-    )
+    manifest = read_manifest(directory)
+    if not (directory / "chunks").is_dir():
+        return StoredAnchor(directory, schema).read(0, schema.layout.total)
     paths = [directory / "chunks" / address.hex() for address in manifest.addresses]
     # Check all sizes first: the manifest alone must not make us allocate memory.
     sizes = chunk_sizes(manifest.total)
@@ -223,7 +236,7 @@ def read_chunks(directory: Path) -> memoryview:
     return data
 
 
-def read_checkpoint(directory: Path, height: int) -> CheckpointFiles:
+def read_checkpoint(directory: Path, height: int, schema: ModelSchema) -> CheckpointFiles:
     """Return the files of a checkpoint directory, checked only for their sizes.
 
     Raises DamagedError if some are missing, too long, or in the format of an older Shoal.
@@ -239,7 +252,7 @@ def read_checkpoint(directory: Path, height: int) -> CheckpointFiles:
             operation=_read(directory / "operation.bin", OPERATION_BYTES_MAX),
             certificate=_read(directory / "certificate.bin", CERTIFICATE_BYTES_MAX),
             settled=_read(directory / "settled.bin", SETTLED_BYTES_MAX),
-            anchor=read_chunks(directory),
+            anchor=read_integers(directory, schema),
             links=tuple(read_list(directory / "epochs.bin", LINK_BYTES_MAX)),
         )
     except OSError as error:
@@ -257,6 +270,8 @@ class CheckpointStore:
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         directory.mkdir(exist_ok=True)
+        # The checkpoint that was written last, and its files that the next one may share.
+        self._last: tuple[Path, dict[str, _Stamp]] | None = None
 
     @property
     def directory(self) -> Path:
@@ -293,45 +308,89 @@ class CheckpointStore:
         tokenizer: Mapping[str, bytes],
         facts: Mapping[str, Any],
         adapter_config: bytes | None = None,
+        shares_frozen: bool = False,
     ) -> None:
         """Write a checkpoint atomically. replication/archive.py removes old ones.
 
         genesis: the document; deltas: those of the cut in its order, None unless all are available;
-        adapter_config: given if the anchor holds adapters.
+        adapter_config: given if the anchor holds adapters; shares_frozen: whether the frozen layers
+        have a file of their own.
         """
         final = self.path(files.height)
         if final.exists():
             return
         temporary = self._directory / f".{files.height}.new"
         shutil.rmtree(temporary, ignore_errors=True)
-        (temporary / "chunks").mkdir(parents=True)
-        # Consecutive checkpoints share no file, so that one bad sector cannot damage both.
-        older = self.path(files.height - 2)
-        # Equal chunks have one file. Writing it a second time would truncate a linked one.
-        pieces = dict(zip(manifest.addresses, split(files.anchor), strict=True))
-        for address, piece in pieces.items():
-            chunk = Path("chunks", address.hex())
-            _link_or_write(temporary / chunk, piece, older / chunk)
-        contents = {
-            "genesis.json": genesis,
+        temporary.mkdir()
+        small = {
+            **mesh_files(genesis, model_config, tokenizer, adapter_config),
+            "epochs.bin": as_list(files.links)[:],
+            "manifest.bin": manifest.to_bytes(),
             "operation.bin": files.operation,
             "certificate.bin": files.certificate,
             "settled.bin": files.settled,
-            "manifest.bin": manifest.to_bytes(),
-            **({} if adapter_config is None else {ADAPTER_CONFIG: adapter_config}),
-            "config.json": (json.dumps(dict(model_config), indent=2) + "\n").encode(),
-            "checkpoint.json": (json.dumps(dict(facts), indent=2) + "\n").encode(),
-            **tokenizer,
+            "checkpoint.json": _json(facts),
         }
-        for name, data in contents.items():
-            (temporary / name).parent.mkdir(exist_ok=True)
-            _write(temporary / name, data)
-        weights = MODEL_WEIGHTS if adapter_config is None else ADAPTER_WEIGHTS
-        write_model(temporary / weights, anchor, files.height, manifest.root)
-        _write_list(temporary / "epochs.bin", files.links)
+        name = ADAPTER_WEIGHTS if adapter_config else INDEX if shares_frozen else MODEL_WEIGHTS
+        contents: dict[str, tuple[bytes, Content]] = {
+            file: (genesis if file in (FROZEN, INDEX) else manifest.root, content)
+            for file, content in weight_files(anchor, manifest.root, name).items()
+        }
+        contents |= {file: (data, partial(_one, data)) for file, data in small.items()}
+        stamps = self._write_or_link(temporary, contents)
         if deltas is not None:
-            _write_list(temporary / "deltas.bin", deltas)
+            write_deltas(temporary, deltas)
         for folder in (*filter(Path.is_dir, temporary.iterdir()), temporary):
             sync_directory(folder)
         temporary.rename(final)
         sync_directory(self._directory)
+        self._last = final, stamps
+
+    def _write_or_link(
+        self, directory: Path, contents: Mapping[str, tuple[bytes, Content]]
+    ) -> dict[str, _Stamp]:
+        """Put files into a directory, each given by its key and content; returns their stamps.
+
+        A file that has been changed since it was written is not linked, so damage does not spread.
+        """
+        last, known = self._last or (self.path(max(self.heights(), default=0)), {})
+        stamps = {}
+        for name, (key, content) in contents.items():
+            path, older = directory / name, last / name
+            if "/" in name:
+                path.parent.mkdir(exist_ok=True)
+            with suppress(OSError):
+                if _stamp(key, older) == known.get(name) or (
+                    not known and has_content(older, content())
+                ):
+                    path.hardlink_to(older)
+            if not path.exists():
+                if (first := next(pieces := content(), None)) is None:
+                    continue
+                write_synced(path, chain([first], pieces))
+            stamps[name] = _stamp(key, path)
+        return stamps
+
+
+def mesh_files(
+    genesis: bytes,
+    model_config: Mapping[str, Any],
+    tokenizer: Mapping[str, bytes],
+    adapter_config: bytes | None,
+) -> dict[str, bytes]:
+    """Return the small files that all checkpoints of a mesh have in common."""
+    adapters = {} if adapter_config is None else {ADAPTER_CONFIG: adapter_config}
+    return {"genesis.json": genesis, "config.json": _json(model_config), **adapters, **tokenizer}
+
+
+def _json(content: Mapping[str, Any]) -> bytes:
+    return (json.dumps(dict(content), indent=2) + "\n").encode()
+
+
+def _one(data: bytes) -> Iterator[bytes]:
+    yield data
+
+
+def _stamp(key: bytes, path: Path) -> _Stamp:
+    found = path.stat()
+    return key, found.st_ino, found.st_size, found.st_mtime_ns

@@ -5,7 +5,7 @@ would cost as much as applying it, so other members' deltas may stay in memory. 
 killed, it downloads them again. Only validators then keep the deltas of older cuts for nodes that
 are behind. Every member still writes a cut's deltas into its checkpoint.
 
-The large updates of exact rounds are files (frame_files.py), with only their headers in the
+The large updates of exact rounds are in files (frame_files.py), with only their headers in the
 database.
 """
 
@@ -80,7 +80,7 @@ class DeltaStore:
         def write() -> Delta:
             filed = files.write(delta)
             if own:
-                files.sync([header.id])
+                files.sync([filed])
             return filed
 
         async with self._filing:
@@ -106,8 +106,8 @@ class DeltaStore:
     async def sync(self) -> None:
         """Make all deltas durable."""
         await self.flush()
-        if self.files is not None and (unsynced := [*self._unsynced]):
-            await asyncio.to_thread(self.files.sync, unsynced)
+        if self.files is not None and (unsynced := self._unsynced & self._filed.keys()):
+            await asyncio.to_thread(self.files.sync, [self._filed[id] for id in unsynced])
             self._unsynced.difference_update(unsynced)
         await self._database.sync()
 

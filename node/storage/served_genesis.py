@@ -6,13 +6,17 @@ once (membership/fetch_genesis.py). Chunks are views of the tokenizer that a nod
 anyway.
 """
 
+import asyncio
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 
+from shoal.compression.blob import Blob
 from shoal.gossip.chunks.chunks import chunk_address, split
 from shoal.node.common.counters import Meters
 from shoal.node.network.transfer_messages import FilePieces, GenesisParts, HeldChunks
 from shoal.node.settings.access import is_public
+from shoal.node.storage.frame_files import lazy_file
 from shoal.node.storage.genesis import CLOSED_DOCUMENT, Genesis
 
 
@@ -39,6 +43,12 @@ class ServedGenesis:
         # None if it does not fit into one message.
         self.whole = whole if whole.fits else None
         self.in_pieces = GenesisParts(document, anchor_bytes, {}, pieces)
+
+    async def open_anchor(self) -> Blob | None:
+        """Return the first anchor, or None if its file is missing."""
+        with suppress(FileNotFoundError):
+            return await asyncio.to_thread(lazy_file, self.anchor)
+        return None
 
     def chunk(self, address: bytes) -> bytes | None:
         """Return a chunk of the tokenizer, or None if there is no such chunk."""

@@ -8,7 +8,8 @@ every byte is compared with a hash in one of them. Independent of the code that 
 import hashlib
 import json
 import os
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack
 from pathlib import Path
 from struct import Struct
 from typing import BinaryIO, NamedTuple
@@ -19,8 +20,12 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 from numpy.typing import NDArray
 
 from shoal.node.verify.formats import (
+    FROZEN,
+    INDEX,
     MIB,
     OURS,
+    REMAINDER,
+    TRAINED,
     Genesis,
     Record,
     Refused,
@@ -45,6 +50,7 @@ class DeltaFacts(NamedTuple):
 _LEAF_BYTES = 64 * 1024
 _MANIFEST = Struct(">14sB32sQ32sI")
 _DELTA = Struct(">32s32sQQIQI32s")
+_ROUNDED = np.dtype([("position", "<u8"), ("value", "<i4")])
 _SETTLED_BYTES_MAX = 128 * MIB
 _WEIGHTS_HEADER_MAX = MIB
 _TOKENIZER_BYTES_MAX = 64 * MIB
@@ -138,7 +144,27 @@ def check_model_files(directory: Path, genesis: Genesis) -> None:
             )
 
 
-def _places(file: BinaryIO, size: int, genesis: Genesis, record: Record) -> dict[str, int]:
+def _weights_files(directory: Path, genesis: Genesis) -> dict[str, tuple[Tensor, ...]]:
+    """Return the tensors that each weights file must have."""
+    if genesis.adapters or not genesis.frozen or not (directory / INDEX).exists():
+        return {genesis.weights_name: genesis.saved}
+    trained = len(genesis.saved) - genesis.constants - genesis.frozen
+    return {TRAINED: genesis.saved[:trained], FROZEN: genesis.saved[trained:]}
+
+
+def _check_index(directory: Path, files: Mapping[str, Sequence[Tensor]]) -> None:
+    index = {
+        "metadata": {"total_size": sum(each.nbytes for name in files for each in files[name])},
+        "weight_map": {each.name: name for name in files for each in files[name]},
+    }
+    expected = (json.dumps(index, indent=2) + "\n").encode()
+    if read_file(directory, INDEX, len(expected) + MIB) != expected:
+        raise Refused("weights-index", f"{INDEX} does not list the tensors in genesis.json")
+
+
+def _places(
+    file: BinaryIO, size: int, saved: Sequence[Tensor], genesis: Genesis, record: Record
+) -> dict[str, int]:
     """Return the offset of each tensor in the weights file; raises Refused unless its header is
     exact.
 
@@ -146,8 +172,10 @@ def _places(file: BinaryIO, size: int, genesis: Genesis, record: Record) -> dict
     that no two parsers can read it differently.
     """
 
+    weights_name = Path(file.name).name
+
     def wrong(why: str) -> Refused:
-        return Refused("weights-header", f"{genesis.weights_name}: {why}")
+        return Refused("weights-header", f"{weights_name}: {why}")
 
     length = int.from_bytes(file.read(8), "little")
     if length > min(_WEIGHTS_HEADER_MAX, size - 8):
@@ -158,7 +186,7 @@ def _places(file: BinaryIO, size: int, genesis: Genesis, record: Record) -> dict
         "shoal_height": str(record.height),
         "shoal_root": record.anchor_root.hex(),
     }
-    tensors = {tensor.name: tensor for tensor in genesis.saved}
+    tensors = {tensor.name: tensor for tensor in saved}
     try:
         content = json.loads(header)
         metadata = {key: facts[key] for key in content.pop("__metadata__")}
@@ -180,13 +208,17 @@ def _places(file: BinaryIO, size: int, genesis: Genesis, record: Record) -> dict
         }
         at = end
     canonical = json.dumps(expected, separators=(",", ":")).encode()
-    complete = len(metadata) == len(facts) and len(places) == len(tensors)
-    aligned = len(canonical) + (4 * genesis.parameter_count if genesis.constants else 0)
+    complete = "format" in metadata and len(places) == len(tensors)
+    # Constants may be wider than weights, so they are aligned instead, in the file that has them.
+    has_constants = genesis.constants and saved[-1] == genesis.saved[-1]
+    aligned = len(canonical) + (
+        4 * (genesis.parameter_count - saved[0].start) if has_constants else 0
+    )
     if not complete or header != canonical + b" " * (-aligned % 8):
         raise wrong("the safetensors header does not list exactly the tensors in genesis.json")
     if size != 8 + length + at:
         due = 8 + length + at
-        raise Refused("weights-size", f"{genesis.weights_name} has {size} bytes; expected {due}")
+        raise Refused("weights-size", f"{weights_name} has {size} bytes; expected {due}")
     return places
 
 
@@ -197,35 +229,104 @@ def check_weights(
     addresses: list[bytes],
     tell: ProgressCallback,
 ) -> None:
-    """Raise Refused unless the chunks match their addresses and the weights match the anchor."""
-    names = {address.hex() for address in addresses}
-    try:
-        found = set(os.listdir(directory / "chunks"))
-    except (FileNotFoundError, NotADirectoryError):
-        found = set()
+    """Raise Refused unless the weights files hold exactly the anchor that has these addresses."""
+    files, chunks = _weights_files(directory, genesis), _has_chunks(directory, addresses)
+    if len(files) > 1:
+        _check_index(directory, files)
+    with ExitStack() as stack:
+        # The file of each tensor, and its offset there.
+        places: dict[str, tuple[BinaryIO, int]] = {}
+        for name, saved in files.items():
+            limit = 4 * genesis.total + _WEIGHTS_HEADER_MAX
+            file, size = stack.enter_context(opened(directory, name, limit))
+            offsets = _places(file, size, saved, genesis, record)
+            places |= {tensor: (file, offset) for tensor, offset in offsets.items()}
+        rounded = np.empty(0, _ROUNDED)
+        if not chunks and (genesis.state or (directory / REMAINDER).exists()):
+            file, size = stack.enter_context(opened(directory, REMAINDER, 12 * genesis.total))
+            rounded = _read_remainder(file, size, genesis, places)
+        pieces = _pieces(genesis)
+        for number, address in enumerate(addresses):
+            tell("checking weights, chunks", number, len(addresses))
+            at = number * (MIB // 4)
+            count = min(MIB // 4, genesis.total - at)
+            runs = [each for each in pieces[number] if each[0].name in places]
+            if chunks:
+                values = np.frombuffer(_chunk(directory, address, 4 * count), dtype="<i4")
+            else:
+                values = np.zeros(count, "<i4")
+                for tensor, start, end in runs:
+                    _read_integers(
+                        *places[tensor.name], tensor, values[start - at : end - at], start
+                    )
+                _correct(values, at, rounded)
+                if _address(values.tobytes()) != address:
+                    raise Refused(
+                        "weights",
+                        f"tensor {runs[0][0].name}, or one of the next, differs from the "
+                        "certified model",
+                    )
+            for tensor, start, end in runs:
+                _compare(*places[tensor.name], tensor, values[start - at : end - at], start)
+
+
+def _has_chunks(directory: Path, addresses: list[bytes]) -> bool:
+    """Whether the anchor is stored as chunks too, as by earlier releases; raises Refused."""
+    if not (directory / "chunks").is_dir():
+        return False
+    names, found = {each.hex() for each in addresses}, set(os.listdir(directory / "chunks"))
     for name in sorted(names - found):
         raise Refused("missing-chunk", f"chunks/{name} is missing")
     for name in sorted(found - names):
         raise Refused("extra-chunk", f"chunks/{name!r} is not part of the certified model")
-    limit = 4 * genesis.total + _WEIGHTS_HEADER_MAX
-    with opened(directory, genesis.weights_name, limit) as (file, size):
-        places = _places(file, size, genesis, record)
-        pieces = _pieces(genesis)
-        for number, address in enumerate(addresses):
-            tell("checking weights, chunks", number, len(addresses))
-            expected = min(MIB, 4 * genesis.total - number * MIB)
-            data = _chunk(directory, address, expected)
-            values: NDArray[np.int32] = np.frombuffer(data, dtype="<i4")
-            for tensor, start, end in pieces.get(number, ()):
-                at = number * (MIB // 4)
-                _compare(file, places[tensor.name], tensor, values[start - at : end - at], start)
+    return True
+
+
+def _read_remainder(
+    file: BinaryIO, size: int, genesis: Genesis, places: dict[str, tuple[BinaryIO, int]]
+) -> NDArray[np.void]:
+    """Add a strategy's state to `places`, and return the integers that float32 rounds."""
+    end = 0
+    for tensor in genesis.tensors[len(genesis.saved) :]:
+        places[tensor.name], end = (file, end), end + tensor.nbytes
+    if size >= max(1, end) and not (size - end) % _ROUNDED.itemsize:
+        file.seek(end)
+        rounded: NDArray[np.void] = np.frombuffer(file.read(), _ROUNDED)
+        positions = rounded["position"]
+        if (positions[:-1] < positions[1:]).all() and (positions < genesis.total).all():
+            return rounded
+    raise Refused("weights-remainder", f"{REMAINDER} is malformed")
+
+
+def _read_integers(
+    file: BinaryIO, place: int, tensor: Tensor, values: NDArray[np.int32], at: int
+) -> None:
+    """Fill `values` with a tensor's nearest integers, from flat position `at` on."""
+    offset = 4 * (at - tensor.start)
+    file.seek(place + offset)
+    data = file.read(min(values.nbytes, tensor.nbytes - offset)).ljust(values.nbytes, b"\0")
+    if tensor.dtype:
+        values[...] = np.frombuffer(data, "<i4")
+        return
+    # Whatever this makes of an invalid number, `_compare` refuses it.
+    with np.errstate(all="ignore"):
+        values[...] = np.frombuffer(data, "<f4") * np.float32(2.0**tensor.fraction_bits)
+
+
+def _correct(values: NDArray[np.int32], at: int, rounded: NDArray[np.void]) -> None:
+    """Replace the integers that float32 has rounded; `values` begins at flat position `at`."""
+    positions = rounded["position"].astype(np.int64) - at
+    inside = (positions >= 0) & (positions < len(values))
+    if (values[positions[inside]] == rounded["value"][inside]).any():
+        raise Refused("weights-remainder", f"{REMAINDER} lists a weight that is not rounded")
+    values[positions[inside]] = rounded["value"][inside]
 
 
 def _pieces(genesis: Genesis) -> dict[int, list[tuple[Tensor, int, int]]]:
     """For each chunk, the runs of the flat vector that belong to one tensor."""
     per_chunk = MIB // 4
     pieces: dict[int, list[tuple[Tensor, int, int]]] = {}
-    for tensor in genesis.saved:
+    for tensor in genesis.tensors:
         end = tensor.start + tensor.size
         for number in range(tensor.start // per_chunk, (end - 1) // per_chunk + 1):
             first = max(tensor.start, number * per_chunk)
@@ -282,14 +383,14 @@ def check_deltas(directory: Path, genesis: Genesis, record: Record) -> Sequence[
             )
         for member, sequence, delta_id in record.cut:
             named = (member, sequence, delta_id)
-            delta_facts.append(_check_delta(file, size, genesis.mesh_id, named))
+            delta_facts.append(_check_delta(directory, file, size, genesis.mesh_id, named))
         if file.tell() != size:
             raise Refused("deltas-size", f"deltas.bin has {size - file.tell()} extra bytes")
     return delta_facts
 
 
 def _check_delta(
-    file: BinaryIO, size: int, mesh_id: bytes, named: tuple[bytes, int, bytes]
+    directory: Path, file: BinaryIO, size: int, mesh_id: bytes, named: tuple[bytes, int, bytes]
 ) -> DeltaFacts:
     """Check one delta."""
     member, sequence, delta_id = named
@@ -310,13 +411,19 @@ def _check_delta(
         )
     if not signed(member, b"SHOAL-DELTA\x01" + header, signature):
         raise Refused("delta-signature", f"deltas.bin: {what} is not signed by that member")
-    if length != _DELTA.size + 64 + frame_bytes:
-        raise Refused(
-            "deltas-size", f"deltas.bin: the size of {what} differs from what its header declares"
-        )
-    digest = hashlib.sha256()
-    for piece in _stream(file, frame_bytes):
-        digest.update(piece)
+    with ExitStack() as stack:
+        if frame_bytes and length == _DELTA.size + 64:
+            file, length = stack.enter_context(opened(directory, _linked(delta_id), 1 << 32))
+            if file.read(_DELTA.size + 64) != header + signature:
+                raise Refused("delta-header", f"the file of {what} begins with another header")
+        if length != _DELTA.size + 64 + frame_bytes:
+            raise Refused(
+                "deltas-size",
+                f"deltas.bin: the size of {what} differs from what its header declares",
+            )
+        digest = hashlib.sha256()
+        for piece in _stream(file, frame_bytes):
+            digest.update(piece)
     if digest.digest() != frame_hash:
         raise Refused(
             "delta-frame", f"deltas.bin: the content of {what} does not match its signed hash"
@@ -325,21 +432,30 @@ def _check_delta(
     return DeltaFacts(member, steps, tokens >> 40)
 
 
+def _linked(delta_id: bytes) -> str:
+    """The file of a delta of which deltas.bin has only the header and the signature."""
+    return f"{delta_id.hex()}.delta"
+
+
 def _stream(file: BinaryIO, size: int) -> Iterator[bytes]:
     while size > 0 and (piece := file.read(min(size, MIB))):
         size -= len(piece)
         yield piece
 
 
-def check_nothing_else(directory: Path, genesis: Genesis) -> None:
-    """Raise Refused for any file that was not checked.
+def check_nothing_else(directory: Path, genesis: Genesis, cut: Sequence[bytes] = ()) -> None:
+    """Raise Refused for any file that was not checked. `cut` has the ids of the deltas.
 
     Readers such as from_pretrained change their behaviour if certain files exist.
     """
-    others = {"model.safetensors", "adapter_model.safetensors"} - {genesis.weights_name}
+    weights = _weights_files(directory, genesis)
+    others = {"model.safetensors", "adapter_model.safetensors", TRAINED, FROZEN} - weights.keys()
+    others.add(REMAINDER if (directory / "chunks").is_dir() else "chunks")
+    if len(weights) == 1:
+        others.add(INDEX)
     if genesis.adapters is None:
         others.add("adapter_config.json")
-    known = {*OURS, *genesis.tokenizer} - {"anchor.bin"} - others
+    known = {*OURS, *genesis.tokenizer, *map(_linked, cut)} - {"anchor.bin"} - others
     folders = {name.partition("/")[0] for name in genesis.tokenizer if "/" in name}
     inner = {f"{folder}/{name}" for folder in folders for name in os.listdir(directory / folder)}
     extra = sorted({*os.listdir(directory), *inner} - known - folders)

@@ -41,6 +41,10 @@ PARAMETERS_MAX = 1 << 33
 UNTRUSTED = "checkpoint.json"
 # The files of sentence-transformers' modules, which are the only ones in a folder.
 _MODULE_FILE = re.compile(r"[0-9]{1,2}_[A-Za-z]{1,32}/(config\.json|model\.safetensors)")
+# A model with frozen layers may have these instead of model.safetensors.
+INDEX = "model.safetensors.index.json"
+TRAINED, FROZEN = "model-00001-of-00002.safetensors", "model-00002-of-00002.safetensors"
+REMAINDER = "remainder.bin"
 # Names that a tokenizer's file must not have.
 OURS = (
     "genesis.json",
@@ -56,6 +60,10 @@ OURS = (
     "adapter_config.json",
     "config.json",
     "anchor.bin",
+    INDEX,
+    TRAINED,
+    FROZEN,
+    REMAINDER,
     UNTRUSTED,
 )
 # The bytes of a value. In the schema's digest, these types are numbered from 128.
@@ -347,6 +355,8 @@ class Genesis:
     constants: int = 0
     state: int = 0
     origin: Origin = ()
+    # The number of frozen tensors, which precede the constants.
+    frozen: int = 0
 
     @property
     def saved(self) -> tuple[Tensor, ...]:
@@ -407,8 +417,9 @@ def parse_genesis(document: bytes) -> Genesis:
             constants=content.get("constant_tensors", 0),
             state=content.get("state_tensors", 0),
             origin=parse_origin(content.get("origin", ())),
+            frozen=content.get("frozen_tensors", 0),
         )
-        counts = (genesis.constants, genesis.state)
+        counts = (genesis.frozen, genesis.constants, genesis.state)
         sound = (
             content["format"] in (2, 3, 4, 5, 6, 7, 8)
             and (content["format"] >= 5 or (content["format"] == 4) == ("privacy" in content))

@@ -5,7 +5,7 @@ The chain of proof, each link checked against the one before it:
   mesh id  >  genesis.json  >  validators of epoch 0  >  epochs.bin: each set signs the next
   >  certificate.bin: a quorum of the last set signs operation.bin
   >  its record: Merkle root, settled state, deltas, and a second quorum's attestation
-  >  manifest.bin  >  every chunk  >  model.safetensors, or that of adapters, value for value
+  >  manifest.bin  >  the weights files, value for value
 
 Independent of the node's implementation (see formats.py). Every check has its own reason word;
 docs/verify.md lists them.
@@ -38,6 +38,7 @@ from shoal.node.verify.formats import (
     CERTIFICATE_BYTES_MAX,
     COMMIT,
     GENESIS_BYTES_MAX,
+    INDEX,
     OPERATION_BYTES_MAX,
     STABLE,
     UNTRUSTED,
@@ -156,7 +157,7 @@ class Proof:
             *(f"             {key.hex()}" for key in self.signers),
             f"attested   {len(self.attested_by)} of {n} recomputed the root before it was ordered",
             f"model      {self.parameters:,} parameters in {self.chunks} chunks; "
-            f"{self.weights_name} matches them exactly",
+            f"{self._weights()} matches them exactly",
             *(f"base       {name} has SHA-256 {digest}" for name, digest in self._base().items()),
             f"deltas     {len(self.record.cut)} in the cut: {deltas}",
             *self._restore_lines(),
@@ -164,6 +165,10 @@ class Proof:
             *(f"not proved {what}" for what in NOT_PROVED),
             f"not read   {UNTRUSTED}: it is not certified, so do not rely on it",
         ]
+
+    def _weights(self) -> str:
+        is_split = (self.directory / INDEX).exists()
+        return "each of its two weights files" if is_split else self.weights_name
 
     def _restore_lines(self) -> list[str]:
         if self.record.restored is None:
@@ -272,7 +277,7 @@ def verify_checkpoint(
     addresses = check_manifest(directory, genesis, record[0])
     check_settled(directory, record[0])
     check_model_files(directory, genesis)
-    check_nothing_else(directory, genesis)
+    check_nothing_else(directory, genesis, [delta_id for *_, delta_id in record[0].cut])
     tell("checking deltas", 0, 0)
     delta_facts = check_deltas(directory, genesis, record[0]) if deltas else None
     _check_steps(record[0], in_force, delta_facts)

@@ -12,6 +12,7 @@ import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
 
 import torch
 from safetensors import safe_open
@@ -25,6 +26,7 @@ from shoal.node.storage.genesis import Genesis, parse_document
 from shoal.node.storage.history import AVERAGE_FILE as AVERAGE
 from shoal.node.storage.proofs import prove
 from shoal.node.verify.verify import Proof
+from shoal.training.models.checkpoint_values import shards_of
 
 # Names that configurations use for the type of the weights.
 DTYPES = ("dtype", "torch_dtype")
@@ -80,15 +82,22 @@ def appearing_whole(target: Path) -> Iterator[Path]:
 
 def mean(files: Sequence[Path]) -> dict[str, torch.Tensor]:
     """The mean of safetensors files with the same tensors, summed as float64 in this order."""
-    opened = [safe_open(file, framework="pt") for file in files]
+    opened = [dict(_opened(file)) for file in files]
     means = {}
     # One tensor at a time, since all of them may not fit into memory.
-    for name in opened[0].keys():  # type: ignore[no-untyped-call]  # noqa: SIM118
-        total = opened[0].get_tensor(name).double()  # type: ignore[no-untyped-call]
+    for name, first in opened[0].items():
+        total = first.get_tensor(name).double()
         for other in opened[1:]:
-            total += other.get_tensor(name)  # type: ignore[no-untyped-call]
+            total += other[name].get_tensor(name)
         means[name] = (total / len(files)).float()
     return means
+
+
+def _opened(weights: Path) -> Iterator[tuple[str, Any]]:
+    """Yield the name of each tensor with its open file."""
+    for shard in shards_of(weights):
+        file: Any = safe_open(shard, framework="pt")
+        yield from ((name, file) for name in file.keys())  # noqa: SIM118
 
 
 def copy_what_is_no_weights(checkpoint: Path, made: Path) -> Genesis:

@@ -9,11 +9,13 @@ from pathlib import Path
 import grpc
 import pytest
 
+from shoal.compression.blob import Blob
 from shoal.node.identity.identity import Identity
 from shoal.node.network import server
 from shoal.node.network.address_limits import LIMITS, Admission
 from shoal.node.network.link_messages import Announced
 from shoal.node.network.peer_limits import STRIKES_MAX
+from shoal.node.storage.frame_files import lazy_file
 from shoal.proto import mesh_pb2
 from shoal.proto.mesh_pb2_grpc import MeshStub
 from tests.abuse.test_hostile_member import besieged
@@ -27,9 +29,9 @@ class HolderOfALog(Holder):
 
     log: Path
 
-    async def delta_log(self, height: int) -> Path | None:
+    async def delta_log(self, height: int) -> Blob | None:
         del height
-        return self.log
+        return lazy_file(self.log)
 
 
 @asynccontextmanager

@@ -85,7 +85,7 @@ def _newest(node: Path, name: str) -> Path:
 
 
 @pytest.mark.parametrize(
-    ("name", "damage"), [("chunks/*", _flip_a_bit), ("settled.bin", _cut_short)]
+    ("name", "damage"), [("model.safetensors", _flip_a_bit), ("settled.bin", _cut_short)]
 )
 def test_a_corrupt_checkpoint_is_set_aside_and_made_again(
     node: Path, name: str, damage: Callable[[Path], None]

@@ -28,6 +28,7 @@ from shoal.consensus.ledger.validators import STABILITY_INTERVAL
 from shoal.consensus.ledger.votes import VoteKind, vote_bytes
 from shoal.consensus.quorum import quorum
 from shoal.gossip.anchor import Anchor
+from shoal.gossip.chunks.chunks import chunk_address, split
 from shoal.gossip.delta import Delta, make_delta
 from shoal.gossip.manifest import Manifest
 from shoal.gossip.relay.settled import SettledState
@@ -43,6 +44,7 @@ from shoal.node.storage.genesis import (
     make_document,
     parse_document,
 )
+from shoal.node.storage.weight_files import weight_files
 from shoal.node.verify.formats import Refused
 from shoal.node.verify.verify import verify_checkpoint
 from shoal.training.lora import Lora
@@ -296,6 +298,19 @@ class CertifiedMesh:
         operation = operation_bytes(Checkpoint(record, self.attestation(record, **attested)))
         (directory / "operation.bin").write_bytes(operation)
         (directory / "certificate.bin").write_bytes(self.commit(operation).to_bytes())
+
+
+def write_model(path: Path, anchor: Anchor) -> None:
+    """Write only the weights file of a checkpoint."""
+    path.write_bytes(b"".join(weight_files(anchor, bytes(32), path.name)[path.name]()))
+
+
+def add_chunks(checkpoint: Path, anchor: Anchor) -> None:
+    """Give a checkpoint the layout of earlier releases."""
+    (checkpoint / "remainder.bin").unlink(missing_ok=True)
+    (checkpoint / "chunks").mkdir()
+    for chunk in split(anchor.data):
+        (checkpoint / "chunks" / chunk_address(chunk).hex()).write_bytes(chunk)
 
 
 def certified_in(node: Path, anchor: Anchor | None = None, height: int = 1) -> Path:

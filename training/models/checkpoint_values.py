@@ -5,7 +5,15 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import ArrayLike
 
+from shoal.training.lora import SHARDS, WHOLE
+
 PIECE_VALUES = 1 << 20
+
+
+def shards_of(path: Path) -> list[Path]:
+    """Return a weights file, or else the files of a model that is split into several, in order."""
+    is_split = path.name == WHOLE and not path.exists()
+    return (sorted(path.parent.glob(SHARDS)) if is_split else []) or [path]
 
 
 def read_checkpoint(path: Path, out: ArrayLike) -> None:
@@ -15,9 +23,11 @@ def read_checkpoint(path: Path, out: ArrayLike) -> None:
     FileNotFoundError.
     """
     values = np.asarray(out)
-    with path.open("rb") as file:
-        # A safetensors file: the length of its header, the header, the values.
-        file.seek(8 + int.from_bytes(file.read(8), "little"))
-        for start in range(0, len(values), PIECE_VALUES):
-            piece = values[start : start + PIECE_VALUES]
-            piece[:] = np.fromfile(file, "<f4", len(piece))
+    for shard in shards_of(path):
+        with shard.open("rb") as file:
+            # A safetensors file: the length of its header, the header, the values.
+            file.seek(8 + int.from_bytes(file.read(8), "little"))
+            while len(piece := np.fromfile(file, "<f4", min(len(values), PIECE_VALUES))):
+                values[: len(piece)], values = piece, values[len(piece) :]
+    if len(values):
+        raise ValueError(f"{path} has too few values")

@@ -9,6 +9,7 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file, save_file
 
 from shoal.training.errors import TrainingError
+from shoal.training.models.checkpoint_values import shards_of
 from shoal.training.models.config import name_in_files
 from shoal.training.models.flat_model import FlatModel
 
@@ -55,7 +56,7 @@ def write_weights(path: Path, model: FlatModel, weights: torch.Tensor) -> None:
     save_file(tensors, path, metadata={"format": "pt"})
 
 
-def _read_tensors(path: Path, expected: Mapping[str, torch.Tensor]) -> list[torch.Tensor]:
+def _read_file(path: Path) -> dict[str, torch.Tensor]:
     try:
         with path.open("rb") as file:
             header_bytes = int.from_bytes(file.read(8), "little")
@@ -65,11 +66,15 @@ def _read_tensors(path: Path, expected: Mapping[str, torch.Tensor]) -> list[torc
             if file.read(header_bytes).count(b"{") > TENSORS_MAX:
                 raise TrainingError(f"{path}: the file has more than {TENSORS_MAX} tensors")
         # Adapters of embeddings had other names in older checkpoints.
-        tensors = {name_in_files(name): each for name, each in load_file(path).items()}
+        return {name_in_files(name): each for name, each in load_file(path).items()}
     except OSError as error:
         raise TrainingError(f"{path}: {error.strerror or error}") from None
     except SafetensorError as error:
         raise TrainingError(f"{path}: not a safetensors file: {error}") from None
+
+
+def _read_tensors(path: Path, expected: Mapping[str, torch.Tensor]) -> list[torch.Tensor]:
+    tensors = {name: each for file in shards_of(path) for name, each in _read_file(file).items()}
     for name, each in expected.items():
         if name not in tensors or tensors[name].shape != each.shape:
             found = f"of shape {tuple(tensors[name].shape)}" if name in tensors else "missing"

@@ -192,7 +192,7 @@ def test_a_disk_that_is_full(tmp_path: Path) -> None:
 def test_room_for_checkpoints() -> None:
     anchor, retention = 100 << 20, RetentionSettings(keep_whole=2, archived_max=16)
     needed = space_needed(anchor, retention)
-    assert needed > anchor * (1 + 2 * 3 + 16)
+    assert needed > anchor * (1 + 3 + 16)
 
     def judged(free: int, used: int = 0) -> Verdict:
         facts = DiskFacts("d", free=free, total=1 << 50, used=used)

@@ -15,9 +15,10 @@ from shoal.node.daemon.evaluation import Evaluation
 from shoal.node.daemon.questions import Questions
 from shoal.node.daemon.round_facts import RoundFacts
 from shoal.node.daemon.trainer import Evaluated
-from shoal.node.storage.checkpoints import MODEL_WEIGHTS, write_model
+from shoal.node.storage.checkpoints import MODEL_WEIGHTS
 from shoal.training.models.checkpoint_values import read_checkpoint
 from shoal.training.scores import LabelCounts, Score
+from tests.node.certified import write_model
 
 SIZE = 5
 SCHEMA = ModelSchema((TensorSchema("weight", (SIZE,), 10),))
@@ -59,7 +60,7 @@ async def measured_heights(seconds, *, state, has_end, place, pause=0.01):
         directory = place / str(height)
         directory.mkdir()
         values = np.full(SIZE, height << 10, np.int32)
-        write_model(directory / MODEL_WEIGHTS, Anchor(SCHEMA, values), height, bytes(32))
+        write_model(directory / MODEL_WEIGHTS, Anchor(SCHEMA, values))
         evaluation.soon(trainer, height, directory)  # type: ignore[arg-type]
         await asyncio.sleep(pause)
         if height == 5:

@@ -35,7 +35,7 @@ from shoal.node.storage.checkpoints import (
     read_checkpoint,
     read_list,
 )
-from shoal.node.storage.genesis import anchor_from_bytes, load_genesis
+from shoal.node.storage.genesis import anchor_from_bytes, load_genesis, parse_document
 from shoal.node.verify.formats import Refused
 from shoal.node.verify.verify import verify_checkpoint
 from tests.node.certified import as_list
@@ -144,7 +144,7 @@ def test_the_table_says_who_contributed_how_much(mesh: list[Path]) -> None:
 
 def anchor_of(checkpoint: Path) -> Anchor:
     genesis, _, _ = load_genesis(checkpoint.parent.parent / "genesis")
-    return anchor_from_bytes(genesis.schema, read_checkpoint(checkpoint, 0).anchor)
+    return anchor_from_bytes(genesis.schema, read_checkpoint(checkpoint, 0, genesis.schema).anchor)
 
 
 class Answer(NamedTuple):
@@ -280,7 +280,8 @@ def lie(mesh: list[Path], node: Path, *, moved: int = 0, alpha: float = 1.0, sta
     """Checkpoint 2 as attackers would certify it, with a moved weight, another gain or a stage."""
     honest = node / "checkpoints" / "2"
     genesis, _, tokenizer = load_genesis(node / "genesis")
-    files, record, deltas = read_checkpoint(honest, 2), record_of(honest), deltas_of(honest)
+    schema = parse_document((honest / "genesis.json").read_bytes()).schema
+    files, record, deltas = read_checkpoint(honest, 2, schema), record_of(honest), deltas_of(honest)
     anchor = anchor_from_bytes(genesis.schema, files.anchor)
     anchor.values[0] += moved
     parameters = DeltaTerms.from_bytes(record.parameters[:-32])
@@ -375,8 +376,8 @@ def test_a_damaged_beginning_is_refused(node: Path) -> None:
         with pytest.raises(DamagedError):
             audit_checkpoint(node / "checkpoints" / "2")
         path.write_bytes(good)
-    (chunk,) = (node / "checkpoints" / "1" / "chunks").iterdir()
-    chunk.write_bytes(_flip(chunk.read_bytes(), 5))
+    weights = node / "checkpoints" / "1" / "model.safetensors"
+    weights.write_bytes(_flip(weights.read_bytes(), weights.stat().st_size - 2))
     with pytest.raises(DamagedError, match="its content does not match its certificate"):
         audit_checkpoint(node / "checkpoints" / "2")
 

@@ -1,11 +1,12 @@
 """A checkpoint directory gives back what was written, and says in one line what is wrong."""
 
+import os
 from collections.abc import Callable
 from pathlib import Path
 from unittest.mock import Mock
 
+import numpy as np
 import pytest
-import torch
 
 from shoal.gossip.anchor import Anchor
 from shoal.gossip.chunks.tree import CHUNK_BYTES
@@ -13,36 +14,49 @@ from shoal.gossip.errors import GossipError
 from shoal.gossip.manifest import Manifest
 from shoal.gossip.schema import ModelSchema, TensorSchema
 from shoal.node.common.errors import DamagedError
+from shoal.node.storage.certified_checkpoint import read_anchor
 from shoal.node.storage.checkpoints import (
     CheckpointFiles,
     CheckpointStore,
     read_checkpoint,
     read_list,
 )
+from shoal.node.storage.weight_files import FROZEN, REMAINDER, TRAINED, StoredAnchor
+from tests.node.certified import add_chunks
 
-# Three chunks, of which two are equal and so lie in one file.
-SCHEMA = ModelSchema((TensorSchema("weight", (2 * CHUNK_BYTES // 4 + 5,), 28),))
+SIZE = CHUNK_BYTES // 4 + 5
+# Trained weights that float32 rounds, frozen ones, a constant of an odd size, and a state.
+SCHEMA = ModelSchema(
+    (
+        TensorSchema("weight", (SIZE,), 28),
+        TensorSchema("frozen", (SIZE,), 24),
+        TensorSchema("flags", (3,), dtype="BOOL"),
+        TensorSchema("shoal_state.m", (SIZE,), dtype="F32"),
+    ),
+    frozen=1,
+    constants=1,
+    state=1,
+)
 DELTAS = [b"the first delta", b"", b"the third"]
 
 
-def files_at(height: int) -> tuple[CheckpointFiles, Anchor]:
-    values = torch.zeros(SCHEMA.layout.total, dtype=torch.int32)
-    values[-1] = height
+def files_at(height: int, version: int) -> tuple[CheckpointFiles, Anchor]:
+    values = np.random.default_rng(0).integers(-(2**31), 2**31, SCHEMA.layout.total, np.int32)
+    values[:3] = version, 2**31 - 1, -(2**31)
+    values[2 * SIZE] = 0x010001
     anchor = Anchor(SCHEMA, values)
     return CheckpointFiles(
         height=height,
-        operation=b"operation",
-        certificate=b"certificate",
-        settled=b"settled",
+        operation=b"operation %d" % height,
+        certificate=b"certificate %d" % height,
+        settled=b"settled %d" % height,
         anchor=bytes(anchor.data),
         links=(b"link 1", b"link 2"),
     ), anchor
 
 
-def write(
-    store: CheckpointStore, height: int, *, deltas: list[bytes] | None = DELTAS
-) -> CheckpointFiles:
-    files, anchor = files_at(height)
+def write(store, height, *, deltas=DELTAS, version=0, shares_frozen=True):
+    files, anchor = files_at(height, version)
     store.write(
         files,
         anchor,
@@ -51,46 +65,73 @@ def write(
         deltas=deltas,
         model_config={},
         tokenizer={"tokenizer.json": b"{}"},
-        facts={},
+        facts={"height": height},
+        shares_frozen=shares_frozen,
     )
     return files
 
 
-def shared_chunk(store, height):
-    return store.path(height) / "chunks" / Manifest.of(files_at(height)[1]).addresses[0].hex()
+def written_anew(store, height):
+    return {each.name for each in store.path(height).iterdir() if each.stat().st_nlink == 1}
 
 
-def test_an_unchanged_chunk_is_shared_but_not_between_consecutive_checkpoints(tmp_path):
-    store = CheckpointStore(tmp_path / "checkpoints")
-    written = [write(store, height) for height in (1, 2, 3, 4)]
-    first, second, third, fourth = (shared_chunk(store, h).stat().st_ino for h in (1, 2, 3, 4))
-    assert first == third != second == fourth
-    for files in written:
-        assert read_checkpoint(store.path(files.height), files.height).anchor == files.anchor
-
-
-@pytest.mark.parametrize("fault", ["damaged", "missing", "no links"])
-def test_a_chunk_is_written_again_if_it_cannot_be_shared(tmp_path, monkeypatch, fault):
-    store = CheckpointStore(tmp_path / "checkpoints")
+def test_only_what_has_changed_is_written(tmp_path, monkeypatch):
+    store, syncs = CheckpointStore(tmp_path), Mock()
+    monkeypatch.setattr(os, "fsync", syncs)
     write(store, 1)
-    write(store, 2)
-    if fault == "damaged":
-        shared_chunk(store, 1).write_bytes(b"x" * CHUNK_BYTES)
+    syncs.reset_mock()
+    write(store, 2, deltas=[b"small"] * 100)
+    proof = {"operation.bin", "certificate.bin", "settled.bin", "deltas.bin", "checkpoint.json"}
+    assert written_anew(store, 2) == proof
+    # Those, the directory, and its name.
+    assert syncs.call_count == len(proof) + 2
+    files = write(store, 3, version=1)
+    assert written_anew(store, 3) == {*proof, TRAINED, REMAINDER, "manifest.bin"}
+    assert read_checkpoint(store.path(3), 3, SCHEMA) == files
+    restarted = CheckpointStore(tmp_path)
+    write(restarted, 4, version=1)
+    assert written_anew(restarted, 4) == proof
+
+
+@pytest.mark.parametrize("fault", ["edited", "edited while stopped", "missing", "no links"])
+def test_a_file_is_written_again_if_it_cannot_be_shared(tmp_path, monkeypatch, fault):
+    store = CheckpointStore(tmp_path)
+    write(store, 1)
+    shared = store.path(1) / FROZEN
+    if fault.startswith("edited"):
+        shared.write_bytes(shared.read_bytes()[:-4] + b"edit")
+        os.utime(shared, (1, 1))
+        store = store if fault == "edited" else CheckpointStore(tmp_path)
     elif fault == "missing":
-        shared_chunk(store, 1).unlink()
+        shared.unlink()
     else:
         monkeypatch.setattr(Path, "hardlink_to", Mock(side_effect=PermissionError))
-    files = write(store, 3)
-    assert read_checkpoint(store.path(3), 3).anchor == files.anchor
-    assert shared_chunk(store, 3).stat().st_nlink == 1
+    files = write(store, 2)
+    assert read_checkpoint(store.path(2), 2, SCHEMA) == files
+    assert FROZEN in written_anew(store, 2)
 
 
-def test_what_was_written_comes_back(tmp_path: Path) -> None:
-    store = CheckpointStore(tmp_path / "checkpoints")
-    files = write(store, 7)
-    assert read_checkpoint(store.path(7), 7) == files
-    assert len(list((store.path(7) / "chunks").iterdir())) == 2
+@pytest.mark.parametrize("shares_frozen", [False, True])
+def test_what_was_written_comes_back(tmp_path, shares_frozen):
+    store = CheckpointStore(tmp_path)
+    files = write(store, 7, shares_frozen=shares_frozen)
+    assert read_checkpoint(store.path(7), 7, SCHEMA) == files
     assert list(read_list(store.path(7) / "deltas.bin", 100)) == DELTAS
+    stored = StoredAnchor(store.path(7), SCHEMA)
+    for start, end in [(1, 2), (SIZE - 1, SIZE + 1), (2 * SIZE - 1, 2 * SIZE + 2)]:
+        assert stored.read(start, end) == files.anchor[4 * start : 4 * end]
+    add_chunks(store.path(7), files_at(7, 0)[1])
+    assert read_checkpoint(store.path(7), 7, SCHEMA) == files
+
+
+def test_a_restore_refuses_weights_that_a_user_has_edited(tmp_path):
+    store = CheckpointStore(tmp_path / "checkpoints")
+    files = write(store, 1)
+    assert read_anchor(tmp_path, SCHEMA, 1).data == files.anchor
+    path = store.path(1) / TRAINED
+    path.write_bytes(path.read_bytes()[: -4 * SIZE] + b"\x3f" * 4 * SIZE)
+    with pytest.raises(GossipError, match="differs from the certified root"):
+        read_anchor(tmp_path, SCHEMA, 1)
 
 
 def test_deltas_that_are_not_all_here_are_not_written(tmp_path: Path) -> None:
@@ -99,11 +140,17 @@ def test_deltas_that_are_not_all_here_are_not_written(tmp_path: Path) -> None:
     assert not (store.path(1) / "deltas.bin").exists()
 
 
-def _remove_a_chunk(directory: Path) -> None:
-    next((directory / "chunks").iterdir()).unlink()
+def _remove_weights(directory: Path) -> None:
+    (directory / TRAINED).unlink()
+
+
+def _lengthen_the_remainder(directory: Path) -> None:
+    with (directory / REMAINDER).open("ab") as file:
+        file.write(b"x")
 
 
 def _lengthen_a_chunk(directory: Path) -> None:
+    add_chunks(directory, files_at(1, 0)[1])
     with next((directory / "chunks").iterdir()).open("ab") as file:
         file.write(b"x")
 
@@ -130,7 +177,8 @@ def _make_it_old(directory: Path) -> None:
 @pytest.mark.parametrize(
     ("spoil", "words"),
     [
-        (_remove_a_chunk, "cannot be read"),
+        (_remove_weights, "cannot be read"),
+        (_lengthen_the_remainder, "bad-weights"),
         (_lengthen_a_chunk, "bad-chunk"),
         (_promise_a_terabyte, "bad-list"),
         (_swell_the_settled_state, "too-large"),
@@ -145,7 +193,7 @@ def test_a_spoilt_directory_is_one_line_that_says_what_to_do(
     write(store, 1)
     spoil(store.path(1))
     with pytest.raises(DamagedError) as caught:
-        read_checkpoint(store.path(1), 1)
+        read_checkpoint(store.path(1), 1, SCHEMA)
     line = str(caught.value)
     assert words in line and "fetches it again" in line and "\n" not in line
 

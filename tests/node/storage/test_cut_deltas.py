@@ -10,7 +10,7 @@ from shoal.gossip.errors import GossipError
 from shoal.node.common.errors import PeerError
 from shoal.node.network.transfer_messages import Description
 from shoal.node.replication.chunk_store import ChunkDirectory
-from shoal.node.storage.checkpoints import read_list
+from shoal.node.storage.checkpoints import read_list, read_manifest
 from shoal.node.storage.cut_deltas import check_delta_log
 from tests.node.storage.test_audit import mesh
 
@@ -20,7 +20,7 @@ __all__ = ["mesh"]
 
 def log_of(directory: Path) -> tuple[Description, list[bytes]]:
     checkpoint = max((directory / "checkpoints").iterdir(), key=lambda path: int(path.name))
-    anchor_bytes = sum(path.stat().st_size for path in (checkpoint / "chunks").iterdir())
+    anchor_bytes = 4 * read_manifest(checkpoint).total
     described = ChunkDirectory(checkpoint, int(checkpoint.name), anchor_bytes).description()
     assert described is not None
     return described, list(read_list(checkpoint / "deltas.bin", FRAME_BYTES_MAX))

@@ -19,7 +19,7 @@ from shoal.gossip.anchor import Anchor
 from shoal.gossip.manifest import Manifest
 from shoal.node.common.errors import UserError
 from shoal.node.verify.verify import Proof, trusted_mesh, verify_checkpoint
-from tests.node.certified import MESH, MESHES, SCHEMA, as_list, refusal
+from tests.node.certified import MESH, MESHES, SCHEMA, add_chunks, as_list, refusal
 
 FLIPS_PER_FILE = 48
 
@@ -73,6 +73,7 @@ REASONS = {
     "tokenizer_config.json": ("tokenizer",),
     "deltas.bin": ("delta-", "deltas-"),
     "model.safetensors": ("weights",),
+    "remainder.bin": ("weights",),
     "chunks": ("chunk",),
 }
 
@@ -97,6 +98,8 @@ def test_one_byte_of_any_file_is_refused_by_name(
     written: dict[int, Path], tmp_path: Path, epoch: int
 ) -> None:
     directory = Path(shutil.copytree(written[epoch], tmp_path / "5"))
+    if epoch:
+        add_chunks(directory, MESHES[epoch].anchor)
     tried = set()
     for path, reasons in certified_files(directory):
         with path.open("r+b") as file:
@@ -112,7 +115,7 @@ def test_one_byte_of_any_file_is_refused_by_name(
                 file.write(bytes([byte]))
                 file.flush()
                 tried.add(path.name)
-    assert len(tried) == 11 + 3
+    assert len(tried) == 11 + (3 if epoch else 1)
     verify_checkpoint(directory, MESHES[epoch].mesh_id)
 
 
@@ -147,8 +150,8 @@ def test_files_that_are_not_there_are_missed(directory: Path) -> None:
             continue
         aside = directory.parent / "aside"
         path.rename(aside)
-        in_chunks = path.parent != directory
-        assert refusal(directory).reason == ("missing-chunk" if in_chunks else "missing-file")
+        is_optional = path.name == "remainder.bin"
+        assert refusal(directory).reason == ("weights" if is_optional else "missing-file")
         aside.rename(path)
 
 
@@ -213,11 +216,13 @@ def load_scale() -> torch.Tensor:
 def test_metadata_that_tells_something_else_is_refused(directory: Path) -> None:
     path = directory / "model.safetensors"
     data = path.read_bytes()
-    path.write_bytes(data.replace(b'"shoal_height":"5"', b'"shoal_height":"6"'))
+    path.write_bytes(data.replace(MESH.record.anchor_root.hex().encode(), b"0" * 64))
     assert refusal(directory).reason == "weights-header"
 
 
 def test_chunks_are_exactly_those_of_the_manifest(directory: Path) -> None:
+    add_chunks(directory, MESH.anchor)
+    verify_checkpoint(directory, MESH.mesh_id)
     first, second, _ = sorted((directory / "chunks").iterdir())
     stray = directory / "chunks" / ("0" * 64)
     stray.touch()
@@ -229,7 +234,7 @@ def test_chunks_are_exactly_those_of_the_manifest(directory: Path) -> None:
     first.unlink()
     assert refusal(directory).reason == "missing-chunk"
     shutil.rmtree(directory / "chunks")
-    assert refusal(directory).reason == "missing-chunk"
+    assert refusal(directory).reason == "weights"
 
 
 def test_another_anchor_is_refused_however_well_it_fits_its_own_manifest(directory: Path) -> None:

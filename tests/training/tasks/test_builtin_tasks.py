@@ -13,7 +13,6 @@ from shoal.cli.main import main
 from shoal.gossip.anchor import Anchor
 from shoal.node.daemon.daemon import worker_configuration
 from shoal.node.settings.node_settings import load_settings
-from shoal.node.storage.checkpoints import write_model
 from shoal.node.storage.genesis import load_genesis
 from shoal.node.verify.adapters import parse_adapters
 from shoal.serving.answers import Origin
@@ -25,6 +24,7 @@ from shoal.training.scores import combine
 from shoal.training.session import TrainingSession
 from shoal.training.settings import SessionConfig
 from shoal.training.task import Cursor
+from tests.node.certified import write_model
 from tests.training.tasks.tiny import COLOURS, examples, init
 
 SORT, TAG, WRITE = "text-classification", "token-classification", "text2text-generation"
@@ -97,7 +97,7 @@ class Member:
             (place / name).parent.mkdir(exist_ok=True)
             (place / name).write_bytes(content)
         weights = place / f"{'adapter_' * bool(genesis.lora)}model.safetensors"
-        write_model(weights, Anchor.from_weights(genesis.schema, self.model.flat), 1, b"")
+        write_model(weights, Anchor.from_weights(genesis.schema, self.model.flat))
         return place
 
     def says_like(self, module):

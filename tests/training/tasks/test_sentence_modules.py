@@ -130,7 +130,9 @@ def test_verification_sees_an_extra_file_in_a_folder(tmp_path):
     (folder := tmp_path / "1_Pooling").mkdir()
     (folder / "config.json").touch()
     files = {"1_Pooling/config.json": b""}
-    genesis = SimpleNamespace(weights_name="model.safetensors", adapters=None, tokenizer=files)
+    genesis = SimpleNamespace(
+        weights_name="model.safetensors", adapters=None, tokenizer=files, frozen=0, saved=()
+    )
     check_nothing_else(tmp_path, genesis)
     (folder / "other").touch()
     with pytest.raises(Refused, match="1_Pooling/other"):
