@@ -47,6 +47,12 @@ def pieces(layout: Layout) -> Iterator[Piece]:
         yield Piece(slice(first, end), values, np.diff(offsets[first : end + 1]))
 
 
+def whole(layout: Layout) -> Piece:
+    """Return all of a flat vector as one piece."""
+    sizes = np.diff(layout.chunk_offsets)
+    return Piece(slice(0, len(sizes)), slice(0, layout.total), sizes)
+
+
 def dense_bytes(layout: Layout, bits: int) -> int:
     """The size of the largest frame."""
     return _HEAD.size + 4 * int(layout.tensor_chunks[-1]) + layout.total * bits // 8

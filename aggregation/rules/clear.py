@@ -27,7 +27,9 @@ from shoal.aggregation.rules.rule import (
     Outcome,
     Part,
     Roster,
+    Rule,
     Shortcut,
+    TimedTally,
 )
 from shoal.aggregation.rules.shrinkage import ReadInitial, no_initial_weights
 from shoal.aggregation.weighting.contributions import contribution_of, first_terms
@@ -76,7 +78,7 @@ def weigh(
 
 
 @dataclass
-class ClearRule:
+class ClearRule(Rule):
     """schema: the trainable tensors. sampled: measure the gain and trust on a sample of them, with
     about `sample_size` parameters; None is the default of weighting/sample.py. own_gain,
     ignores_timing, ignores_speed and sample_rounds: as in `next_terms`."""
@@ -90,7 +92,6 @@ class ClearRule:
     read_initial: ReadInitial = no_initial_weights
     ignores_speed: bool = False
     sample_rounds: bool = False
-    is_sparse, is_exact = True, False
 
     def first_terms(self, roster: Roster) -> DeltaTerms:
         mesh = roster.mesh.worked_out(len(roster.members))
@@ -109,17 +110,12 @@ class ClearRule:
     def cut_bytes(self, terms: DeltaTerms, count: int) -> float:
         return count * budget_for(terms.kept_per_chunk, members=2) * self.schema.layout.total
 
-    def looks_back_to(self, height: int) -> range:
-        return range(0)
-
     def open(self, delta: Delta, base: DeltaIndex, sparse: SparseDelta | None = None) -> Opened:
-        base.examine(delta.header)
-        delta.require_signature(self.verify)
+        self.require_valid(delta, base)
         return weigh(delta, base, self.schema, sparse)
 
     def check(self, delta: Delta, base: DeltaIndex) -> Callable[[], Opened]:
-        header, schema, terms = delta.header, self.schema, base.examine(delta.header)
-        delta.require_signature(self.verify)
+        header, schema, terms = delta.header, self.schema, self.require_valid(delta, base)
         frame = parse_frame(delta.frame[:], schema.layout, kept_per_chunk=terms.kept_per_chunk)
         added = terms.increments(frame, sender=header.sender, steps=header.steps, schema=schema)
         return lambda: Opened(header, expand(frame, schema.layout), added)
@@ -189,20 +185,16 @@ class ClearRule:
 
 
 @dataclass
-class ClearTally:
+class ClearTally(TimedTally):
     """The live anchor, with every pending delta in it."""
 
     rule: ClearRule
     me: bytes
     index: DeltaIndex
     live: Anchor
-    cuts_freely = True
 
     def updates(self) -> Sequence[DeltaHeader]:
         return self.index.pending()
-
-    def is_applied(self) -> bool:
-        return True
 
     def add(self, opened: Opened) -> list[Change]:
         self.live.apply(opened.sparse, opened.increments)
@@ -232,17 +224,8 @@ class ClearTally:
         self.rule.add(self.live, pending, self.index)
         return []
 
-    def roll_call(self, mesh: MeshParameters) -> None:
-        return None
-
     def deltas_per_cut(self, mesh: MeshParameters) -> int:
         return mesh.rounds_per_checkpoint
-
-    def lacks_senders(self) -> bool:
-        return False
-
-    def awaited(self, away: Collection[bytes]) -> Collection[bytes]:
-        return ()
 
     def why_due(
         self,
@@ -277,9 +260,6 @@ class ClearTally:
             return Outcome.of(base, anchor, cut, terms, self.rule.read_initial)
 
         return Shortcut(sorted(held - set(cut)), finish)
-
-    def is_fair(self, outcome: Outcome) -> bool:
-        return True
 
 
 class _Held:

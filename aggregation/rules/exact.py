@@ -13,7 +13,7 @@ Later rounds go on without such updates, so that no member can hold up a run wit
 
 import math
 import operator
-from collections.abc import Callable, Collection, Container, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -31,12 +31,14 @@ from shoal.aggregation.rules.rule import (
     Part,
     RollCall,
     Roster,
+    Rule,
     Shortcut,
+    Tally,
 )
 from shoal.aggregation.rules.shrinkage import no_initial_weights
 from shoal.aggregation.strategies.strategy import Strategy, Values
+from shoal.aggregation.sums.sum import Sum
 from shoal.aggregation.weighting.basis import MIXED, outranked
-from shoal.compression.codec import SparseDelta
 from shoal.compression.dense import DenseFrame, Piece, dense_bytes, pieces
 from shoal.compression.layout import CHUNK
 from shoal.compression.vectors import Array, norm
@@ -58,7 +60,7 @@ def trainers(terms: DeltaTerms) -> frozenset[bytes]:
 
 
 @dataclass
-class ExactRule:
+class ExactRule(Rule):
     """schema: the trainable tensors. bits: of each value of an update. statistics: the tensors
     that get the combined update as it is, because an outer optimiser would distort them."""
 
@@ -67,7 +69,7 @@ class ExactRule:
     strategy: Strategy
     bits: int = 32
     statistics: Container[str] = ()
-    is_sparse, is_exact = False, True
+    is_exact = True
 
     def updates_min(self, mesh: MeshParameters, terms: DeltaTerms) -> int:
         """How many updates a round needs: by default, those of most members with data."""
@@ -97,21 +99,11 @@ class ExactRule:
     def cut_bytes(self, terms: DeltaTerms, count: int) -> float:
         return count * self.frame_bytes_max()
 
-    def looks_back_to(self, height: int) -> range:
-        return range(0)
-
-    def open(self, delta: Delta, base: DeltaIndex, sparse: SparseDelta | None = None) -> Any:
-        return self.check(delta, base)()
-
     def check(self, delta: Delta, base: DeltaIndex) -> Callable[[], Any]:
-        self._require_valid(delta, base)
+        self.require_valid(delta, base)
         if base.pending_of(delta.header.sender) >= PENDING_MAX and not base.get(delta.header.key):
             raise DeltaError("too-many-pending", "the member has sent too many updates at once")
         return lambda: (delta.header, self._decode(delta))
-
-    def _require_valid(self, delta: Delta, base: DeltaIndex) -> None:
-        base.examine(delta.header)
-        delta.require_signature(self.verify)
 
     def _frame(self, delta: Delta) -> DenseFrame:
         return DenseFrame(delta.frame, self.schema.layout, bits=self.bits)
@@ -154,7 +146,7 @@ class ExactRule:
         self, base: DeltaIndex, anchor: Anchor, cut: Deltas, terms: DeltaTerms, earlier: Earlier
     ) -> Outcome:
         for delta in cut:
-            self._require_valid(delta, base)
+            self.require_valid(delta, base)
         frames = self._frames(cut)
         refused = outranked(bases := self._bases(frames))
         weights = {who: it.weight for who, it in frames.items() if it.weight and who not in refused}
@@ -165,16 +157,17 @@ class ExactRule:
             weights, problems = {}, (*problems, TOO_FEW)
         total = sum(weights.values())
         shares = {member: weights[member] / total for member in sorted(weights)}
+        this, factors = Sum(base.mesh_id, [*shares]), np.array([*shares.values()])
 
-        def combined(parts: Sequence[Piece]) -> Values:
-            start = parts[0].values.start
-            updates = np.empty((len(shares), parts[-1].values.stop - start), np.float32)
-            for row, member in zip(updates, shares, strict=True):
-                for piece in parts:
-                    place = slice(piece.values.start - start, piece.values.stop - start)
+        def combined(piece: Piece) -> Values:
+            def aggregate(deltas: Iterator[Array]) -> Values:
+                updates = np.empty((len(shares), piece.sizes.sum()), np.float32)
+                for row, delta in zip(updates, deltas, strict=True):
                     # A delta is the start minus the trained weights.
-                    np.negative(frames[member].read(piece), out=row[place])
-            return self.strategy.aggregate(updates, np.array([*shares.values()]))
+                    np.negative(delta, out=row)
+                return self.strategy.aggregate(updates, factors)
+
+            return this.combined(lambda member: frames[member].read(piece), aggregate)
 
         everyone = dict.fromkeys(sorted(frames), 0.0) | shares
         return self._outcome(base, anchor, cut, terms, everyone, combined, problems)
@@ -186,7 +179,7 @@ class ExactRule:
         cut: Deltas,
         terms: DeltaTerms,
         shares: Mapping[bytes, float],
-        combined: Callable[[Sequence[Piece]], Values],
+        combined: Callable[[Piece], Values],
         problems: tuple[str, ...],
     ) -> Outcome:
         if any(shares.values()):
@@ -216,10 +209,8 @@ class ExactRule:
         return ExactTally(self, index, committed)
 
 
-class ExactTally:
+class ExactTally(Tally):
     """Collects the deltas of the open round. Its live anchor is the committed one."""
-
-    cuts_freely = False
 
     def __init__(self, rule: ExactRule, index: DeltaIndex, committed: Anchor) -> None:
         self.rule, self.index = rule, index
@@ -285,6 +276,7 @@ class ExactTally:
         return trainers(self.terms)
 
     def roll_call(self, mesh: MeshParameters) -> RollCall:
+        """The state of the open round, from which closing.py decides when it ends."""
         # A member asks after every event, and few events change the answer.
         basis, last = (self._held, self.settled, mesh), self._last_roll
         if last is None or not all(map(operator.is_, basis, last[0])):
@@ -295,25 +287,6 @@ class ExactTally:
         height, sent = self.terms.height, frozenset(each.sender for each in self._for_cut())
         least = self.rule.updates_min(mesh, self.terms)
         return RollCall(height, sent, self._expected(), self._missed, least, len(sent) >= least)
-
-    def deltas_per_cut(self, mesh: MeshParameters) -> int:
-        return 1
-
-    def lacks_senders(self) -> bool:
-        return False
-
-    def awaited(self, away: Collection[bytes]) -> Collection[bytes]:
-        return ()
-
-    def why_due(
-        self,
-        mesh: MeshParameters,
-        validators: Collection[bytes],
-        quorum: int,
-        away: Collection[bytes],
-        quiet_s: float | None,
-    ) -> str:
-        return ""
 
     def cut(self, limit: int) -> Cut:
         return tuple(header.reference for header in self._for_cut())
@@ -328,6 +301,3 @@ class ExactTally:
             return self.rule.apply_cut(base, live.copy(), cut, terms, earlier)
 
         return Shortcut((), finish)
-
-    def is_fair(self, outcome: Outcome) -> bool:
-        return True

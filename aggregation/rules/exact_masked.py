@@ -13,10 +13,8 @@ from dataclasses import dataclass
 from functools import cached_property
 
 from shoal.aggregation.rules.exact import TOO_FEW, ExactRule, ExactTally
-from shoal.aggregation.rules.masked import MaskedRounds, cuts_before
 from shoal.aggregation.rules.mesh_parameters import MeshParameters
 from shoal.aggregation.rules.rule import Deltas, Earlier, Outcome, Part, RollCall
-from shoal.aggregation.strategies.strategy import Values
 from shoal.aggregation.sums import wide
 from shoal.aggregation.sums.groups import summands_min
 from shoal.aggregation.sums.messages import (
@@ -28,9 +26,8 @@ from shoal.aggregation.sums.messages import (
     parse_wide_message,
     wide_bytes,
 )
-from shoal.aggregation.sums.round import Round, RoundMessages, open_all
+from shoal.aggregation.sums.recovery import MaskedRounds, Round, RoundMessages, open_all
 from shoal.aggregation.weighting.basis import MIXED, outranked
-from shoal.compression.dense import Piece
 from shoal.compression.layout import CHUNK
 from shoal.gossip.anchor import Anchor
 from shoal.gossip.delta import Delta, DeltaHeader
@@ -51,6 +48,7 @@ class ExactMaskedRule(ExactRule):
     """
 
     has_full: bool = True
+    is_masked = True
 
     @cached_property
     def full(self) -> wide.Positions:
@@ -64,9 +62,6 @@ class ExactMaskedRule(ExactRule):
 
     def frame_bytes_max(self, kept_per_chunk: int = CHUNK) -> int:
         return max(KEYS_BYTES_MAX, wide_bytes(self.schema, len(self.full)) + 1)
-
-    def looks_back_to(self, height: int) -> range:
-        return cuts_before(height)
 
     def _message(self, delta: Delta) -> Message:
         return parse_wide_message(delta.frame, self.schema, len(self.full))
@@ -89,15 +84,12 @@ class ExactMaskedRule(ExactRule):
         self, base: DeltaIndex, anchor: Anchor, cut: Deltas, terms: DeltaTerms, earlier: Earlier
     ) -> Outcome:
         for delta in cut:
-            self._require_valid(delta, base)
+            self.require_valid(delta, base)
         opening, _ = self.rounds(base, earlier)
         keys = RoundMessages.of(terms.height, [(it.header, self._message(it)) for it in cut]).keys
         sums, unopened = open_all(opening, keys)
         members = [member for each in sums for member in each.members]
         mean = wide.Mean([each.quantized for each in sums], anchor.trainable, self.full)
-
-        def combined(parts: Sequence[Piece]) -> Values:
-            return -mean.of(parts)
 
         problems, share = tuple(map(str, unopened)), 1 / max(1, len(members))
         if outranked(bases := _bases(item for it in opening for item in it.updates.items())):
@@ -105,7 +97,7 @@ class ExactMaskedRule(ExactRule):
         elif members and not mean.weight:
             problems, share = (*problems, TOO_FEW), 0.0
         shares = dict.fromkeys(members, share)
-        return self._outcome(base, anchor, cut, terms, shares, combined, problems)
+        return self._outcome(base, anchor, cut, terms, shares, lambda it: -mean.of(it), problems)
 
     def parts(self, base: DeltaIndex, cut: Deltas, outcome: Outcome) -> dict[bytes, Part]:
         """Individual contributions to a sum are unknown."""

@@ -16,7 +16,7 @@ from shoal.aggregation.rules.rule import KEYS_TOKENS, Change, Closed, Draft
 from shoal.aggregation.sums import wide
 from shoal.aggregation.sums.member import Masker
 from shoal.aggregation.sums.messages import RoundIntent
-from shoal.aggregation.sums.round import Round
+from shoal.aggregation.sums.recovery import Round
 from shoal.aggregation.weighting.basis import Weight
 from shoal.compression.blob import Blob
 from shoal.compression.dense import DenseFrame, encode_dense

@@ -20,8 +20,10 @@ from shoal.aggregation.rules.rule import (
     Outcome,
     Part,
     Roster,
+    Rule,
     Shortcut,
     Summed,
+    TimedTally,
 )
 from shoal.aggregation.rules.shrinkage import ReadInitial, no_initial_weights
 from shoal.aggregation.sums.groups import summands_min
@@ -34,10 +36,15 @@ from shoal.aggregation.sums.messages import (
     is_update,
     parse_message,
 )
+from shoal.aggregation.sums.recovery import (
+    MaskedRounds,
+    NotOpened,
+    Round,
+    RoundMessages,
+    open_all,
+)
 from shoal.aggregation.sums.ring import packed_bytes, width_for
-from shoal.aggregation.sums.round import NotOpened, Round, RoundMessages, open_all, rounds_of
 from shoal.aggregation.sums.step import Step, apply, step_of, terms_after
-from shoal.compression.codec import SparseDelta
 from shoal.compression.layout import CHUNK
 from shoal.gossip.anchor import Anchor
 from shoal.gossip.delta import Delta, DeltaHeader, Verify
@@ -46,47 +53,13 @@ from shoal.gossip.relay.settled import CUT_MAX
 from shoal.gossip.schema import ModelSchema
 from shoal.gossip.terms import DeltaTerms
 
-Opened = tuple[DeltaHeader, Message]
+Parsed = tuple[DeltaHeader, Message]
 
 
-def cuts_before(height: int) -> range:
-    """The heights whose cuts are needed to compute the one after this height."""
-    return range(max(1, height - 1), height + 1)
-
-
-class MaskedRounds:
-    """Caches the messages of recent cuts, because each is needed for two more heights."""
-
-    def __init__(self, parse: Callable[[Delta], Message]) -> None:
-        self._parse = parse
-        self._read: dict[bytes, Message] = {}
-
-    def __call__(self, base: DeltaIndex, earlier: Earlier) -> tuple[list[Round], list[Round]]:
-        """The groups of the round that the next cut unmasks, and of the round that has begun."""
-        known = self._read
-        self._read = read = {
-            delta.header.id: known.get(delta.header.id) or self._parse(delta)
-            for cut in earlier.values()
-            for delta in cut
-        }
-
-        def messages_at(height: int) -> RoundMessages:
-            headers = (delta.header for delta in earlier.get(height, ()))
-            return RoundMessages.of(height, ((header, read[header.id]) for header in headers))
-
-        def groups(height: int) -> list[Round]:
-            if height < 1:
-                return []
-            keys, updates = messages_at(height).keys, messages_at(height + 1).updates
-            return rounds_of(base.mesh_id, height, base.terms(height - 1).members, keys, updates)
-
-        return groups(base.height - 1), groups(base.height)
-
-
-class MaskedRule:
+class MaskedRule(Rule):
     """Adds the sum of each round's two-bit updates to the anchor."""
 
-    is_sparse = is_exact = False
+    is_masked = True
 
     def __init__(
         self,
@@ -97,13 +70,13 @@ class MaskedRule:
         read_initial: ReadInitial = no_initial_weights,
     ) -> None:
         """is_weighted: whether members count by dataset size (masking/weighting.py)."""
-        self.schema, self._verify, self.is_weighted = schema, verify, is_weighted
+        self.schema, self.verify, self.is_weighted = schema, verify, is_weighted
         self._read_initial = read_initial
         self.rounds = MaskedRounds(lambda delta: self.parse(delta.frame[:]))
 
     def first_terms(self, roster: Roster) -> DeltaTerms:
         limit = roster.mesh.worked_out(len(roster.members)).largest_first_value
-        terms = ClearRule(self.schema, self._verify).first_terms(roster)
+        terms = ClearRule(self.schema, self.verify).first_terms(roster)
         return replace(terms, clip=(limit,) * len(self.schema.tensors))
 
     def frame_bytes_max(self, kept_per_chunk: int = CHUNK) -> int:
@@ -113,15 +86,8 @@ class MaskedRule:
         width = width_for(min(len(terms.members), GROUP_MAX))
         return count // 2 * packed_bytes(self.schema.layout.total, width)
 
-    def looks_back_to(self, height: int) -> range:
-        return cuts_before(height)
-
-    def open(self, delta: Delta, base: DeltaIndex, sparse: SparseDelta | None = None) -> Opened:
-        return self.check(delta, base)()
-
-    def check(self, delta: Delta, base: DeltaIndex) -> Callable[[], Opened]:
-        base.examine(delta.header)
-        delta.require_signature(self._verify)
+    def check(self, delta: Delta, base: DeltaIndex) -> Callable[[], Parsed]:
+        self.require_valid(delta, base)
         return lambda: (delta.header, self.parse(delta.frame[:]))
 
     def parse(self, frame: bytes) -> Message:
@@ -148,7 +114,7 @@ class MaskedRule:
         return replace(outcome, step=step, problems=tuple(map(str, problems)))
 
     def step(
-        self, opening: Iterable[Round], opened_deltas: Iterable[Opened], terms: DeltaTerms
+        self, opening: Iterable[Round], opened_deltas: Iterable[Parsed], terms: DeltaTerms
     ) -> tuple[Step | None, list[NotOpened]]:
         """A round's change to the anchor (None if there is none), and why some groups have no
         sum."""
@@ -165,18 +131,12 @@ class MaskedRule:
         kept, norm = self.schema.layout.total, moved.norm() / len(members)
         return {member: Part(kept, tokens.get(member, 0), norm) for member in members}
 
-    def step_of(self, base: DeltaIndex, deltas: Deltas) -> None:
-        return None
-
     def tally(self, me: bytes, index: DeltaIndex, committed: Anchor) -> "MaskedTally":
         return MaskedTally(self, index, committed)
 
 
-class MaskedTally:
+class MaskedTally(TimedTally):
     """The live anchor, which includes a round's sum as soon as the pending keys unmask it."""
-
-    # A cut before all updates have arrived would leave the round with too few to unmask.
-    cuts_freely = False
 
     def __init__(self, rule: MaskedRule, index: DeltaIndex, committed: Anchor) -> None:
         self.rule, self.index = rule, index
@@ -193,9 +153,6 @@ class MaskedTally:
         self.terms = self.index.terms(self.index.height)
         return []
 
-    def roll_call(self, mesh: MeshParameters) -> None:
-        return None
-
     def updates(self) -> Sequence[DeltaHeader]:
         # A copy, since another thread may add to them.
         messages = [*self._messages.values()]
@@ -206,7 +163,7 @@ class MaskedTally:
         is_current = self.terms.height == self.index.height
         return is_current and not any(each.counts for each in self.opening)
 
-    def add(self, opened: Opened) -> list[Change]:
+    def add(self, opened: Parsed) -> list[Change]:
         self._messages[opened[0].id] = opened
         if self._step is not None or not any(each.counts for each in self.opening):
             return []

@@ -1,11 +1,11 @@
 """Apply a strategy to the float32 weights and the state in an anchor."""
 
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Container
 
 import numpy as np
 
 from shoal.aggregation.strategies.strategy import Strategy, Values
-from shoal.compression.dense import Piece, pieces
+from shoal.compression.dense import Piece, pieces, whole
 from shoal.compression.frame import FrameError
 from shoal.gossip.anchor import STATE_PREFIX, Anchor
 from shoal.gossip.errors import GossipError
@@ -17,13 +17,13 @@ NOT_FINITE = "part of the model was left unchanged, because its new values were 
 def take_step(
     anchor: Anchor,
     strategy: Strategy,
-    combined: Callable[[Sequence[Piece]], Values],
+    combined: Callable[[Piece], Values],
     round: int,
     statistics: Container[str] = (),
 ) -> tuple[str, ...]:
     """Change an anchor in place, and return what went wrong. Raises GossipError or FrameError.
 
-    combined: returns the combined update of neighbouring pieces. statistics: as in ExactRule.
+    combined: returns the combined update of a piece. statistics: as in ExactRule.
     """
     schema, layout = anchor.schema, anchor.schema.trainable.layout
     words = anchor.array.view(np.float32)
@@ -32,18 +32,17 @@ def take_step(
     stored = dict(zip(names, states, strict=True))
     of_tensors = [each.name in statistics for each in schema.trainable.tensors]
     is_statistic = np.repeat(of_tensors, np.diff(layout.tensor_chunks))
-    everything, problems = [*pieces(layout)], set[str]()
-    for parts in ([each] for each in everything) if strategy.coordinatewise else (everything,):
-        place = slice(parts[0].values.start, parts[-1].values.stop)
+    problems = set[str]()
+    for piece in pieces(layout) if strategy.coordinatewise else (whole(layout),):
+        place = piece.values
         state = {name: each[place].copy() for name, each in stored.items()}
         try:
             with np.errstate(all="ignore"):
-                update = np.asarray(combined(parts), np.float64)
-                plain = is_statistic[parts[0].chunks.start : parts[-1].chunks.stop]
+                update = np.asarray(combined(piece), np.float64)
+                plain = is_statistic[piece.chunks]
                 change = strategy.step(update.copy() if plain.any() else update, state, round)
                 if plain.any():
-                    sizes = np.concatenate([each.sizes for each in parts])
-                    change = np.where(np.repeat(plain, sizes), update, change)
+                    change = np.where(np.repeat(plain, piece.sizes), update, change)
                 # Adding 0 turns -0.0 into 0.0. Sorting may put them in either order.
                 new = [
                     np.add(it, 0, dtype=np.float32)

@@ -11,9 +11,10 @@ other strategy, it is exact.py or exact_masked.py. A rule has three parts:
 Invalid input raises GossipError or FrameError.
 """
 
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -25,7 +26,7 @@ from shoal.compression.codec import SparseDelta
 from shoal.compression.layout import CHUNK
 from shoal.compression.vectors import Array
 from shoal.gossip.anchor import Anchor
-from shoal.gossip.delta import Delta, DeltaHeader, DeltaReference
+from shoal.gossip.delta import Delta, DeltaHeader, DeltaReference, Verify
 from shoal.gossip.manifest import Manifest
 from shoal.gossip.relay.delta_index import DeltaIndex
 from shoal.gossip.relay.settled import SettledState
@@ -154,38 +155,61 @@ class RollCall(NamedTuple):
     is_enough: bool
 
 
-class Rule(Protocol):
+class Rule(ABC):
     """Computes the result of a cut.
 
     `base` is the index before the cut; only its settled state is used.
     """
 
-    # Whether deltas are top-k selections, which the training process can compute on a GPU.
-    is_sparse: bool
-    # Whether the model changes only in checkpoints, each of which closes a round.
-    is_exact: bool
+    verify: Verify
+    # Whether the model changes only in checkpoints, and whether only sums of updates are known.
+    is_exact = is_masked = False
 
-    def first_terms(self, roster: Roster) -> DeltaTerms:
-        """The terms until the first checkpoint."""
-
-    def frame_bytes_max(self, kept_per_chunk: int = CHUNK) -> int:
-        """The size of the largest frame at this density."""
-
-    def cut_bytes(self, terms: DeltaTerms, count: int) -> float:
-        """The approximate size in bytes of a cut with `count` deltas."""
+    @property
+    def is_open(self) -> bool:
+        """Whether each delta counts by itself: it is sparse, and a cut may come at any time."""
+        return not (self.is_exact or self.is_masked)
 
     def looks_back_to(self, height: int) -> range:
         """The earlier heights whose cuts are needed to compute the height after this one."""
+        return range(max(1, height - 1), height + 1) if self.is_masked else range(0)
+
+    def require_valid(self, delta: Delta, base: DeltaIndex) -> DeltaTerms:
+        """Check a delta's header and signature, and return the terms that apply to it."""
+        terms = base.examine(delta.header)
+        delta.require_signature(self.verify)
+        return terms
 
     def open(self, delta: Delta, base: DeltaIndex, sparse: SparseDelta | None = None) -> Any:
         """Check and decode a delta for `Tally.add`. sparse: its content, if already known."""
+        return self.check(delta, base)()
 
+    def step_of(self, base: DeltaIndex, deltas: Deltas) -> Array | None:
+        """The change to the trainable weights that one member's deltas make, or None if that is
+        hidden. In exact rounds, it is not yet multiplied by the member's share."""
+        return None
+
+    @abstractmethod
+    def first_terms(self, roster: Roster) -> DeltaTerms:
+        """The terms until the first checkpoint."""
+
+    @abstractmethod
+    def frame_bytes_max(self, kept_per_chunk: int = CHUNK) -> int:
+        """The size of the largest frame at this density."""
+
+    @abstractmethod
+    def cut_bytes(self, terms: DeltaTerms, count: int) -> float:
+        """The approximate size in bytes of a cut with `count` deltas."""
+
+    @abstractmethod
     def check(self, delta: Delta, base: DeltaIndex) -> Callable[[], Any]:
         """Do the part of `open` that reads only headers, and return a function for the rest."""
 
+    @abstractmethod
     def terms_after(self, base: DeltaIndex, cut: Deltas, roster: Roster) -> DeltaTerms:
         """The terms of the next height."""
 
+    @abstractmethod
     def apply_cut(
         self, base: DeltaIndex, anchor: Anchor, cut: Deltas, terms: DeltaTerms, earlier: Earlier
     ) -> Outcome:
@@ -194,13 +218,11 @@ class Rule(Protocol):
         Members use `Tally.shortcut` instead where they can.
         """
 
+    @abstractmethod
     def parts(self, base: DeltaIndex, cut: Deltas, outcome: Outcome) -> dict[bytes, Part]:
         """Each member's contribution to an outcome."""
 
-    def step_of(self, base: DeltaIndex, deltas: Deltas) -> Array | None:
-        """The change to the trainable weights that one member's deltas make, or None if that is
-        hidden. In exact rounds, it is not yet multiplied by the member's share."""
-
+    @abstractmethod
     def tally(self, me: bytes, index: DeltaIndex, committed: Anchor) -> "Tally":
         """Create a tally from the committed anchor at the index's height."""
 
@@ -216,25 +238,23 @@ class Shortcut(NamedTuple):
     finish: Callable[[DeltaIndex, Deltas, DeltaTerms, Deltas], Outcome]
 
 
-class Tally(Protocol):
+class Tally(ABC):
     """Keeps the live anchor in step with a member's index, which is updated first.
 
     `earlier` is None if this node does not have those cuts.
     """
 
     live: Anchor
-    # Whether a checkpoint may be cut at any time, rather than only when `why_due` says so.
-    cuts_freely: bool
 
+    @abstractmethod
     def updates(self) -> Sequence[DeltaHeader]:
         """The pending deltas that contain training, as opposed to keys."""
 
-    def is_applied(self) -> bool:
-        """Whether the committed anchor includes all updates that checkpoints have counted."""
-
+    @abstractmethod
     def add(self, opened: Any) -> list[Change]:
         """Add a delta that has become pending."""
 
+    @abstractmethod
     def commit(
         self,
         base: DeltaIndex,
@@ -248,22 +268,44 @@ class Tally(Protocol):
         unknown: its deltas that were never pending here; expired: pending deltas that have expired.
         """
 
+    @abstractmethod
     def begin(self, committed: Anchor, pending: Deltas, earlier: Earlier | None) -> list[Change]:
         """Restart from the committed anchor at the index's height, which becomes the live
         anchor."""
 
-    def roll_call(self, mesh: MeshParameters) -> RollCall | None:
-        """The state of an exact round, which takes the place of `why_due`; otherwise None."""
+    @abstractmethod
+    def cut(self, limit: int) -> Cut:
+        """The pending deltas that the next checkpoint should hold."""
 
-    def deltas_per_cut(self, mesh: MeshParameters) -> int:
-        """How many deltas each member makes between two checkpoints."""
+    @abstractmethod
+    def shortcut(self, cut: Cut) -> Shortcut | None:
+        """The shortcut for a cut, or None if starting from the committed anchor is cheaper."""
+
+    def is_applied(self) -> bool:
+        """Whether the committed anchor includes all updates that checkpoints have counted."""
+        return True
+
+    def is_fair(self, outcome: Outcome) -> bool:
+        """Whether another member's candidate includes everything that it must."""
+        return True
 
     def lacks_senders(self) -> bool:
         """Whether too few members still train for an update to count."""
+        return False
 
     def awaited(self, away: Collection[bytes]) -> Collection[bytes]:
         """The responsive members that a checkpoint now would leave out of the others' sum."""
+        return ()
 
+
+class TimedTally(Tally):
+    """A tally of delta-log, whose members train on while node/member/cut_trigger.py polls it."""
+
+    @abstractmethod
+    def deltas_per_cut(self, mesh: MeshParameters) -> int:
+        """How many deltas each member makes between two checkpoints."""
+
+    @abstractmethod
     def why_due(
         self,
         mesh: MeshParameters,
@@ -277,12 +319,3 @@ class Tally(Protocol):
         away: members that do not respond; quiet_s: seconds since the last delta arrived, or None
         while that is below the timeout.
         """
-
-    def cut(self, limit: int) -> Cut:
-        """The pending deltas that the next checkpoint should hold."""
-
-    def shortcut(self, cut: Cut) -> Shortcut | None:
-        """The shortcut for a cut, or None if starting from the committed anchor is cheaper."""
-
-    def is_fair(self, outcome: Outcome) -> bool:
-        """Whether another member's candidate includes everything that it must."""

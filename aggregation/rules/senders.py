@@ -22,8 +22,8 @@ from shoal.aggregation.rules.rule import KEYS_TOKENS, Change, Draft, Expired, Su
 from shoal.aggregation.sums import step as sums
 from shoal.aggregation.sums.member import Masker
 from shoal.aggregation.sums.messages import Keys, RoundIntent
+from shoal.aggregation.sums.recovery import Round
 from shoal.aggregation.sums.ring import Levels
-from shoal.aggregation.sums.round import Round
 from shoal.aggregation.sums.weighting import Weighting
 from shoal.aggregation.weighting.basis import Weight
 from shoal.compression.codec import SparseDelta, encode

@@ -6,7 +6,6 @@ Every key is used for one purpose, which the label of its derivation names, and 
 
 import hashlib
 
-import numpy as np
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
 from cryptography.hazmat.primitives.ciphers import Cipher
@@ -14,7 +13,6 @@ from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
 from cryptography.hazmat.primitives.ciphers.algorithms import ChaCha20
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
-from numpy.typing import NDArray
 
 KEY_BYTES = 32
 TAG_BYTES = 16
@@ -38,10 +36,10 @@ def is_sound(public: bytes) -> bool:
     return True
 
 
-def shared_key(private: bytes, public: bytes, label: bytes) -> bytes:
-    """The key that two members agree on, whichever of them computes it."""
+def shared_secret(private: bytes, public: bytes) -> bytes:
+    """The secret that two members agree on, whichever of them computes it. It is no key yet."""
     mine = X25519PrivateKey.from_private_bytes(private)
-    return derived_key(mine.exchange(X25519PublicKey.from_public_bytes(public)), label)
+    return mine.exchange(X25519PublicKey.from_public_bytes(public))
 
 
 def derived_key(secret: bytes, label: bytes) -> bytes:
@@ -49,10 +47,15 @@ def derived_key(secret: bytes, label: bytes) -> bytes:
     return HKDF(algorithm=SHA256(), length=KEY_BYTES, salt=None, info=label).derive(secret)
 
 
-def key_stream(key: bytes, count: int) -> NDArray[np.uint8]:
-    """`count` pseudo-random bytes derived from the key."""
-    encryptor = Cipher(ChaCha20(key, _START), mode=None).encryptor()
-    return np.frombuffer(encryptor.update(bytes(count)), dtype=np.uint8)
+class KeyStream:
+    """The pseudo-random bytes of a key."""
+
+    def __init__(self, key: bytes) -> None:
+        self._cipher = Cipher(ChaCha20(key, _START), mode=None).encryptor()
+
+    def read(self, count: int) -> bytes:
+        """Return the next bytes."""
+        return self._cipher.update(bytes(count))
 
 
 def seal(key: bytes, content: bytes) -> bytes:

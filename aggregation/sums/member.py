@@ -6,6 +6,7 @@ derived from its identity key.
 """
 
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import NamedTuple
 
 from shoal.aggregation.sums.ciphers import (
@@ -18,16 +19,13 @@ from shoal.aggregation.sums.ciphers import (
 )
 from shoal.aggregation.sums.groups import group_of, needed
 from shoal.aggregation.sums.messages import Dealt, Keys, RoundIntent, Update
-from shoal.aggregation.sums.ring import WIDE, QuantizedUpdate, width_for
-from shoal.aggregation.sums.round import (
+from shoal.aggregation.sums.recovery import (
     Round,
-    mask_for,
-    own_mask,
-    pair_key,
     print_of,
-    sign_of,
 )
+from shoal.aggregation.sums.ring import WIDE, QuantizedUpdate, width_for
 from shoal.aggregation.sums.shares import SHARE_BYTES, split
+from shoal.aggregation.sums.sum import masked
 
 # Rounds whose secrets are kept: the current one and the next.
 ROUNDS_KEPT = 2
@@ -108,15 +106,11 @@ class Masker:
         assert self.is_able(begun), (
             "a mask may be used only once, and only if the others can remove it"
         )
-        place = begun.group.index(self.me)
-        secrets = self._secrets.pop(begun.height)
-        masked = quantized.plus(own_mask(secrets.seed, begun.label, quantized), sign=1)
-        for other in begun.able:
-            if other != place:
-                key = pair_key(secrets.mask_key, begun.keys_at(other).mask_key, begun.label)
-                masked = masked.plus(mask_for(key, quantized), sign=sign_of(place, other))
-        width = WIDE if masked.is_wide else width_for(len(begun.group))
-        return Update(width, masked.reduced(width))
+        secrets, this = self._secrets.pop(begun.height), begun.sum_of(begun.able)
+        masks = this.pair_masks(self.me, partial(begun.secret_with, secrets.mask_key))
+        words = masked(quantized.words, [this.own_mask(secrets.seed), *masks])
+        width = WIDE if quantized.is_wide else width_for(len(begun.group))
+        return Update(width, QuantizedUpdate.of(words, width))
 
     def _revealed_shares(self, opened: Round) -> dict[int, bytes]:
         """The shares that may be revealed, now that a checkpoint records who took part."""

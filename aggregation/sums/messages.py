@@ -19,8 +19,8 @@ from typing import NamedTuple, TypeAlias
 import numpy as np
 
 from shoal.aggregation.sums.ciphers import KEY_BYTES, TAG_BYTES, is_sound
+from shoal.aggregation.sums.fixed_point import DIGIT_BYTES
 from shoal.aggregation.sums.ring import (
-    FULL_BYTES,
     WIDE,
     QuantizedUpdate,
     pack,
@@ -131,7 +131,7 @@ Message: TypeAlias = Keys | Update | WideUpdate
 
 def wide_bytes(schema: ModelSchema, full: int) -> int:
     """The size of a WideUpdate's frame without its basis. `full` values are in its long integer."""
-    return 2 + WIDE // 8 * (schema.layout.total + 1) + FULL_BYTES * full
+    return 2 + WIDE // 8 * (schema.layout.total + 1) + DIGIT_BYTES * full
 
 
 def parse_wide_message(frame: Blob, schema: ModelSchema, full: int) -> Message:

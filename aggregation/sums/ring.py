@@ -5,16 +5,14 @@ n, so it takes ceil(log2(3 n + 1)) bits on the wire. Magnitudes, one per tensor,
 2^32. In exact rounds, the levels are words of WIDE bits instead (wide.py).
 """
 
-from collections.abc import Iterable
-from functools import reduce
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 from numpy.typing import NDArray
 
+from shoal.aggregation.sums.sum import Words
+
 LEVEL_MAX, WIDE = 3, 64
-# Holds a group's sum of any float32 values times their weights: 277 + 40 + 4 bits, and a sign.
-FULL_BYTES = 41
 Levels = NDArray[np.unsignedinteger[Any]]
 Magnitudes = NDArray[np.uint32]
 
@@ -30,51 +28,27 @@ class QuantizedUpdate(NamedTuple):
     magnitudes: Magnitudes
     full: bytes = b""
 
-    def plus(self, mask: "QuantizedUpdate", *, sign: int) -> "QuantizedUpdate":
-        """Add a mask, or remove it with sign -1. Call `reduced` on the result."""
-        combine = np.add if sign > 0 else np.subtract
-        return QuantizedUpdate(
-            combine(self.levels, mask.levels),
-            combine(self.magnitudes, mask.magnitudes),
-            added(self.full, mask.full, sign=sign),
-        )
+    @property
+    def words(self) -> Words:
+        """Its lanes, in the order in which masks cover them."""
+        return self.magnitudes, self.levels, self.full
+
+    @classmethod
+    def of(cls, words: Words, width: int = WIDE) -> "QuantizedUpdate":
+        """Read `words`, with levels modulo 2^width, which divides the 2^8 at which bytes wrap."""
+        magnitudes, levels, full = cast(tuple[Magnitudes, Levels, bytes], words)
+        reduced = levels if width == WIDE else levels & np.uint8((1 << width) - 1)
+        return cls(reduced, magnitudes, full)
 
     @property
     def is_wide(self) -> bool:
         """Whether it belongs to an exact round."""
         return 8 * self.levels.itemsize == WIDE
 
-    def reduced(self, width: int) -> "QuantizedUpdate":
-        """Reduce modulo 2^width. Bytes wrap at 2^8, which every smaller power of two divides."""
-        if self.is_wide:
-            return self
-        return QuantizedUpdate(self.levels & np.uint8((1 << width) - 1), self.magnitudes)
-
-
-def added(one: bytes, other: bytes, *, sign: int) -> bytes:
-    """Add or subtract two little-endian integers of one length, modulo their range.
-
-    Sums of separate words would reveal more than the sum of the integers.
-    """
-    result = int.from_bytes(one, "little") + sign * int.from_bytes(other, "little")
-    return (result & (1 << 8 * len(one)) - 1).to_bytes(len(one), "little")
-
 
 def width_for(members: int) -> int:
     """Bits that hold every sum of `members` levels."""
     return (LEVEL_MAX * members).bit_length()
-
-
-def mask_of(stream: Levels, tensors: int) -> QuantizedUpdate:
-    """A mask from 4 T + P bytes of a cipher's key stream."""
-    return QuantizedUpdate(
-        stream[4 * tensors :], stream[: 4 * tensors].view("<u4").astype(np.uint32)
-    )
-
-
-def total(parts: Iterable[QuantizedUpdate]) -> QuantizedUpdate:
-    """The sum of at least one part."""
-    return reduce(lambda so_far, part: so_far.plus(part, sign=1), parts)
 
 
 def pack(levels: Levels, width: int) -> bytes:

@@ -9,7 +9,7 @@ the keys are not secret-shared, so the sum is lost if a member drops out between
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
-from shoal.aggregation.sums.ciphers import derived_key, key_stream
+from shoal.aggregation.sums.ciphers import KeyStream, derived_key
 from shoal.aggregation.sums.groups import Group, summands_min
 
 NONCE_BYTES = 32
@@ -46,8 +46,8 @@ def masked(
     # The sum of the first words is 0 only if the masks have cancelled.
     words = [0, *(round(each * ONE) for each in numbers)]
     for other in nonces.keys() - {me}:
-        stream = key_stream(derived_key(shared_with(other), label), WORD_BYTES * len(words))
-        sign, masks = 1 if me < other else -1, _words(stream.tobytes())
+        stream = KeyStream(derived_key(shared_with(other), label)).read(WORD_BYTES * len(words))
+        sign, masks = 1 if me < other else -1, _words(stream)
         words = [word + sign * mask for word, mask in zip(words, masks, strict=True)]
     data = b"".join((each % MODULUS).to_bytes(WORD_BYTES) for each in words)
     return Summand(nonces[me], group, data)

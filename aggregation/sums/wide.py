@@ -1,7 +1,7 @@
 """Updates as integers, for secure aggregation in exact rounds.
 
-The smallest tensors, up to FULL_VALUES values in all, are summed without any error, as integers
-that span the whole range of float32 times any weight. The others take 64 bits per value:
+The smallest tensors, up to FULL_VALUES values in all, are summed without any error
+(fixed_point.py). The others take 64 bits per value:
 
     word = round(update * weight / unit_t)        unit_t = 2^-24 of tensor t's largest weight
 
@@ -16,7 +16,8 @@ from collections.abc import Sequence
 import numpy as np
 from numpy.typing import NDArray
 
-from shoal.aggregation.sums.ring import FULL_BYTES, QuantizedUpdate, added
+from shoal.aggregation.sums import fixed_point
+from shoal.aggregation.sums.ring import QuantizedUpdate
 from shoal.aggregation.sums.step import by_tensor
 from shoal.compression.dense import WEIGHT_MAX, Piece, pieces
 from shoal.compression.select import NonFiniteError
@@ -34,9 +35,6 @@ ROUNDING_MAX = 1e-3
 WORD_MAX = 2.0**58
 # This adds at most 0.7 MB to an update, and covers all of a typical model for tables.
 FULL_VALUES = 1 << 14
-# Every float32 is a multiple of 2^-149.
-FRACTION_BITS = 149
-_HALF = 1 << 8 * FULL_BYTES - 1
 
 Positions = NDArray[np.intp]
 NOWHERE: Positions = np.empty(0, np.intp)
@@ -102,24 +100,8 @@ def quantize(update: Array, weight: int, model: Anchor, full: Positions) -> Quan
         words[piece.values] = rounded
     if lost > ROUNDING_MAX**2 * whole:
         raise OutOfRange("small")
-    numbers = [int(math.ldexp(each, FRACTION_BITS)) * weight for each in update[full].tolist()]
-    return QuantizedUpdate(words.view(np.uint64), np.empty(0, np.uint32), _packed(numbers))
-
-
-def _halves(count: int) -> bytes:
-    return _HALF.to_bytes(FULL_BYTES, "little") * count
-
-
-def _packed(numbers: Sequence[int]) -> bytes:
-    """Encode signed numbers as the digits of one integer, so that one addition adds them all."""
-    digits = b"".join((each + _HALF).to_bytes(FULL_BYTES, "little") for each in numbers)
-    return added(digits, _halves(len(numbers)), sign=-1)
-
-
-def _unpacked(data: bytes) -> list[int]:
-    digits = added(data, _halves(len(data) // FULL_BYTES), sign=1)
-    starts = range(0, len(digits), FULL_BYTES)
-    return [int.from_bytes(digits[at : at + FULL_BYTES], "little") - _HALF for at in starts]
+    exact = fixed_point.encode(update[full].tolist(), weight)
+    return QuantizedUpdate(words.view(np.uint64), np.empty(0, np.uint32), exact)
 
 
 class Mean:
@@ -131,16 +113,16 @@ class Mean:
         self.weight = sum(int(each[-1]) for each in self._sums)
         weight = max(1, self.weight)
         self._factors = _units(_scales(model)) / weight if sums else np.empty(0)
-        columns = zip(*(_unpacked(each.full) for each in sums), strict=True)
-        self._exact = np.array([sum(each) / (weight << FRACTION_BITS) for each in columns])
+        columns = zip(*(fixed_point.decode(each.full) for each in sums), strict=True)
+        self._exact = np.array([float(sum(each) / weight) for each in columns])
 
-    def of(self, parts: Sequence[Piece]) -> NDArray[np.float64]:
-        """Return the mean of neighbouring pieces."""
-        place = slice(parts[0].values.start, parts[-1].values.stop)
+    def of(self, piece: Piece) -> NDArray[np.float64]:
+        """Return the mean of a piece."""
+        place = piece.values
         total = np.zeros(place.stop - place.start)
         for each in self._sums:
             total += each[place]
-        total *= np.concatenate([np.repeat(self._factors[it.chunks], it.sizes) for it in parts])
+        total *= np.repeat(self._factors[piece.chunks], piece.sizes)
         inside = _within(self._full, place)
         total[self._full[inside] - place.start] = self._exact[inside]
         return total

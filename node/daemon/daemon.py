@@ -366,7 +366,7 @@ def _program(settings: Settings, genesis: Genesis) -> Mapping[str, Any]:
 
 def place_of_residual(train: TrainSettings, genesis: Genesis) -> str:
     """Return SessionConfig.residual. Secure aggregation and local models need dense deltas."""
-    needs_whole = not genesis.rule.is_sparse or train.own_mean_rounds or train.snapshot_rounds
+    needs_whole = not genesis.rule.is_open or train.own_mean_rounds or train.snapshot_rounds
     return "node" if needs_whole else "auto"
 
 

@@ -342,7 +342,7 @@ class Node:
     @property
     def is_busy(self) -> bool:
         # With secure aggregation, each round waits for the others' updates and keys.
-        return self.state.facts.state == "training" and self._model.tally.cuts_freely
+        return self.state.facts.state == "training" and self._model.rule.is_open
 
     # --- running --------------------------------------------------------------------------------
 

@@ -97,7 +97,7 @@ class Publisher:
             has_stopped = self.facts.is_withheld or state.startswith("failed")
             return trains and not (is_over or is_spent or has_stopped)
 
-        if self.model.tally.cuts_freely:
+        if self.model.rule.is_open:
             return
         await self.certain.wait()
         while True:

@@ -25,7 +25,7 @@ from shoal.compression.codec import SparseDelta
 from shoal.compression.frame import FrameError
 from shoal.consensus.ledger.records import Checkpoint, parse_operation
 from shoal.gossip.anchor import Anchor
-from shoal.gossip.delta import COUNTER_MAX, Delta, DeltaHeader, DeltaReference
+from shoal.gossip.delta import Delta, DeltaHeader, DeltaReference
 from shoal.gossip.errors import DeltaError, GossipError
 from shoal.gossip.relay.delta_index import DeltaIndex
 from shoal.gossip.relay.settled import SettledState
@@ -120,9 +120,9 @@ class SharedModel:
         # The committed anchor, kept until it is on disk.
         self._unwritten: Anchor | None = None
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="model")
-        self._inline_bytes = inline_bytes if rule.is_sparse else 0
+        self._inline_bytes = inline_bytes if rule.is_open else 0
         # Secure aggregation has its cryptography to do, however small the model is.
-        is_plain = rule.is_exact and not rule.looks_back_to(COUNTER_MAX)
+        is_plain = rule.is_exact and not rule.is_masked
         self._is_tiny = is_plain and 4 * committed.schema.layout.total <= inline_bytes
         # The newest work that was queued on that thread.
         self._queued: asyncio.Future[Any] | None = None
@@ -200,7 +200,7 @@ class SharedModel:
             len(self.terms.members),
             self.short_steps,
             self.is_warming_up,
-            is_secure=not self.tally.cuts_freely,
+            is_secure=not self.rule.is_open,
         )
 
     @property
@@ -553,7 +553,7 @@ class SharedModel:
 
     async def _settle(self, delta_ids: Sequence[bytes]) -> None:
         # Secure aggregation needs earlier cuts again.
-        retain = self._attests or bool(self.rule.looks_back_to(self.height))
+        retain = self._attests or self.rule.is_masked
         await self.deltas.settle(delta_ids, self.height, retain=retain)
 
     async def after_commit(self) -> None:

@@ -23,6 +23,7 @@ from shoal.node.daemon import harm_status
 from shoal.node.daemon.node_state import NodeState
 from shoal.node.daemon.rounds.slow_members import named
 from shoal.node.identity.key_backup import backup_warnings
+from shoal.node.member.closing import roll_call
 from shoal.node.member.liveness import why
 from shoal.node.membership.membership import AWAITING_APPROVAL, why_out
 from shoal.node.network.peer_record import PeerRecord
@@ -186,13 +187,10 @@ def _training(state: NodeState) -> inspect_pb2.Training:
 
 def _lacking(state: NodeState) -> str:
     """Say how many members an exact round lacks, if the mesh has fewer than its minimum."""
-    roll = state.model.tally.roll_call(state.model.mesh())
-    if (
-        roll is None
-        or roll.is_enough
-        or state.node_id not in roll.sent
-        or roll.expected - roll.sent
-    ):
+    if not state.model.rule.is_exact:
+        return ""
+    roll = roll_call(state.model)
+    if roll.is_enough or state.node_id not in roll.sent or roll.expected - roll.sent:
         return ""
     return f"further members, since a round needs {roll.minimum} updates"
 
@@ -249,7 +247,7 @@ def _run(state: NodeState, mesh_loss_before: float) -> inspect_pb2.Run | None:
                 learned=tokens - model.terms.tokens,
                 waited_s=waited_s,
             )
-            if not model.tally.cuts_freely:
+            if not model.rule.is_open:
                 # A checkpoint follows each round.
                 usual = (
                     model.terms.tokens // model.terms.rounds if model.terms.rounds else per_round
@@ -302,7 +300,7 @@ def _gossip(state: NodeState) -> inspect_pb2.Gossip:
         bits_per_kept_value=8 * facts.frame_bytes / max(1, facts.values_kept),
         compression_vs_fp32=4 * facts.values_dense / max(1, facts.frame_bytes),
         alpha=terms.alpha,
-        kept_per_chunk=terms.kept_per_chunk if state.model.rule.is_sparse else CHUNK,
+        kept_per_chunk=terms.kept_per_chunk if state.model.rule.is_open else CHUNK,
         weight=dict(shares or terms.weights).get(state.node_id, 0.0),
     )
 

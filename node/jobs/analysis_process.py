@@ -33,7 +33,7 @@ from shoal.node.common.atomic_files import write_durably
 from shoal.node.common.errors import PeerError
 from shoal.node.identity.identity import Identity
 from shoal.node.jobs.releases import shelf_of
-from shoal.node.jobs.summands import SEED_FILE, SUMS_MAX, Sum, file_name, pair_keys
+from shoal.node.jobs.summands import SEED_FILE, SUMS_MAX, SignedSum, file_name, pair_keys
 from shoal.tables.errors import TableError
 from shoal.tables.read import fingerprint
 from shoal.tables.table import Integers
@@ -65,12 +65,12 @@ class Plan(NamedTuple):
         )
 
     @property
-    def first(self) -> Sum:
+    def first(self) -> SignedSum:
         """The sum that exchanges the keys."""
-        return Sum(bytes.fromhex(self.start), [*map(bytes.fromhex, self.sites)])
+        return SignedSum(bytes.fromhex(self.start), [*map(bytes.fromhex, self.sites)])
 
 
-def compute(plan: Plan, place: Path, prepare: Callable[[Sum, Query], None]) -> bytes:
+def compute(plan: Plan, place: Path, prepare: Callable[[SignedSum, Query], None]) -> bytes:
     """Return the result from the summands in a job's directory, each awaited with `prepare`."""
     numbers = count(1)
 
@@ -157,7 +157,7 @@ def _take_part(order: Mapping[str, Any], reading: _Reading, tell: Callable[[obje
     lasting = Key(derived_key(identity.shared_with(identity.node_id), b"SHOAL-ANALYSIS-BLUR\x01"))
     data, keys = SiteData(study, own, rows, passed, [], lasting, memory), list[bytes]()
 
-    def exchange(this: Sum, query: Query) -> None:
+    def exchange(this: SignedSum, query: Query) -> None:
         if not keys:
             keys.extend(pair_keys(private, this.publics, own))
             data.keys = [*map(Key, keys)]

@@ -1,8 +1,8 @@
 """One site's part in one sum of an analysis: a signed vector of integers modulo 2^64. No I/O.
 
 The parts of sum 0 are fresh public keys, from which each pair of sites derives a key for this run.
-With secure aggregation, each pair adds and subtracts one mask. The masks cancel only in the sum
-over all sites of the job, so a smaller set of sites can never be summed.
+With secure aggregation, these keys mask a `Sum` over all sites of the job. They are not
+secret-shared, so a smaller set of sites can never be summed.
 """
 
 import hashlib
@@ -12,7 +12,8 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from shoal.aggregation.sums.ciphers import KEY_BYTES, derived_key, is_sound, key_stream, shared_key
+from shoal.aggregation.sums.ciphers import KEY_BYTES, derived_key, is_sound, shared_secret
+from shoal.aggregation.sums.sum import Sum, Words
 from shoal.analysis.query import LENGTH_MAX
 from shoal.node.common.errors import PeerError
 from shoal.node.identity.identity import SIGNATURE_BYTES, Identity, verify
@@ -31,13 +32,12 @@ def file_name(number: int, place: int) -> str:
 
 def pair_keys(private: bytes, publics: Sequence[bytes], place: int) -> list[bytes]:
     """Return a site's key with each site. That at its own place is its secret."""
-    return [
-        derived_key(private, MASK_DOMAIN) if at == place else shared_key(private, each, MASK_DOMAIN)
-        for at, each in enumerate(publics)
-    ]
+    secrets = [shared_secret(private, each) for each in publics]
+    secrets[place] = private
+    return [derived_key(each, MASK_DOMAIN) for each in secrets]
 
 
-class Sum(NamedTuple):
+class SignedSum(NamedTuple):
     """A sum of a job: the id of its start record, its sites in order, its number and its query."""
 
     start: bytes
@@ -48,9 +48,9 @@ class Sum(NamedTuple):
     publics: Sequence[bytes] = ()
 
     @property
-    def _label(self) -> bytes:
+    def _sum(self) -> Sum:
         content = hashlib.sha256(b"".join([*self.publics, self.query])).digest()
-        return self.start + self.number.to_bytes(4, "big") + content
+        return Sum(self.start + self.number.to_bytes(4, "big") + content, self.sites)
 
     def signed(self, identity: Identity, data: bytes) -> bytes:
         """Return a site's part. A site must never send two different ones for one sum."""
@@ -60,15 +60,14 @@ class Sum(NamedTuple):
         self, identity: Identity, values: NDArray[np.int64], keys: Sequence[bytes]
     ) -> bytes:
         """Return a site's signed part, masked if `keys` are its `pair_keys`."""
-        words, me = values.astype("<i8").view("<u8"), identity.node_id
-        for other, key in zip(self.sites, keys, strict=False):
-            if other != me:
-                mask = key_stream(derived_key(key, self._label), words.nbytes).view("<u8")
-                words = words + mask if me < other else words - mask
-        return self.signed(identity, words.astype("<u8").tobytes())
+        words: Words = (values.astype("<i8").view("<u8"),)
+        if keys:
+            key_with = dict(zip(self.sites, keys, strict=True))
+            words = self._sum.summand(identity.node_id, words, key_with.__getitem__)
+        return self.signed(identity, bytes(words[0]))
 
     def _signed_bytes(self, data: bytes) -> bytes:
-        return DOMAIN + self._label + hashlib.sha256(data).digest()
+        return DOMAIN + self._sum.label + hashlib.sha256(data).digest()
 
     def _verified(self, site: bytes, part: bytes, size: int) -> bytes:
         signature, data = part[:SIGNATURE_BYTES], part[SIGNATURE_BYTES:]
@@ -76,7 +75,7 @@ class Sum(NamedTuple):
             raise PeerError(site.hex(), f"its part of sum {self.number} is not for this query")
         return data
 
-    def with_keys(self, parts: Sequence[bytes]) -> "Sum":
+    def with_keys(self, parts: Sequence[bytes]) -> "SignedSum":
         """Read the parts of sum 0; raises PeerError like `total`."""
         publics = [self._verified(*each, KEY_BYTES) for each in zip(self.sites, parts, strict=True)]
         for site, public in zip(self.sites, publics, strict=True):
@@ -86,7 +85,8 @@ class Sum(NamedTuple):
 
     def total(self, summands: Sequence[bytes], length: int) -> NDArray[np.int64]:
         """Add all sites' parts. Raises PeerError, whose reason is the id of the site at fault."""
-        words = np.zeros(length, "<u8")
-        for site, summand in zip(self.sites, summands, strict=True):
-            words += np.frombuffer(self._verified(site, summand, words.nbytes), "<u8")
-        return words.view("<i8").astype(np.int64)
+        parts = dict(zip(self.sites, summands, strict=True))
+        (words,) = self._sum.total(
+            lambda site: (np.frombuffer(self._verified(site, parts[site], 8 * length), "<u8"),)
+        )
+        return np.frombuffer(words, "<i8").astype(np.int64)

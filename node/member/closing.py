@@ -9,6 +9,7 @@ import math
 from collections.abc import Callable, Collection
 from functools import partial
 
+from shoal.aggregation.rules.exact import ExactTally
 from shoal.aggregation.rules.mesh_parameters import MeshParameters
 from shoal.aggregation.rules.rule import Cut, RollCall
 from shoal.consensus.pbft.effects import CutDue
@@ -23,6 +24,12 @@ from shoal.node.member.views import Model, Training
 WAIT_S, LENIENT_WAIT_S = 60.0, 10.0
 # A member that is online may instead take this many times as long as this node's own round.
 SLOWER = 4
+
+
+def roll_call(model: Model) -> RollCall:
+    """Return the state of the open round of a mesh with exact rounds."""
+    assert isinstance(model.tally, ExactTally), "the mesh has exact rounds"
+    return model.tally.roll_call(model.mesh())
 
 
 def is_lenient(mesh: MeshParameters) -> bool:
@@ -80,8 +87,7 @@ class Closing:
         self._began_at = self._enough_at = math.inf
 
     def _roll(self) -> RollCall:
-        roll = self._model.tally.roll_call(self._model.mesh())
-        assert roll is not None, "the mesh has exact rounds"
+        roll = roll_call(self._model)
         return roll._replace(missed=roll.missed | self._absent)
 
     def _offline(self) -> frozenset[bytes]:

@@ -5,7 +5,9 @@ disagree, and it may depend on the local clock. closing.py does the same for exa
 """
 
 from collections.abc import Callable, Iterator
+from typing import cast
 
+from shoal.aggregation.rules.rule import TimedTally
 from shoal.aggregation.weighting.lead import SLOWDOWN_MAX
 from shoal.consensus.pbft.effects import CutDue
 from shoal.consensus.replica import Replica
@@ -94,6 +96,7 @@ def watch_for_cuts(
     vote: Callable[[CutDue], None],
 ) -> Procedure[None]:
     """Notify the attestor whenever a checkpoint is due."""
+    tally = cast(TimedTally, model.tally)
     pending, since = 0, run.now
     height, committed_at = model.height, run.now
     stragglers, resumption, change = Stragglers(), Resumption(), MembershipChange(model)
@@ -105,7 +108,7 @@ def watch_for_cuts(
             pending, since = count, now
         if model.height != height:
             height, committed_at = model.height, now
-        rounds = model.tally.deltas_per_cut(model.mesh_now)
+        rounds = tally.deltas_per_cut(model.mesh_now)
         coming = model.height + 1
         pending_of = {each: model.index.pending_of(each) for each in replica.validators.keys}
         quorum = replica.validators.quorum
@@ -113,14 +116,14 @@ def watch_for_cuts(
         cut_history.note_pending(now, model.height, has_pending=count > 0)
         # In synchronous rounds, all members are silent while they wait for one of them.
         quiet_s = max(QUIET_S, 4 * training.round_s) + model.mesh_now.round_wait_s
-        if model.mesh_now.ends and model.tally.awaited(liveness.dead):
+        if model.mesh_now.ends and tally.awaited(liveness.dead):
             # A slower member would otherwise miss every secure sum of the run.
             quiet_s = max(quiet_s, min(training.slow_wait_s, SLOWDOWN_MAX * (since - committed_at)))
-        elif training.lockstep_wait_s and model.tally.awaited(liveness.dead):
+        elif training.lockstep_wait_s and tally.awaited(liveness.dead):
             quiet_s = max(quiet_s, training.lockstep_wait_s)
         quiet = quiet_s if now - since > quiet_s else None
-        why = model.tally.why_due(model.mesh_now, pending_of, quorum, liveness.dead, quiet)
-        if not why and model.tally.cuts_freely and (span := run_span(model, replica)).end:
+        why = tally.why_due(model.mesh_now, pending_of, quorum, liveness.dead, quiet)
+        if not why and model.rule.is_open and (span := run_span(model, replica)).end:
             tokens = model.tokens
             stragglers.observe(now, model.index.pending(), has_ended=tokens >= span.end)
             why = run_length.why_due(

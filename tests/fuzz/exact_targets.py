@@ -8,7 +8,7 @@ from shoal.aggregation.sums.member import Masker
 from shoal.aggregation.sums.messages import Keys, Update, parse_wide_message
 from shoal.aggregation.sums.ring import WIDE
 from shoal.aggregation.sums.wide import Mean, quantize
-from shoal.compression.dense import TYPES, DenseFrame, encode_dense, pieces
+from shoal.compression.dense import TYPES, DenseFrame, encode_dense, whole
 from shoal.compression.frame import FrameError
 from shoal.gossip.anchor import Anchor
 from shoal.gossip.errors import DeltaError
@@ -48,7 +48,7 @@ def wide(data: bytes) -> None:
         return
     assert Update(WIDE, message.quantized, message.basis).to_bytes() == data
     mean = Mean([message.quantized], Anchor.zeros(SCHEMA), FULL)
-    assert np.isfinite(mean.of([*pieces(SCHEMA.layout)])).all()
+    assert np.isfinite(mean.of(whole(SCHEMA.layout))).all()
 
 
 def wide_seeds() -> list[bytes]:

@@ -13,7 +13,7 @@ from struct import Struct, error
 import structlog
 
 from shoal.aggregation.rules.exact_senders import ExactSender
-from shoal.aggregation.rules.rule import Draft, RollCall
+from shoal.aggregation.rules.rule import Draft
 from shoal.aggregation.sums.messages import is_keys
 from shoal.compression.frame import FrameError
 from shoal.gossip.delta import HEADER_BYTES, DeltaHeader, DeltaReference
@@ -21,7 +21,7 @@ from shoal.node.common.atomic_files import write_durably
 from shoal.node.daemon.publisher import Publisher
 from shoal.node.daemon.rounds.slow_members import Presence, named
 from shoal.node.daemon.trainer import TrainerProcess
-from shoal.node.member.closing import awaited, is_lenient
+from shoal.node.member.closing import awaited, is_lenient, roll_call
 
 log = structlog.get_logger()
 
@@ -54,11 +54,6 @@ class ExactRounds:
         self._stalled_at: float | None = None
         self._is_alone = self._has_file = False
 
-    def _roll(self) -> RollCall:
-        roll = self._model.tally.roll_call(self._model.mesh())
-        assert roll is not None, "the mesh has exact rounds"
-        return roll
-
     def may_train(self) -> bool:
         """Whether the next round may begin."""
         if self._sender.can_send(self._model.terms) and not self._sender.has_unsent:
@@ -71,7 +66,7 @@ class ExactRounds:
             return False
         presence, now = self._presence(), asyncio.get_running_loop().time()
         online = self._model.terms.members - presence.offline
-        if presence.has_quorum and len(online) >= self._roll().minimum:
+        if presence.has_quorum and len(online) >= roll_call(self._model).minimum:
             self._stalled_at = None
             return False
         self._stalled_at = self._stalled_at or now
@@ -83,7 +78,7 @@ class ExactRounds:
 
     def note_awaited(self) -> None:
         """Show whom the round is waiting for, and whom the last one has left out."""
-        roll, presence, facts = self._roll(), self._presence(), self._facts
+        roll, presence, facts = roll_call(self._model), self._presence(), self._facts
         missing = awaited(roll, self._model.mesh(), presence.offline)
         facts.awaited = tuple((missing if presence.has_quorum else presence.offline) - {self._me})
         if not facts.skipped.issuperset(missed := roll.missed - {self._me}):

@@ -30,8 +30,8 @@ def anchor_for(strategy):
 
 
 def step(anchor, strategy, update=UPDATE, round=1, statistics=()):
-    def combined(parts):
-        return update[parts[0].values.start : parts[-1].values.stop].copy()
+    def combined(piece):
+        return update[piece.values].copy()
 
     return take_step(anchor, strategy, combined, round, statistics)
 
@@ -112,7 +112,7 @@ def test_a_failing_strategy_is_a_gossip_error(wrong):
 
 
 def test_a_bad_frame_is_not_blamed_on_the_strategy():
-    def combined(parts):
+    def combined(piece):
         raise FrameError("not-finite", "the update contains NaN")
 
     with pytest.raises(FrameError):

@@ -3,6 +3,7 @@ learns."""
 
 import hashlib
 import random
+from functools import partial
 from itertools import product
 
 import numpy as np
@@ -13,20 +14,17 @@ from shoal.aggregation.sums import ciphers
 from shoal.aggregation.sums.groups import GROUP_MAX, groups_of, needed
 from shoal.aggregation.sums.member import Masker
 from shoal.aggregation.sums.messages import frame_bytes_max, parse_message
-from shoal.aggregation.sums.ring import QuantizedUpdate, pack, unpack, width_for
-from shoal.aggregation.sums.round import (
+from shoal.aggregation.sums.recovery import (
     NotOpened,
+    Opened,
     Round,
     RoundMessages,
-    Sum,
-    mask_for,
     open_all,
-    own_mask,
-    pair_key,
-    sign_of,
 )
+from shoal.aggregation.sums.ring import QuantizedUpdate, pack, unpack, width_for
 from shoal.aggregation.sums.shares import PRIME, combine, split
 from shoal.aggregation.sums.step import HALF_LEVEL, apply, quantize, step_of, take_out
+from shoal.aggregation.sums.sum import Sum, masked
 from shoal.aggregation.weighting.contributions import GAIN
 from shoal.gossip.anchor import Anchor
 from shoal.gossip.errors import DeltaError
@@ -126,11 +124,11 @@ def test_what_a_member_sends_looks_random_to_all_but_many() -> None:
     victim, *others = story.group
     begun = Round(MESH, 5, story.group, keys, updates)
     for colluding in (0, 2):
-        known = updates[victim].quantized
-        for place, other in enumerate(others[:colluding], start=1):
-            key = pair_key(secrets[other].mask_key, keys[victim].mask_key, begun.label)
-            known = known.plus(mask_for(key, known), sign=-sign_of(0, place))
-        symbols = known.reduced(width_for(7)).levels
+        known = updates[victim].quantized.words
+        for other in others[:colluding]:
+            secret_with = partial(begun.secret_with, secrets[other].mask_key)
+            known = Sum(begun.label, (victim, other)).summand(other, known, secret_with)
+        symbols = QuantizedUpdate.of(known, width_for(7)).levels
         for level in range(4):
             counts = np.bincount(symbols[story.quantized[victim].levels == level], minlength=32)
             expected = counts.sum() / 32
@@ -150,12 +148,10 @@ def test_an_update_that_came_too_late_stays_hidden() -> None:
     assert opened.open(revealed).members == tuple(in_time)
     # Everybody knows its masks with others now, but not its own mask.
     secret = opened._secret(1, revealed)
-    left = updates[late].quantized
-    for place, other in enumerate(story.group):
-        if place != 1:
-            key = pair_key(secret, keys[other].mask_key, opened.label)
-            left = left.plus(mask_for(key, left), sign=-sign_of(1, place))
-    assert (left.reduced(width_for(4)).levels != story.quantized[late].levels).any()
+    secret_with = partial(opened.secret_with, secret)
+    masks = opened.sum_of(opened.able).pair_masks(late, secret_with)
+    left = masked(updates[late].quantized.words, [-each for each in masks])
+    assert (QuantizedUpdate.of(left, width_for(4)).levels != story.quantized[late].levels).any()
     seed = story.members[late]._secrets.get(5)
     assert seed is None, "a member forgets what hid its update"
     shares = {place: each for place, each in enumerate(revealed) if 1 in revealed[place]}
@@ -196,13 +192,15 @@ def _other_seed(keys):
 
 def test_each_byte_of_a_key_counts() -> None:
     key = bytes(range(32))
-    like = QuantizedUpdate(np.zeros(P, dtype=np.uint8), np.zeros(T, dtype=np.uint32))
-    masks = {own_mask(key, b"", like).levels.tobytes()}
+
+    def own_mask(seed):
+        return masked((np.zeros(P, np.uint8),), [Sum(b"", ()).own_mask(seed)])[0].tobytes()
+
+    masks = {own_mask(key)}
     for place in range(32):
         other = bytearray(key)
         other[place] ^= 1
-        masks.add(own_mask(bytes(other), b"", like).levels.tobytes())
-        masks.add(ciphers.key_stream(bytes(other), P).tobytes())
+        masks |= {own_mask(bytes(other)), ciphers.KeyStream(bytes(other)).read(P)}
     assert len(masks) == 65
 
 
@@ -264,7 +262,7 @@ def test_a_sum_moves_the_anchor_by_what_its_members_say() -> None:
     quantized = [quantize(error.numpy(), SCHEMA) for error in errors]
     members = tuple(bytes([number]) * 32 for number in range(3))
     levels = np.sum([each.levels for each in quantized], axis=0).astype(np.uint8)
-    total = Sum(
+    total = Opened(
         members, QuantizedUpdate(levels, np.sum([each.magnitudes for each in quantized], axis=0))
     )
     step = step_of([total], [1.0] * T, SCHEMA)

@@ -9,8 +9,9 @@ from hypothesis import strategies as st
 
 from shoal.aggregation.sums import wide
 from shoal.aggregation.sums.messages import GROUP_MAX, Update, parse_wide_message
-from shoal.aggregation.sums.ring import WIDE, total
-from shoal.compression.dense import WEIGHT_MAX, pieces
+from shoal.aggregation.sums.ring import WIDE, QuantizedUpdate
+from shoal.aggregation.sums.sum import added
+from shoal.compression.dense import WEIGHT_MAX, whole
 from shoal.compression.select import NonFiniteError
 from shoal.gossip.anchor import Anchor
 from shoal.gossip.errors import DeltaError
@@ -27,10 +28,14 @@ def model_of(values):
     return Anchor(SCHEMA, np.float32(values).view(np.int32))
 
 
+def total(updates):
+    return QuantizedUpdate.of(added(each.words for each in updates))
+
+
 def mean_of(updates, weights, model, groups=1):
     words = [quantize(*each, model) for each in zip(updates, weights, strict=True)]
     sums = [total(words[group::groups]) for group in range(groups)]
-    return wide.Mean(sums, model, FULL).of([*pieces(SCHEMA.layout)])
+    return wide.Mean(sums, model, FULL).of(whole(SCHEMA.layout))
 
 
 @settings(max_examples=40, deadline=None, derandomize=True, database=None)

@@ -41,7 +41,7 @@ def run_in_first_round(
         state.model.mesh = lambda: MeshParameters(local_steps=10)
         state.model.terms = Mock(tokens=15, members=[b"me"], rounds=closed)
         state.model.mesh_now = Mock(local_steps=5, epochs=10, rounds=3)
-        state.model.tally.cuts_freely, state.genesis.is_secure = not is_secure, is_secure
+        state.model.rule.is_open, state.genesis.is_secure = not is_secure, is_secure
         return status._run(state, 0.0)
 
     return asyncio.run(estimate())

@@ -5,10 +5,10 @@ import pytest
 
 from shoal.aggregation.sums.ciphers import public_key
 from shoal.node.common.errors import PeerError
-from shoal.node.jobs.summands import Sum, pair_keys
+from shoal.node.jobs.summands import SignedSum, pair_keys
 from tests.node.jobs.made_up import IDS, KEYS
 
-FIRST = Sum(bytes(32), [each.node_id for each in KEYS])
+FIRST = SignedSum(bytes(32), [each.node_id for each in KEYS])
 VALUES = np.random.default_rng(0).integers(-(1 << 63), 1 << 63, (len(KEYS), 100))
 
 

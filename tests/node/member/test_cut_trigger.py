@@ -31,7 +31,7 @@ def first_due(monkeypatch):
         model.index.pending_of.return_value, model.tally.deltas_per_cut.return_value = 0, 8
         model.tally.why_due = lambda *arguments: "quiet" if arguments[-1] and pending else ""
         model.mesh_now.round_wait_s, model.tally.awaited.return_value = wait_s, awaited
-        model.tally.cuts_freely = not awaited
+        model.rule.is_open = not awaited
         ledger, validators = Mock(members=members, height=0), Mock(keys=members, quorum=1)
         ledger.contributors, ledger.last_restore.number, model.terms.restored.number = members, 0, 0
         run, due = Procedures(), []

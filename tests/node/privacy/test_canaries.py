@@ -218,7 +218,7 @@ async def observe(directories, follower, child, *, to_the_end):
         genesis=state.genesis,
         statuses=statuses,
         headers=headers(),
-        is_masked=not peer.model.tally.cuts_freely,
+        is_masked=not peer.model.rule.is_open,
         card=card,
         blobs=[
             *map(Path.read_bytes, received),

@@ -6,8 +6,9 @@ from dataclasses import replace
 import pytest
 
 from shoal.aggregation.sums import groups, member, ring
-from shoal.aggregation.sums import round as rounds
+from shoal.aggregation.sums import recovery as rounds
 from shoal.aggregation.sums.shares import SHARE_BYTES
+from shoal.aggregation.sums.sum import Mask, Sum
 from tests.simulation.members.mesh import Mesh
 from tests.simulation.members.plan import Plan, draw_plan
 from tests.simulation.members.schedule import simulate
@@ -86,6 +87,11 @@ def ignores_the_absent(patch) -> None:
     patch.setattr(rounds.Round, "able", property(wrong))
 
 
+def adds_both_masks(patch) -> None:
+    right = Sum.pair_masks
+    patch.setattr(Sum, "pair_masks", lambda *given: [Mask(each.key, 1) for each in right(*given)])
+
+
 MISTAKES = {
     "both secrets of a member are told": tells_both,
     "one mask hides two updates": reuses_masks,
@@ -93,15 +99,11 @@ MISTAKES = {
     "the ring is too small": lambda patch: everywhere(
         patch, ring, "width_for", lambda members: members.bit_length()
     ),
-    "both of a pair add their mask": lambda patch: everywhere(
-        patch, rounds, "sign_of", lambda place, other: 1
-    ),
+    "both of a pair add their mask": adds_both_masks,
     "fewer than agreed are enough": lambda patch: everywhere(
         patch, groups, "needed", lambda members: max(1, members // 2)
     ),
-    "the own mask is not taken off": lambda patch: patch.setattr(
-        rounds, "own_mask", lambda seed, label, like: rounds.mask_for(bytes(32), like)
-    ),
+    "the own mask is not taken off": lambda patch: patch.setattr(Mask, "__neg__", lambda it: it),
 }
 
 

@@ -1,4 +1,4 @@
-"""One group's round of secure aggregation: masked updates, revealed shares and the sum.
+"""A `Sum` of one group's updates that survives drop-outs, because its keys are secret-shared.
 
     checkpoint r        holds the keys of those who may take part
     checkpoint r + 1    holds their masked updates, and so decides who took part
@@ -15,25 +15,25 @@ of checkpoints takes its place.
 """
 
 import hashlib
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, partial
 
 import numpy as np
 
 from shoal.aggregation.sums.ciphers import (
-    derived_key,
     fingerprint,
-    key_stream,
     public_key,
-    shared_key,
+    shared_secret,
 )
 from shoal.aggregation.sums.groups import Group, groups_of, needed, summands_min
 from shoal.aggregation.sums.messages import PRINT_BYTES, Keys, Message, Update, WideUpdate
-from shoal.aggregation.sums.ring import LEVEL_MAX, WIDE, QuantizedUpdate, mask_of, total, width_for
+from shoal.aggregation.sums.ring import LEVEL_MAX, WIDE, QuantizedUpdate, width_for
 from shoal.aggregation.sums.shares import combine
-from shoal.gossip.delta import DeltaHeader
+from shoal.aggregation.sums.sum import Sum, masked
+from shoal.gossip.delta import Delta, DeltaHeader
 from shoal.gossip.errors import GossipError
+from shoal.gossip.relay.delta_index import DeltaIndex
 
 
 class NotOpened(GossipError):
@@ -66,7 +66,7 @@ class RoundMessages:
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Sum:
+class Opened:
     """The unmasked sum of the updates of `members`."""
 
     members: tuple[bytes, ...]
@@ -115,6 +115,14 @@ class Round:
         """Whether enough members took part for the sum to be unmasked."""
         return self.begins and len(self.senders) >= summands_min(len(self.group))
 
+    def sum_of(self, places: Iterable[int]) -> Sum:
+        """The sum of the members at these positions."""
+        return Sum(self.label, [self.group[place] for place in places])
+
+    def secret_with(self, mask_key: bytes, other: bytes) -> bytes:
+        """The secret that the holder of a private mask key shares with another member."""
+        return shared_secret(mask_key, self.keys[other].mask_key)
+
     def keys_at(self, place: int) -> Keys:
         """The keys of a member that is able to take part."""
         return self.keys[self.group[place]]
@@ -124,31 +132,25 @@ class Round:
         dealt = self.keys_at(place).dealt[revealer]
         return print_of(share) == (dealt.of_seed if place in self.senders else dealt.of_key)
 
-    def open(self, revealed: Mapping[int, Mapping[int, bytes]]) -> Sum:
+    def open(self, revealed: Mapping[int, Mapping[int, bytes]]) -> Opened:
         """Unmask the sum; raises NotOpened. revealed: the shares, by the revealer's position."""
         if not self.counts:
             raise NotOpened(
                 "too-few", f"only {len(self.senders)} of {len(self.group)} members sent an update"
             )
         secrets = {place: self._secret(place, revealed) for place in self.able}
-        absent = [place for place in self.able if place not in self.senders]
-        masked = total(self.updates[self.group[place]].quantized for place in self.senders)
-        for place in self.senders:
-            masked = masked.plus(own_mask(secrets[place], self.label, masked), sign=-1)
-            for other in absent:
-                # Both members of the pair have this key, and only one of them sent an update.
-                key = pair_key(secrets[other], self.keys_at(place).mask_key, self.label)
-                masked = masked.plus(mask_for(key, masked), sign=-sign_of(place, other))
-        quantized = masked.reduced(width_for(len(self.group)))
-        members = tuple(self.group[place] for place in self.senders)
-        if quantized.is_wide:
-            return Sum(members, quantized)
+        sent = self.sum_of(self.senders)
+        left = [-sent.own_mask(secrets[place]) for place in self.senders]
+        for place in (each for each in self.able if each not in self.senders):
+            # An absent member's masks would have cancelled those of the senders.
+            left += sent.pair_masks(self.group[place], partial(self.secret_with, secrets[place]))
+        words = masked(sent.total(lambda member: self.updates[member].quantized.words), left)
+        if (total := QuantizedUpdate.of(words)).is_wide:
+            return Opened(tuple(sent.members), total)
+        total = QuantizedUpdate.of(words, width_for(len(self.group)))
         # Honest levels add up to no more than this.
-        most = LEVEL_MAX * len(self.senders)
-        return Sum(
-            members,
-            QuantizedUpdate(np.minimum(quantized.levels, np.uint8(most)), quantized.magnitudes),
-        )
+        levels = np.minimum(total.levels, np.uint8(LEVEL_MAX * len(self.senders)))
+        return Opened(tuple(sent.members), total._replace(levels=levels))
 
     def _secret(self, place: int, revealed: Mapping[int, Mapping[int, bytes]]) -> bytes:
         """Recover the seed of a member that sent an update, or the mask key of one that did not."""
@@ -191,9 +193,40 @@ def rounds_of(
     ]
 
 
+class MaskedRounds:
+    """Caches the messages of recent cuts, because each is needed for two more heights."""
+
+    def __init__(self, parse: Callable[[Delta], Message]) -> None:
+        self._parse = parse
+        self._read: dict[bytes, Message] = {}
+
+    def __call__(
+        self, base: DeltaIndex, earlier: Mapping[int, Sequence[Delta]]
+    ) -> tuple[list[Round], list[Round]]:
+        """The groups of the round that the next cut unmasks, and of the round that has begun."""
+        known = self._read
+        self._read = read = {
+            delta.header.id: known.get(delta.header.id) or self._parse(delta)
+            for cut in earlier.values()
+            for delta in cut
+        }
+
+        def messages_at(height: int) -> RoundMessages:
+            headers = (delta.header for delta in earlier.get(height, ()))
+            return RoundMessages.of(height, ((header, read[header.id]) for header in headers))
+
+        def groups(height: int) -> list[Round]:
+            if height < 1:
+                return []
+            keys, updates = messages_at(height).keys, messages_at(height + 1).updates
+            return rounds_of(base.mesh_id, height, base.terms(height - 1).members, keys, updates)
+
+        return groups(base.height - 1), groups(base.height)
+
+
 def open_all(
     rounds: Iterable[Round], keys: Mapping[bytes, Keys]
-) -> tuple[list[Sum], list[NotOpened]]:
+) -> tuple[list[Opened], list[NotOpened]]:
     """Unmask a round's groups; returns their sums and the errors of the groups that have none.
 
     keys: from the deltas that reveal the shares. Groups in which nobody sent an update are skipped.
@@ -217,28 +250,3 @@ def open_all(
 def print_of(share: bytes) -> bytes:
     """The fingerprint by which a share is verified."""
     return hashlib.sha256(b"SHOAL-MASK-SHARE\x01" + share).digest()[:PRINT_BYTES]
-
-
-def sign_of(place: int, other: int) -> int:
-    """The sign of a pairwise mask: one member adds it and the other subtracts it."""
-    return 1 if place < other else -1
-
-
-def pair_key(private: bytes, public: bytes, label: bytes) -> bytes:
-    """The key of a pair's mask in one round."""
-    return shared_key(private, public, b"SHOAL-MASK-PAIR\x01" + label)
-
-
-def own_mask(seed: bytes, label: bytes, like: QuantizedUpdate) -> QuantizedUpdate:
-    """A member's self-mask in one round."""
-    return mask_for(derived_key(seed, b"SHOAL-MASK-OWN\x01" + label), like)
-
-
-def mask_for(key: bytes, like: QuantizedUpdate) -> QuantizedUpdate:
-    """A mask with the same shape as `like`."""
-    tensors = len(like.magnitudes)
-    end = 4 * tensors + like.levels.nbytes
-    stream = key_stream(key, end + len(like.full))
-    mask = mask_of(stream[:end], tensors)
-    levels = mask.levels.view(like.levels.dtype.newbyteorder("<"))
-    return mask._replace(levels=levels, full=stream[end:].tobytes())

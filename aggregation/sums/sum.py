@@ -1,0 +1,112 @@
+"""One sum over a fixed set of members, and the masks that hide its summands.
+
+    summand(i) = words(i) + sum over j > i of mask(i, j) - sum over j < i of mask(j, i)
+
+Each pair of members derives one mask from a secret that only they share. One adds it and the other
+subtracts it, so the masks cancel in the total and in no smaller sum. A sum that must survive
+drop-outs also gives each member a mask of its own, and secret-shares the keys (recovery.py).
+
+A label must never be used with the same secrets for two different summands or sets of members.
+"""
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple, TypeAlias, TypeVar
+
+import numpy as np
+from numpy.typing import NDArray
+
+from shoal.aggregation.sums.ciphers import KeyStream, derived_key
+
+# Unsigned integers that each wrap around, or one long little-endian integer (fixed_point.py).
+Lane: TypeAlias = NDArray[np.unsignedinteger[Any]] | bytes
+Words: TypeAlias = tuple[Lane, ...]
+T = TypeVar("T")
+R = TypeVar("R")
+
+# All masks are added to this much of a lane while it is in the CPU cache.
+PIECE_BYTES = 128 << 10
+
+
+class Mask(NamedTuple):
+    """The key of a stream of words, and 1 to add them or -1 to subtract them."""
+
+    key: bytes
+    sign: int
+
+    def __neg__(self) -> "Mask":
+        return Mask(self.key, -self.sign)
+
+
+@dataclass(frozen=True, slots=True)
+class Sum:
+    """A sum with one summand of each member. The label tells it from every other sum."""
+
+    label: bytes
+    members: Sequence[bytes]
+
+    def summand(self, me: bytes, words: Words, secret_with: Callable[[bytes], bytes]) -> Words:
+        """Return a member's masked words. secret_with(other): the secret that the two share."""
+        return masked(words, self.pair_masks(me, secret_with))
+
+    def total(self, summand_of: Callable[[bytes], Words]) -> Words:
+        """Add all members' words, of which only one summand at a time needs to be in memory."""
+        return self.combined(summand_of, added)
+
+    def combined(self, summand_of: Callable[[bytes], T], combine: Callable[[Iterator[T]], R]) -> R:
+        """Combine unmasked summands in another way, always in the order of the members."""
+        return combine(map(summand_of, self.members))
+
+    def pair_masks(self, me: bytes, secret_with: Callable[[bytes], bytes]) -> list[Mask]:
+        """Return the masks that a member shares with each other member."""
+        label = b"SHOAL-MASK-PAIR\x01" + self.label
+        others = (each for each in self.members if each != me)
+        return [Mask(derived_key(secret_with(it), label), 1 if me < it else -1) for it in others]
+
+    def own_mask(self, seed: bytes) -> Mask:
+        """Return the mask of one member alone, which only its seed removes."""
+        return Mask(derived_key(seed, b"SHOAL-MASK-OWN\x01" + self.label), 1)
+
+
+def added(summands: Iterable[Words]) -> Words:
+    """Add at least one summand; raises ValueError if their lanes differ in size."""
+    rest = iter(summands)
+    total = _copy(next(rest))
+    for words in rest:
+        if [*map(len, words)] != [*map(len, total)]:
+            raise ValueError("the summands differ in size")
+        total = tuple(_add(*lanes, sign=1) for lanes in zip(total, words, strict=True))
+    return total
+
+
+def masked(words: Words, masks: Iterable[Mask]) -> Words:
+    """Return the words plus the masks, whose streams cover one lane after the other."""
+    streams = [(KeyStream(each.key), each.sign) for each in masks]
+
+    def covered(lane: Lane) -> Lane:
+        if isinstance(lane, bytes):
+            size = len(lane)
+            for stream, sign in streams:
+                lane = _add(lane, stream.read(size), sign=sign)
+            return lane
+        step, form = PIECE_BYTES // lane.itemsize, lane.dtype.newbyteorder("<")
+        for start in range(0, len(lane), step):
+            piece = lane[start : start + step]
+            for stream, sign in streams:
+                _add(piece, np.frombuffer(stream.read(piece.nbytes), form), sign=sign)
+        return lane
+
+    return tuple(map(covered, _copy(words)))
+
+
+def _copy(words: Words) -> Words:
+    return tuple(each if isinstance(each, bytes) else each.copy() for each in words)
+
+
+def _add(lane: Lane, other: Lane, *, sign: int) -> Lane:
+    """Add or subtract modulo the lane's range. An array is changed in place."""
+    if isinstance(lane, bytes):
+        result = int.from_bytes(lane, "little") + sign * int.from_bytes(other, "little")
+        return (result & (1 << 8 * len(lane)) - 1).to_bytes(len(lane), "little")
+    (np.add if sign > 0 else np.subtract)(lane, other, out=lane)
+    return lane
