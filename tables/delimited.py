@@ -16,25 +16,17 @@ import pyarrow as pa
 import pyarrow.csv
 
 from shoal.tables.cells import Cells, Part, joined
-from shoal.tables.grid import (
+from shoal.tables.grid import TAIL_ROWS, Reading, fault_in, find_header, grid_part, kept_rows
+from shoal.tables.header import (
     HEAD_ROWS,
     SAMPLE_ROWS,
-    TAIL_ROWS,
-    Reading,
-    fault_in,
-    find_header,
-    grid_part,
-    kept_rows,
+    HeaderFinder,
+    is_prose,
+    is_regular,
+    sample_lines,
 )
 from shoal.tables.json_values import ROW_CHARACTERS_MAX
-from shoal.tables.separated import (
-    DOUBLE_COLON,
-    SEPARATORS,
-    common_width,
-    numbered_sample,
-    sampled_rows,
-    split_lines,
-)
+from shoal.tables.separated import common_width, numbered_sample, sampled_rows, split_lines
 from shoal.tables.spelling import is_number, read_number, shown_marks, tidy
 from shoal.tables.table import Integers, Mask
 from shoal.tables.text_encoding import HEAD_BYTES, is_text, text_of_file
@@ -90,36 +82,18 @@ class _Text:
 
     @cached_property
     def separator(self) -> str:
-        """The separator that gives the header's width to most rows. Commas are also decimal."""
-        head = self.head[: 2 * HEAD_ROWS]
-        # Excel obeys such a first line.
-        declared = re.fullmatch(r'"?sep=(.)"?\s*', "".join(head[:1]))
-        if stated := self.reading.mapping.separator or (declared and declared[1]):
-            return stated
-
-        def score(separator: str) -> tuple[int, int, bool]:
-            rows = [*filter(any, sampled_rows(head, separator))]
-            count, _ = common_width(rows)
-            # A single column has no separator, but may have decimal commas.
-            if 2 * count < len(rows) - HEAD_ROWS // 2 or (
-                separator == ","
-                and all(map(is_number, filter(str.strip, head[1:])))
-                and "," not in head[0]
-            ):
-                count = -1
-            found = max(map(self.reading.matches, rows[:HEAD_ROWS]), default=0)
-            return found, count, separator != ","
-
-        return max((*SEPARATORS, DOUBLE_COLON), key=score)
+        stated = self.reading.mapping.separator
+        return stated or HeaderFinder(self.reading.known).separator(sample_lines(self.head))
 
     @property
     def looks_like_table(self) -> bool:
         rows = [*filter(any, self.sample[1])]
-        if any(map(self.reading.matches, rows[:HEAD_ROWS])) and self.sample[1][1:]:
+        if any(map(self.reading.known, rows[:HEAD_ROWS])) and self.sample[1][1:]:
             return common_width(rows)[0] > len(rows) / 2
-        is_prose = "".join(self.head).count(f"{self.separator} ") > len(rows) / 2
         has_numbers = sum(any(map(is_number, row)) for row in rows) > len(rows) / 2
-        return common_width(rows)[0] >= max(2, 0.8 * len(rows)) and (has_numbers or not is_prose)
+        return is_regular(rows) and (
+            has_numbers or not is_prose(sampled_rows(self.head, self.separator))
+        )
 
     @cached_property
     def sample(self) -> tuple[list[int], list[list[str]]]:
@@ -129,7 +103,7 @@ class _Text:
     @cached_property
     def mark(self) -> str:
         """The decimal mark of the first rows in all columns, so that no selection changes it."""
-        if self.separator == ",":
+        if self.separator == "," and common_width(self.sample[1])[0]:
             return "."
         cells = {cell for row in self.sample[1] for cell in row if "." in cell or "," in cell}
         marks = shown_marks({read_number(cell)[1] for cell in cells})

@@ -2,7 +2,7 @@
 
 import math
 import re
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import chain, compress
 from typing import Any
@@ -11,18 +11,16 @@ import numpy as np
 
 from shoal.tables.cells import Cells, Part, cells_of_objects, text_of
 from shoal.tables.errors import TableError
+from shoal.tables.header import SAMPLE_ROWS, HeaderFinder, Texts, filled
 from shoal.tables.mapping import SiteMapping
-from shoal.tables.spelling import ABSENT, TOTALS, is_number, name_key, read_date, read_number
+from shoal.tables.spelling import ABSENT, TOTALS, is_number, name_key, read_number
 from shoal.tables.table import Integers, Mask
 
-# The header is among the first HEAD_ROWS rows. The layout is judged by the first SAMPLE_ROWS.
-HEAD_ROWS, SAMPLE_ROWS = 50, 1000
 # The number of last rows that are searched for totals.
 TAIL_ROWS = 20
 # Fewer numbers than this may add up to another by chance.
 _TERMS_MIN = 5
 _IF_DATA = "add `skip_last = 0` to declare that all rows are data"
-Texts = Sequence[str]
 
 
 @dataclass(frozen=True)
@@ -39,20 +37,15 @@ class Reading:
     # Receives what is left out, for the site's operator.
     notes: list[str] = field(default_factory=list)
 
-    def matches(self, header: Texts) -> int:
-        """Return how many of the expected columns a row names."""
-        return len(self.expected.intersection(map(name_key, header)))
+    def known(self, row: Texts) -> Collection[str]:
+        """Return the cells of a row that name an expected column, one for each column."""
+        return {key: cell for cell in row if (key := name_key(cell)) in self.expected}.values()
 
 
 def fault_in(name: str, fault: str, detail: str = "", advice: str = "") -> TableError:
     """Return the error for a file. Only the site learns its name and the detail."""
     advice = advice and f"; {advice}"
     return TableError(f"{fault}{advice}", f"{name}: {fault}{detail}{advice}")
-
-
-def filled(row: Texts) -> int:
-    """Return the number of cells that are not empty."""
-    return sum(map(bool, row))
 
 
 def find_header(
@@ -65,7 +58,7 @@ def find_header(
         return _given_header(name, rows, reading), 0
     if line := reading.mapping.header_line:
         place = min(int(np.searchsorted(lines, line)), len(rows) - 1)
-    elif (place := header_place(rows, reading)) < 0:
+    elif (place := HeaderFinder(reading.known).place(rows)) < 0:
         advice = "add one, append ?names=A,B,... to the path, or set header_line in the mapping"
         raise fault_in(name, "the table has no header", "", advice)
     if above := sum(map(any, rows[:place])):
@@ -77,21 +70,6 @@ def find_header(
         if any(row[-1] for row in body) and counts == [*range(1, len(body) + 1)]:
             header.insert(0, "")
     return header, place + 1
-
-
-def header_place(rows: Sequence[Texts], reading: Reading) -> int:
-    """Return the index of the header, or -1. No title fills as many cells as a row of data."""
-    # The column of row numbers has no name.
-    widths = [filled(row[1:]) + any(row) for row in rows[:HEAD_ROWS]]
-    candidates = range(widths.index(max(widths)) + 1)
-
-    def are_names(place: int) -> bool:
-        values = (is_number(each) or not np.isnan(read_date(each)) for each in rows[place])
-        return 2 * widths[place] > max(widths) and not any(values)
-
-    place = max(candidates, key=lambda at: (reading.matches(rows[at]), are_names(at), widths[at]))
-    is_header = reading.matches(rows[place]) or (are_names(place) and not _recurs(rows, place))
-    return place if is_header else -1
 
 
 def kept_rows(
@@ -157,13 +135,6 @@ def _given_header(name: str, rows: Sequence[Texts], reading: Reading) -> list[st
     if has_header or not width <= len(names) <= max(map(len, rows)):
         raise fault_in(name, f"?names= needs a table of {len(names)} columns and no header")
     return [*names]
-
-
-def _recurs(rows: Sequence[Texts], place: int) -> bool:
-    """Whether other rows repeat a cell of this row in its column, as they do in data."""
-    own = rows[place]
-    pairs = (pair for row in rows[place:] if row != own for pair in zip(own, row, strict=False))
-    return sum(cell == other for cell, other in pairs if cell) > 1
 
 
 def _refuse_remarks(name: str, sample: dict[int, Texts], reading: Reading) -> None:

@@ -9,7 +9,8 @@ import numpy as np
 
 from shoal.tables.cells import Cells, Part, cells_of_objects, text_of
 from shoal.tables.errors import InputError
-from shoal.tables.grid import SAMPLE_ROWS, Reading, fault_in, grid_part, header_place
+from shoal.tables.grid import Reading, fault_in, grid_part
+from shoal.tables.header import SAMPLE_ROWS, HeaderFinder
 from shoal.tables.json_tables import tables_in
 from shoal.tables.json_values import (
     EXPORT_CHARACTERS_MAX,
@@ -54,11 +55,12 @@ def _candidates(sheets: Mapping[str, Grid], reading: Reading) -> list[str]:
 
     def header(rows: Grid) -> list[str]:
         head = [[*map(text_of, row)] for row in rows[:SAMPLE_ROWS]]
-        return head[place] if (place := header_place(head, reading)) >= 0 else []
+        return head[place] if (place := HeaderFinder(reading.known).place(head)) >= 0 else []
 
     headers = {name: header(rows) for name, rows in sheets.items()}
-    if most := max(map(reading.matches, headers.values())):
-        return [name for name in sheets if reading.matches(headers[name]) == most]
+    found = {name: len(reading.known(each)) for name, each in headers.items()}
+    if most := max(found.values()):
+        return [name for name in sheets if found[name] == most]
     sizes = {name: len(rows) * len(rows[0]) for name, rows in sheets.items()}
     largest = max(sizes, key=sizes.__getitem__)
     shared = {name: {*headers[name]} & {*headers[largest]} - {""} for name in sheets}
@@ -80,7 +82,7 @@ def json_parts(path: Path, reading: Reading) -> list[Part]:
             for key, each in whole.items()
             if isinstance(each, list) and each and isinstance(each[0], dict)
         }
-        tables = tables_in(whole, keys.__contains__, lambda name: bool(reading.matches([name])))
+        tables = tables_in(whole, keys.__contains__, lambda name: bool(reading.known([name])))
     named = {
         f"{path}, {key}" if key else str(path): [*enumerate(each, 1)]
         for key, each in tables.items()

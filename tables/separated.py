@@ -6,9 +6,9 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import Any
 
-SEPARATORS = (",", ";", "\t", "|")
 # The separator of MovieLens and similar datasets, which have no quoting.
 DOUBLE_COLON = "::"
+SEPARATORS = (",", ";", "\t", "|", DOUBLE_COLON)
 
 
 def split_lines(

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Any, NamedTuple
 
+from shoal.tables.header import SAMPLE_ROWS
 from shoal.training.data.column_names import (
     COMPLETION,
     CONTEXT,
@@ -44,7 +45,7 @@ from shoal.training.data.conversations import (
     prompt_or_answer,
     text_of,
 )
-from shoal.training.data.layout import HEAD_ROWS, NUMBERED, SAMPLE_ROWS, is_number
+from shoal.training.data.layout import HEAD_ROWS, NUMBERED, is_number
 from shoal.training.data.report import NoColumns
 from shoal.training.data.rows import Row
 

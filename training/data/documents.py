@@ -15,13 +15,14 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import Self
 
+from shoal.tables.header import SAMPLE_ROWS
 from shoal.tables.json_values import BLOCK_CHARACTERS
 from shoal.tables.source import DOCUMENTATION, RECORD, STRAYS, suffix_of
 from shoal.tables.text_encoding import is_text
 from shoal.training.data import chats, office
 from shoal.training.data.columns import AS_IT_IS, DocumentColumns, require_text
 from shoal.training.data.conversations import Document, InvalidRow, NoDocument, in_record, record_of
-from shoal.training.data.layout import HEAD_ROWS, SAMPLE_ROWS, numbered, split_anywhere
+from shoal.training.data.layout import HEAD_ROWS, numbered, split_anywhere
 from shoal.training.data.parallel import parallel_files
 from shoal.training.data.records import Grouping, is_named, level_of
 from shoal.training.data.report import NoColumns, Report, Unreadable

@@ -1,28 +1,20 @@
-"""Infer the layout of a table from its first lines: the separator, the header, or CoNLL."""
+"""Recognise what the first lines of a file hold: a table, numbers or CoNLL."""
 
 import re
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
-from itertools import islice
 from typing import Any, NamedTuple
 
-from shoal.tables.separated import DOUBLE_COLON, SEPARATORS, common_width, sampled_rows
+from shoal.tables.header import HeaderFinder, Texts, filled, is_prose, is_regular
+from shoal.tables.separated import SEPARATORS, common_width, sampled_rows
 from shoal.tables.spelling import TOTALS
 from shoal.training.data.column_names import plain
 from shoal.training.data.report import NoColumns
 
-# The number of rows searched for a table's separator and header, because spreadsheets may begin
-# with a title.
+# The number of first rows or files by which columns and formats are recognised.
 HEAD_ROWS = 20
-# The number of rows from which the content of a column is judged.
-SAMPLE_ROWS = 1000
-# Long lines are sampled up to this size, because each possible separator parses all of them.
-SAMPLE_CHARACTERS = 1 << 20
 NUMBERED = re.compile(r"column \d+")
 DOCUMENT_START = "-DOCSTART-"
-# A column's name has fewer words than this.
-_SENTENCE_WORDS = 5
 _ENTITY_TAG = re.compile(r"O|[BIESLU]-\S+")
 _OTHER_TAG = re.compile(r"[^a-z\s]{1,8}")
 # The fields are the ID, form, lemma, part of speech, two more tags, the head, and three others.
@@ -42,77 +34,30 @@ class Header(NamedTuple):
     row: int
 
 
-@dataclass(frozen=True, slots=True)
-class HeaderFinder:
-    """Finds the header of a table by the names that `select` knows, or else by its shape."""
+def header_finder(select: Select) -> HeaderFinder:
+    """Return the finder for tables of texts, with the columns that `select` knows."""
 
-    select: Select
+    def known(row: Texts) -> list[str]:
+        with suppress(NoColumns):
+            return select(row)
+        return []
 
-    def of_lines(self, lines: Sequence[str]) -> tuple[str, Header]:
-        """Return the separator and header with the most known names, else the most equal rows."""
-        parsed = {each: sampled_rows(lines, each) for each in (*SEPARATORS, DOUBLE_COLON)}
-        known = {each: header for each in parsed if (header := self._known_header(parsed[each]))}
-
-        def score(separator: str) -> tuple[int, int]:
-            names, start = known[separator]
-            equal_rows = sum(len(row) == len(names) for row in parsed[separator][start:])
-            return len(self.select(names)), equal_rows
-
-        def regularity(separator: str) -> tuple[int, ...]:
-            count, width = common_width(parsed[separator])
-            if not count:
-                return count, width
-            # Texts contain commas and semicolons, but hardly ever tabs.
-            is_rare = separator in ("\t", DOUBLE_COLON)
-            return count, is_rare, not _is_prose(parsed[separator]), width
-
-        if known:
-            separator = max(known, key=score)
-            return separator, known[separator]
-        separator = max(parsed, key=regularity)
-        return separator, self._inferred_header(parsed[separator])
-
-    def header(self, rows: Sequence[list[str]]) -> Header:
-        """Return the header among the first rows of a table."""
-        return self._known_header(rows) or self._inferred_header(rows)
-
-    def _known_header(self, rows: Sequence[list[str]]) -> Header | None:
-        """Return the row with the most names that the caller recognises, if any."""
-        scores = {}
-        for number, cells in enumerate(rows[:HEAD_ROWS]):
-            with suppress(NoColumns):
-                known = self.select(cells)
-                if len(known) > 1 or not _is_coincidence(rows, number, known):
-                    scores[number] = len(known)
-        best = max(scores, key=scores.__getitem__, default=None)
-        return None if best is None else Header(rows[best], best)
-
-    def _inferred_header(self, rows: Sequence[list[str]]) -> Header:
-        """Infer the header from row lengths. A first row of sentences or numbers is none."""
-        filled = [sum(map(bool, row)) for row in rows[:HEAD_ROWS]]
-        # A title fills one cell, and a header may lack the name of a column.
-        most = max(filled, default=0)
-        least = min(most, max(2, most - 1))
-        header = next((index for index, count in enumerate(filled) if count >= least), 0)
-        names = rows[header] if rows else []
-        is_data = _recurs(names, rows, names) or any(map(_is_sentence, names))
-        if is_data or any(_is_value(each.strip()) for each in names):
-            # Some programs end each line with a separator.
-            while names and not any(any(row[len(names) - 1 :]) for row in rows):
-                names = names[:-1]
-            return Header([*numbered(names)], header - 1)
-        return Header(names, header)
+    return HeaderFinder(known, has_texts=True)
 
 
-def sample_lines(lines: Iterable[str]) -> list[str]:
-    """Return the first lines of a table, from which its layout is inferred."""
-    sample, size = list[str](), 0
-    for line in islice(lines, SAMPLE_ROWS):
-        sample.append(line)
-        size += len(line)
-        if size > SAMPLE_CHARACTERS and len(sample) >= HEAD_ROWS:
-            break
-    return sample
+def header_of(rows: Sequence[list[str]], select: Select) -> Header:
+    """Return the header among the first rows of a table, or else numbered columns."""
+    if (place := header_finder(select).place(rows)) >= 0:
+        return Header(rows[place], place)
+    # A title fills one cell, and a row of data may lack one.
+    most = max(map(filled, rows[:HEAD_ROWS]), default=0)
+    least = min(most, max(2, most - 1))
+    start = next((at for at, row in enumerate(rows) if filled(row) >= least), 0)
+    cells = rows[start] if rows else []
+    # Some programs end each line with a separator.
+    while cells and not any(any(row[len(cells) - 1 :]) for row in rows):
+        cells = cells[:-1]
+    return Header([*numbered(cells)], start - 1)
 
 
 def numbered(cells: Iterable[Any]) -> dict[str, Any]:
@@ -122,13 +67,11 @@ def numbered(cells: Iterable[Any]) -> dict[str, Any]:
 
 def is_delimited(lines: Sequence[str]) -> bool:
     """Return whether nearly all lines have equally many cells, and are not prose or code."""
-    for separator in (*SEPARATORS, DOUBLE_COLON):
+    for separator in SEPARATORS:
         rows = [row for row in sampled_rows(lines, separator) if any(map(str.strip, row))]
-        count, _ = common_width(rows)
-        if count < max(2, 0.8 * len(rows)):
-            continue
         # In code a tab begins a line.
-        if not _is_prose(rows) and 2 * sum(not row[0] for row in rows) < count:
+        is_code = 2 * sum(not row[0] for row in rows) >= common_width(rows)[0]
+        if is_regular(rows) and not (is_code or is_prose(rows)):
             return True
     return False
 
@@ -198,34 +141,3 @@ def is_conll(lines: Sequence[str]) -> bool:
     # Part-of-speech tags or tag numbers. Unlike labelled words, they come in sentences.
     is_tagged = all(map(_OTHER_TAG.fullmatch, tags)) and not all(is_number(row[0]) for row in words)
     return is_tagged and 1 < breaks < len(rows) / 2
-
-
-def _is_prose(rows: Sequence[list[str]]) -> bool:
-    """Return whether a space usually follows the separator, as it follows punctuation."""
-    spaced = (cell.startswith(" ") and not is_number(cell) for row in rows for cell in row[1:])
-    return 2 * sum(spaced) > sum(len(row) > 1 for row in rows)
-
-
-def _is_coincidence(rows: Sequence[list[str]], number: int, known: Sequence[str]) -> bool:
-    """Return whether a row with one known name is data, as one with the label "review" is."""
-    cells = rows[number]
-    above = [row for row in rows[:number] if sum(map(bool, row)) == len(cells) > 1]
-    has_values = any(_is_sentence(each) or _is_value(each.strip()) for each in cells)
-    # Split at the wrong separator, each line is one cell or begins with one word of a sentence.
-    is_ragged = 2 * sum(len(row) == len(cells) for row in rows) < sum(map(any, rows))
-    is_label = _recurs([each if each in known else "" for each in cells], rows, cells)
-    return is_label or (has_values and bool(above)) or (is_ragged and number > 0)
-
-
-def _recurs(cells: list[str], rows: Sequence[list[str]], own_row: list[str]) -> bool:
-    """Return whether other rows repeat one of these cells in its column, as labels do."""
-    pairs = (pair for row in rows if row != own_row for pair in zip(cells, row, strict=False))
-    return sum(own == other for own, other in pairs if own.strip()) > 1
-
-
-def _is_sentence(cell: str) -> bool:
-    return len(cell.split()) >= _SENTENCE_WORDS
-
-
-def _is_value(cell: str) -> bool:
-    return cell.endswith((".", "?", "!", "。", "？")) or cell.replace(".", "").isdigit()  # noqa: RUF001

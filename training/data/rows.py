@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any, TextIO
 from xml.etree.ElementTree import ParseError, XMLPullParser
 
+from shoal.tables.header import SAMPLE_ROWS, sample_lines
 from shoal.tables.json_tables import tables_in
 from shoal.tables.json_values import (
     BLOCK_CHARACTERS,
@@ -27,7 +28,7 @@ from shoal.tables.json_values import (
     json_values,
 )
 from shoal.tables.optional import library
-from shoal.tables.separated import split_lines
+from shoal.tables.separated import sampled_rows, split_lines
 from shoal.tables.sheets import WORKBOOK_MAGIC, WORKBOOK_SUFFIXES
 from shoal.tables.source import COMPRESSED, suffix_of
 from shoal.tables.text_encoding import explained, is_text, text_of_file
@@ -35,18 +36,17 @@ from shoal.training.data import office
 from shoal.training.data.column_names import SPLIT, ignored_note, is_known, plain
 from shoal.training.data.layout import (
     DOCUMENT_START,
-    SAMPLE_ROWS,
     Header,
-    HeaderFinder,
     Select,
     conll_fields,
+    header_finder,
+    header_of,
     is_conll,
     is_conllu,
     is_delimited,
     is_numeric,
     is_summary,
     numbered,
-    sample_lines,
 )
 from shoal.training.data.published_splits import TRAIN, named_split
 from shoal.training.data.report import NoColumns, Report, Unreadable
@@ -131,7 +131,9 @@ class DataFile:
         """Return the separator and header of CSV. They are detected once, which can be slow."""
         if self._layout is None:
             with self.text() as text:
-                self._layout = HeaderFinder(self.select).of_lines(sample_lines(text))
+                lines = sample_lines(text)
+            separator = header_finder(self.select).separator(lines)
+            self._layout = separator, header_of(sampled_rows(lines, separator), self.select)
         return self._layout
 
     def tables(self) -> Iterator[tuple[str, Rows]]:
@@ -144,7 +146,7 @@ class DataFile:
             for sheet, cells in office.sheets(self.path):
                 if any(map(any, cells)):
                     name = f"{self.path}, {sheet}"
-                    header = HeaderFinder(self.select).header(cells[:SAMPLE_ROWS])
+                    header = header_of(cells[:SAMPLE_ROWS], self.select)
                     yield name, _body(self, name, enumerate(cells, 1), header, "")
         elif self.translations:
             yield str(self.path), _parallel_rows(self)

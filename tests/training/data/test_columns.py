@@ -7,7 +7,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from shoal.training.data import column_names, layout
+from shoal.tables import header
+from shoal.training.data import column_names
 from shoal.training.data.conversations import Conversation
 from shoal.training.data.documents import FileDocuments
 from shoal.training.data.examples import Columns, ExampleReader
@@ -242,13 +243,13 @@ def test_long_documents_do_not_multiply_the_work_of_finding_the_header(tmp_path,
         (f"Is room {n} free?", "Yes, it is upstairs; go on. " * 500 + "Bye.") for n in range(400)
     ]
     as_csv(path := tmp_path / "notes.csv", ("question", "answer"), rows)
-    parse = Mock(wraps=layout.sampled_rows)
+    parse = Mock(wraps=header.sampled_rows)
     normalise = Mock(wraps=column_names._normalised)
-    monkeypatch.setattr(layout, "sampled_rows", parse)
+    monkeypatch.setattr(header, "sampled_rows", parse)
     monkeypatch.setattr(column_names, "_normalised", normalise)
     assert learned(FileDocuments.of(str(path))) == rows
     sampled = max(sum(map(len, call.args[0])) for call in parse.call_args_list)
-    assert sampled < 1.1 * layout.SAMPLE_CHARACTERS < path.stat().st_size / 4
+    assert sampled < 1.1 * header.SAMPLE_CHARACTERS < path.stat().st_size / 4
     assert max(len(call.args[0]) for call in normalise.call_args_list) < len(rows[0][1]) / 10
 
 
