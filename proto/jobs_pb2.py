@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16shoal/proto/jobs.proto\x12\x08shoal.v1\"/\n\x0cSignedRecord\x12\x0c\n\x04text\x18\x01 \x01(\t\x12\x11\n\tsignature\x18\x02 \x01(\x0c\"6\n\x0bPushRequest\x12\'\n\x07records\x18\x01 \x03(\x0b\x32\x16.shoal.v1.SignedRecord\";\n\tPushReply\x12\x0e\n\x06\x64igest\x18\x01 \x01(\x0c\x12\x10\n\x08\x64\x65\x66\x65rred\x18\x02 \x01(\x08\x12\x0c\n\x04name\x18\x03 \x01(\t\"\x0e\n\x0cSitesRequest\"+\n\nSitesReply\x12\x1d\n\x05sites\x18\x01 \x03(\x0b\x32\x0e.shoal.v1.Site\":\n\x04Site\x12\x0f\n\x07node_id\x18\x01 \x01(\x0c\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x13\n\x0bis_outdated\x18\x03 \x01(\x08\"\x10\n\x0eReportsRequest\"4\n\x0cReportsReply\x12$\n\x07reports\x18\x01 \x03(\x0b\x32\x13.shoal.v1.JobReport\"\xca\x01\n\tJobReport\x12\x0b\n\x03job\x18\x01 \x01(\t\x12\x0c\n\x04site\x18\x02 \x01(\t\x12\x11\n\tcondition\x18\x03 \x01(\t\x12\x12\n\nis_overdue\x18\x04 \x01(\x08\x12\x11\n\tis_moving\x18\x05 \x01(\x08\x12\x0f\n\x07moved_s\x18\x06 \x01(\r\x12\x0c\n\x04\x64one\x18\x07 \x01(\x04\x12\r\n\x05total\x18\x08 \x01(\x04\x12\r\n\x05share\x18\t \x01(\x01\x12\x0c\n\x04turn\x18\n \x01(\x04\x12\x0e\n\x06repeat\x18\x0b \x01(\r\x12\r\n\x05\x63\x61use\x18\x0c \x01(\t\"(\n\x0b\x46ileRequest\x12\x0b\n\x03job\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\"%\n\x08JobBytes\x12\x0b\n\x03job\x18\x01 \x01(\t\x12\x0c\n\x04\x64\x61ta\x18\x02 \x01(\x0c\x32\x9a\x02\n\x04Jobs\x12\x32\n\x04Push\x12\x15.shoal.v1.PushRequest\x1a\x13.shoal.v1.PushReply\x12\x35\n\x05Sites\x12\x16.shoal.v1.SitesRequest\x1a\x14.shoal.v1.SitesReply\x12;\n\x07Reports\x12\x18.shoal.v1.ReportsRequest\x1a\x16.shoal.v1.ReportsReply\x12\x33\n\x04\x46ile\x12\x15.shoal.v1.FileRequest\x1a\x12.shoal.v1.JobBytes0\x01\x12\x35\n\x07\x43onnect\x12\x12.shoal.v1.JobBytes\x1a\x12.shoal.v1.JobBytes(\x01\x30\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16shoal/proto/jobs.proto\x12\x08shoal.v1\"/\n\x0cSignedRecord\x12\x0c\n\x04text\x18\x01 \x01(\t\x12\x11\n\tsignature\x18\x02 \x01(\x0c\"6\n\x0bPushRequest\x12\'\n\x07records\x18\x01 \x03(\x0b\x32\x16.shoal.v1.SignedRecord\";\n\tPushReply\x12\x0e\n\x06\x64igest\x18\x01 \x01(\x0c\x12\x10\n\x08\x64\x65\x66\x65rred\x18\x02 \x01(\x08\x12\x0c\n\x04name\x18\x03 \x01(\t\"\x0e\n\x0cSitesRequest\"+\n\nSitesReply\x12\x1d\n\x05sites\x18\x01 \x03(\x0b\x32\x0e.shoal.v1.Site\"+\n\x04Site\x12\x0f\n\x07node_id\x18\x01 \x01(\x0c\x12\x0c\n\x04name\x18\x02 \x01(\tJ\x04\x08\x03\x10\x04\"\x10\n\x0eReportsRequest\"4\n\x0cReportsReply\x12$\n\x07reports\x18\x01 \x03(\x0b\x32\x13.shoal.v1.JobReport\"\xca\x01\n\tJobReport\x12\x0b\n\x03job\x18\x01 \x01(\t\x12\x0c\n\x04site\x18\x02 \x01(\t\x12\x11\n\tcondition\x18\x03 \x01(\t\x12\x12\n\nis_overdue\x18\x04 \x01(\x08\x12\x11\n\tis_moving\x18\x05 \x01(\x08\x12\x0f\n\x07moved_s\x18\x06 \x01(\r\x12\x0c\n\x04\x64one\x18\x07 \x01(\x04\x12\r\n\x05total\x18\x08 \x01(\x04\x12\r\n\x05share\x18\t \x01(\x01\x12\x0c\n\x04turn\x18\n \x01(\x04\x12\x0e\n\x06repeat\x18\x0b \x01(\r\x12\r\n\x05\x63\x61use\x18\x0c \x01(\t\"(\n\x0b\x46ileRequest\x12\x0b\n\x03job\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\"%\n\x08JobBytes\x12\x0b\n\x03job\x18\x01 \x01(\t\x12\x0c\n\x04\x64\x61ta\x18\x02 \x01(\x0c\x32\x9a\x02\n\x04Jobs\x12\x32\n\x04Push\x12\x15.shoal.v1.PushRequest\x1a\x13.shoal.v1.PushReply\x12\x35\n\x05Sites\x12\x16.shoal.v1.SitesRequest\x1a\x14.shoal.v1.SitesReply\x12;\n\x07Reports\x12\x18.shoal.v1.ReportsRequest\x1a\x16.shoal.v1.ReportsReply\x12\x33\n\x04\x46ile\x12\x15.shoal.v1.FileRequest\x1a\x12.shoal.v1.JobBytes0\x01\x12\x35\n\x07\x43onnect\x12\x12.shoal.v1.JobBytes\x1a\x12.shoal.v1.JobBytes(\x01\x30\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -42,17 +42,17 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_SITESREPLY']._serialized_start=218
   _globals['_SITESREPLY']._serialized_end=261
   _globals['_SITE']._serialized_start=263
-  _globals['_SITE']._serialized_end=321
-  _globals['_REPORTSREQUEST']._serialized_start=323
-  _globals['_REPORTSREQUEST']._serialized_end=339
-  _globals['_REPORTSREPLY']._serialized_start=341
-  _globals['_REPORTSREPLY']._serialized_end=393
-  _globals['_JOBREPORT']._serialized_start=396
-  _globals['_JOBREPORT']._serialized_end=598
-  _globals['_FILEREQUEST']._serialized_start=600
-  _globals['_FILEREQUEST']._serialized_end=640
-  _globals['_JOBBYTES']._serialized_start=642
-  _globals['_JOBBYTES']._serialized_end=679
-  _globals['_JOBS']._serialized_start=682
-  _globals['_JOBS']._serialized_end=964
+  _globals['_SITE']._serialized_end=306
+  _globals['_REPORTSREQUEST']._serialized_start=308
+  _globals['_REPORTSREQUEST']._serialized_end=324
+  _globals['_REPORTSREPLY']._serialized_start=326
+  _globals['_REPORTSREPLY']._serialized_end=378
+  _globals['_JOBREPORT']._serialized_start=381
+  _globals['_JOBREPORT']._serialized_end=583
+  _globals['_FILEREQUEST']._serialized_start=585
+  _globals['_FILEREQUEST']._serialized_end=625
+  _globals['_JOBBYTES']._serialized_start=627
+  _globals['_JOBBYTES']._serialized_end=664
+  _globals['_JOBS']._serialized_start=667
+  _globals['_JOBS']._serialized_end=949
 # @@protoc_insertion_point(module_scope)

@@ -133,21 +133,17 @@ class Site(_message.Message):
 
     NODE_ID_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
-    IS_OUTDATED_FIELD_NUMBER: _builtins.int
     node_id: _builtins.bytes
     name: _builtins.str
-    is_outdated: _builtins.bool
-    """its version of Shoal has no jobs"""
     def __init__(
         self,
         *,
         node_id: _builtins.bytes = ...,
         name: _builtins.str = ...,
-        is_outdated: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_outdated", b"is_outdated", "name", b"name", "node_id", b"node_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "node_id", b"node_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -22,9 +22,6 @@ DESCRIPTOR: _descriptor.FileDescriptor
 class LinkFrame(_message.Message):
     """Holds either one `kind`, or verbatim messages of consensus/pbft/messages.py. All consensus
     messages that are queued for a neighbour go into one frame, up to 1024 messages and 2 MiB.
-
-    `batch`, `wanted` and `sent` go only to a peer that has put `shoal-link: batches` into the
-    initial metadata of the call.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -471,7 +468,6 @@ class FetchRequest(_message.Message):
     HOLDINGS_FIELD_NUMBER: _builtins.int
     CONTACTS_FIELD_NUMBER: _builtins.int
     EPOCHS_FIELD_NUMBER: _builtins.int
-    GENESIS_IN_PIECES_FIELD_NUMBER: _builtins.int
     mesh_id: _builtins.bytes
     """empty only when asking for the genesis"""
     describe: _builtins.int
@@ -483,7 +479,9 @@ class FetchRequest(_message.Message):
     @_builtins.property
     def delta(self) -> Global___DeltaReference: ...
     @_builtins.property
-    def genesis(self) -> Global___Nothing: ...
+    def genesis(self) -> Global___Nothing:
+        """a tokenizer that exceeds one message comes as chunks of height 0"""
+
     @_builtins.property
     def chunk(self) -> Global___ChunkReference: ...
     @_builtins.property
@@ -493,12 +491,6 @@ class FetchRequest(_message.Message):
     @_builtins.property
     def epochs(self) -> Global___Nothing:
         """the chain of epochs as far as it is known, as data; at most 4 MiB"""
-
-    @_builtins.property
-    def genesis_in_pieces(self) -> Global___Nothing:
-        """Requests the genesis when `genesis` failed with RESOURCE_EXHAUSTED, because the tokenizer
-        does not fit into one message. Each file is then described as a list of chunks of height 0.
-        """
 
     def __init__(
         self,
@@ -512,13 +504,12 @@ class FetchRequest(_message.Message):
         holdings: _builtins.int = ...,
         contacts: Global___Nothing | None = ...,
         epochs: Global___Nothing | None = ...,
-        genesis_in_pieces: Global___Nothing | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["chunk", b"chunk", "contacts", b"contacts", "delta", b"delta", "delta_log", b"delta_log", "describe", b"describe", "epochs", b"epochs", "genesis", b"genesis", "genesis_in_pieces", b"genesis_in_pieces", "holdings", b"holdings", "what", b"what"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["chunk", b"chunk", "contacts", b"contacts", "delta", b"delta", "delta_log", b"delta_log", "describe", b"describe", "epochs", b"epochs", "genesis", b"genesis", "holdings", b"holdings", "what", b"what"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunk", b"chunk", "contacts", b"contacts", "delta", b"delta", "delta_log", b"delta_log", "describe", b"describe", "epochs", b"epochs", "genesis", b"genesis", "genesis_in_pieces", b"genesis_in_pieces", "holdings", b"holdings", "mesh_id", b"mesh_id", "what", b"what"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunk", b"chunk", "contacts", b"contacts", "delta", b"delta", "delta_log", b"delta_log", "describe", b"describe", "epochs", b"epochs", "genesis", b"genesis", "holdings", b"holdings", "mesh_id", b"mesh_id", "what", b"what"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_what: _TypeAlias = _typing.Literal["delta", "genesis", "describe", "chunk", "delta_log", "holdings", "contacts", "epochs", "genesis_in_pieces"]  # noqa: Y015
+    _WhichOneofReturnType_what: _TypeAlias = _typing.Literal["delta", "genesis", "describe", "chunk", "delta_log", "holdings", "contacts", "epochs"]  # noqa: Y015
     _WhichOneofArgType_what: _TypeAlias = _typing.Literal["what", b"what"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_what) -> _WhichOneofReturnType_what | None: ...
 

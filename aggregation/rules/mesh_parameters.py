@@ -4,7 +4,6 @@ The genesis has the first values; an epoch's record may change them (parameters_
 length of a round and the size of a delta follow from the budget and the number of members.
 """
 
-from collections.abc import Container
 from dataclasses import dataclass, field, fields, replace
 from functools import cache
 from typing import Any, NamedTuple
@@ -112,42 +111,36 @@ class MeshParameters:
     """passes over the data before the run ends; 0: automatic"""
     short_rounds: bool = _declare(
         False,
-        Declared(
-            False, True, since=STAGES_VERSION, fixed="local_steps of 5 or more already turn it off"
-        ),
+        Declared(False, True, fixed="local_steps of 5 or more already turn it off"),
     )
     """with local_steps below 5, shorten the rounds when the recipe calls for it"""
     round_wait_s: float = _declare(
         0.0,
-        Declared(0.0, 3600.0, since=STAGES_VERSION, fixed="choose it when you create the mesh"),
+        Declared(0.0, 3600.0, fixed="choose it when you create the mesh"),
     )
     """longest wait for the others' deltas after a round; 0: none, unless `short_rounds` applies"""
     stage_shrink: float = _declare(0.0, Declared(0.0, 1.0, "d", since=STAGES_VERSION))
     """largest fraction by which weights shrink when a member joins"""
     min_rate_share: float = _declare(
         1.0,
-        Declared(
-            0.0, 1.0, since=STAGES_VERSION, fixed="change learning_rate, of which it is a fraction"
-        ),
+        Declared(0.0, 1.0, fixed="change learning_rate, of which it is a fraction"),
     )
     """fraction to which learning_rate may fall as data is added"""
     proportional_batches: bool = _declare(
         False,
-        Declared(False, True, since=STAGES_VERSION, fixed="choose it when you create the mesh"),
+        Declared(False, True, fixed="choose it when you create the mesh"),
     )
     """scale each member's batch size to the size of its data"""
     min_members: int = _declare(0, Declared(0, 1024, "H", since=MEMBERS_VERSION))
     """training starts only once the mesh has this many members"""
     short_rate_share: float = _declare(
         0.0,
-        Declared(
-            0.0, 4.0, since=STAGES_VERSION, fixed="change learning_rate, of which it is a multiple"
-        ),
+        Declared(0.0, 4.0, fixed="change learning_rate, of which it is a multiple"),
     )
     """factor that raises learning_rate in short rounds"""
     warmup_local_steps: int = _declare(
         0,
-        Declared(0, 1000, since=STAGES_VERSION, fixed="it applies only until the first checkpoint"),
+        Declared(0, 1000, fixed="it applies only until the first checkpoint"),
     )
     """steps of synchronous rounds before the first checkpoint; 0: disabled"""
     rounds: int = _declare(0, Declared(0, 10**9, "I", since=ROUNDS_VERSION))
@@ -190,17 +183,6 @@ class MeshParameters:
         assert self.local_steps, "call worked_out() first"
         step = self.learning_rate * max(1.0, self.muon_scale)
         return self.clip_factor * self.local_steps * step
-
-    @property
-    def version(self) -> int:
-        """The oldest encoding that can represent these values, so that older members can take
-        part."""
-        return self.version_of(DECLARED)
-
-    def version_of(self, names: Container[str]) -> int:
-        """The oldest encoding that can represent the values of these parameters."""
-        changed = (f.name for f in fields(self) if getattr(self, f.name) != f.default)
-        return max((DECLARED[n].since for n in changed if n in names), default=FIRST_VERSION)
 
     def problems(self) -> list[str]:
         """Return one short phrase per invalid value."""

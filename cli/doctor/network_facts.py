@@ -186,7 +186,7 @@ async def ask_member(
 
 
 async def _probe(facts: PeerFacts, where: str, now: float, proxy: Proxy | None) -> PeerFacts:
-    if facts.refusal in ("UNIMPLEMENTED", "PERMISSION_DENIED"):
+    if facts.refusal == "PERMISSION_DENIED":
         return facts
     try:
         presented = await who_is_at(where, stretched(LEAF_S), proxy)

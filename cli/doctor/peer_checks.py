@@ -62,8 +62,8 @@ class PeerFacts:
 
     @property
     def answers(self) -> bool:
-        """Whether the member responds, even with an older version or through a relay."""
-        return self.looked is not None or self.carried or self.refusal == "UNIMPLEMENTED"
+        """Whether the member responds, even if only through a relay."""
+        return self.looked is not None or self.carried
 
 
 def judge_peers(peers: Sequence[PeerFacts], *, alone: bool, running: bool | None) -> Finding:
@@ -155,11 +155,6 @@ def judge_protocol(
     newer = [f"{short(p.node_id)} has {it.protocol}" for p, it in replies if it.protocol > own]
     older = [f"{short(p.node_id)} has {it.protocol}" for p, it in replies if it.protocol < own]
     named = {short(each.node_id) for each in peers}
-    older += [
-        f"{short(each.node_id)} is too old to report it"
-        for each in peers
-        if each.refusal == "UNIMPLEMENTED"
-    ]
     others = [f"{who} was refused ({why})" for who, why in refused if who not in named]
     if not (newer or older or others):
         if not replies:

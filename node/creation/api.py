@@ -65,7 +65,6 @@ def create_mesh(
     local: Local | None = None,
     statistics: Literal["averaged", "frozen", "local"] | None = None,
     secure_aggregation: bool = False,
-    masked_sums: bool = False,
     public_model: bool = False,
     require_approval: bool = False,
     **parameters: Any,
@@ -91,26 +90,21 @@ def create_mesh(
     - `local`: patterns for the names of tensors that stay at each site, such as `["*.bn*"]`.
     - `statistics`: BatchNorm's running statistics are "averaged" like weights (the default in exact
       rounds), "frozen" at their current values, or "local" to each member.
-    - `secure_aggregation`, or `masked_sums`: if true, members see only sums of the updates.
+    - `secure_aggregation`: if true, members see only sums of the updates.
     - `public_model`, `require_approval`: the `[access]` table of a preset; a new mesh is closed.
     - `parameters`: the `[mesh]` table of a preset. For example, `rounds=N` ends the run.
     """
-    secure_aggregation = secure_aggregation or masked_sums
     if examples is not None and secure_aggregation:
         raise ValueError(_SECURE_HAS_NO_END)
     if examples is not None:
         parameters |= {"ends": True, "epochs": examples / (nodes * SHARD_TOKENS)}
-    privacy = {"mode": "none", "aggregation": "masked"} if secure_aggregation else {}
+    privacy = {"mode": "none", "secure_aggregation": True} if secure_aggregation else {}
     access = {"public_model": public_model, "require_approval": require_approval}
     given = {"strategy": strategy, "strategy_options": strategy_options, "update_bits": update_bits}
     recipe = {name: value for name, value in given.items() if value is not None}
     preset = Preset(mesh=parameters, recipe=recipe, privacy=privacy, access=access)
     request = MeshRequest(Path(directory), nodes, host, port, preset=preset, origin="create_mesh")
     return _create(request, model, processor, local, statistics)
-
-
-# The function's name in the first release.
-found_mesh = create_mesh
 
 
 def _create(

@@ -55,7 +55,7 @@ def with_strategy_class(plan: MeshPlan, anchor: Anchor) -> tuple[MeshPlan, Ancho
     if not recipe.is_exact:
         return plan, anchor
     strategy = strategies.build_strategy(name, recipe.strategy_options)
-    if plan.privacy and plan.privacy.masked_sums and not needs_only_sum(strategy):
+    if plan.privacy and plan.privacy.secure_aggregation and not needs_only_sum(strategy):
         raise UserError(strategies.NEEDS_UPDATES.format(name))
     if (least := strategy.min_updates) > max(1, plan.parameters.min_members):
         if 1 < len(plan.nodes) < least:

@@ -172,7 +172,10 @@ def with_request(
         raise UserError(f"--epochs (mesh.ends) cannot be used {_why_no_epochs(request)}")
     if problems := MeshParameters(**values).problems():
         raise UserError(f"{request.origin}: [mesh] {problems[0]}")
-    has_link_budget, is_secure = request.budget is not None, bool(privacy and privacy.masked_sums)
+    has_link_budget, is_secure = (
+        request.budget is not None,
+        bool(privacy and privacy.secure_aggregation),
+    )
     mode = {"has_budget": request.dp is not None, "is_secure": is_secure}
     try:
         choices = with_strategy(choices, request.strategy, **mode)
@@ -197,7 +200,7 @@ def _why_no_epochs(request: MeshRequest) -> str:
             "task; remove it"
         )
     why = "with differential privacy, whose budget ends the run; set privacy.steps instead"
-    if request.dp.masked_sums and "mode" not in request.privacy_table:
+    if request.dp.secure_aggregation and "mode" not in request.privacy_table:
         why += ". For secure aggregation without differential privacy, set privacy.mode=none"
     return why
 
@@ -223,7 +226,7 @@ def _with_dp(
         utility = plan.gain
     if privacy.full_batch:
         chosen |= FULL_BATCH_MESH | {"learning_rate": float(f"{plan.full_batch_rate(norm):.2g}")}
-        chosen |= {"rounds_per_checkpoint": 1} if privacy.masked_sums else {}
+        chosen |= {"rounds_per_checkpoint": 1} if privacy.secure_aggregation else {}
         chosen |= {"budget": mesh.budget} if request.budget else {}
     mesh = replace(
         mesh, **{name: each for name, each in chosen.items() if name not in request.mesh}

@@ -32,9 +32,9 @@ def summary_facts(created: CreatedMesh) -> dict[str, Any]:
         else [None] * len(plan.nodes)
     )
     describe: Callable[[MeshParameters, int, int], str]
-    describe = describe_dense if privacy and privacy.masked_sums else describe_sparse
+    describe = describe_dense if privacy and privacy.secure_aggregation else describe_sparse
     if plan.recipe.is_exact:
-        bits = WIDE if privacy and privacy.masked_sums else plan.recipe.update_bits
+        bits = WIDE if privacy and privacy.secure_aggregation else plan.recipe.update_bits
         describe = partial(describe_exact, bits=bits)
     return {
         "mesh_id": genesis and genesis.mesh_id.hex(),

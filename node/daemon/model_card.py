@@ -244,7 +244,7 @@ def _privacy(genesis: Genesis) -> Iterator[str]:
         )
         if genesis.origin:
             yield "These figures are the sums over this run and the runs that it started from."
-    if genesis.privacy is not None and genesis.privacy.masked_sums:
+    if genesis.privacy is not None and genesis.privacy.secure_aggregation:
         yield "With secure aggregation, members saw only sums of each other's updates."
 
 

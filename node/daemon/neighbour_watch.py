@@ -45,8 +45,7 @@ async def watch_neighbours(state: NodeState) -> None:
             f"member {short(peer)} has {theirs} under [retention], but this node has {own}; use "
             "the same settings, or old checkpoints will have too few copies"
             for peer in state.neighbours
-            # Older versions do not report their retention settings.
-            if (theirs := retention.get(peer)) and theirs != own
+            if (theirs := retention.get(peer, own)) != own
         ]
         if found and found[0] not in state.warnings:
             log.warning("retention.differs", why=found[0])

@@ -141,10 +141,7 @@ class Jobs:
         self, job: str, dataset: str, sites: Names, min_sites: int | None, wait: float | None
     ) -> Asking:
         """Choose the sites that a proposal asks."""
-        ask = asking(self.site, job, dataset, sites, min_sites, wait)
-        for note in ask.notes:
-            self._notify(note)
-        return ask
+        return asking(self.site, job, dataset, sites, min_sites, wait)
 
     def propose(
         self,

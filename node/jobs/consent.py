@@ -33,7 +33,7 @@ from shoal.node.storage.genesis import Genesis
 from shoal.tables.errors import TableError
 from shoal.training.errors import TrainingError
 from shoal.training.lora import require_base
-from shoal.training.privacy.settings import CLEAR, EXAMPLES, MASKED, NONE, SHARD_TOKENS, Privacy
+from shoal.training.privacy.settings import EXAMPLES, NONE, SHARD_TOKENS, Privacy
 
 # The settings that describe this machine, which a job takes from its node.
 OF_MACHINE = ("device", "threads", "nice", "token_cache", "attention", "compile")
@@ -147,8 +147,8 @@ def require_permitted(site: Site, terms: Propose, genesis: Genesis | None) -> Da
 
 def _protection(terms: Propose) -> Privacy:
     """Return what an analysis promises, in the terms of a model's privacy."""
-    mode, aggregation = EXAMPLES if terms.epsilon else NONE, MASKED if terms.is_secure else CLEAR
-    return Privacy(mode=mode, aggregation=aggregation, epsilon=terms.epsilon, delta=0.0)
+    mode = EXAMPLES if terms.epsilon else NONE
+    return Privacy(mode=mode, secure_aggregation=terms.is_secure, epsilon=terms.epsilon, delta=0.0)
 
 
 def _is_policy_stricter(site: Site, job: Job) -> bool:

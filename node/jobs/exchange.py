@@ -15,7 +15,7 @@ from shoal.node.jobs.board import Board
 from shoal.node.jobs.records import id_of, parse_record
 from shoal.node.jobs.store import Refused, Store
 from shoal.node.network.job_messages import RECORDS_MAX
-from shoal.node.network.job_service import OutdatedError, Pushed, Signed
+from shoal.node.network.job_service import Pushed, Signed
 
 log = structlog.get_logger()
 
@@ -105,8 +105,6 @@ class _Supplier:
                 repeats += 1
             try:
                 await self._push()
-            except OutdatedError:
-                return
             except UserError:
                 failures += 1
                 await asyncio.sleep(min(PAUSE_S * 2 ** min(failures - 1, 8), PAUSE_MAX_S))
@@ -134,11 +132,8 @@ class _Supplier:
             self._sent = rows[-1].number
 
 
-async def probe(board: Board, peer: bytes, timeout_s: float) -> tuple[str, bool]:
-    """Return a member's name, or "" if it does not answer, and whether it is too old for jobs."""
+async def probe(board: Board, peer: bytes, timeout_s: float) -> str:
+    """Return a member's name, or "" if it does not answer."""
     with suppress(UnreachableError):
-        try:
-            return (await board.client(peer.hex()).push(timeout_s=timeout_s)).name[:64], False
-        except OutdatedError:
-            return "", True
-    return "", False
+        return (await board.client(peer.hex()).push(timeout_s=timeout_s)).name[:64]
+    return ""

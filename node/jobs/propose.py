@@ -84,7 +84,6 @@ class Asking:
     sites: Mapping[str, str]
     minimum: int | None
     wait_s: float | None
-    notes: Sequence[str]
 
     def terms(self, least: int = 0, **facts: Any) -> Propose:
         """Return the proposal for a job with these facts that needs at least `least` sites."""
@@ -131,16 +130,10 @@ def asking(
         raise UserError("this node is not a member of its mesh yet")
     named = {site.identity.node_id, *(_member_named(members, each).node_id for each in sites)}
     chosen = [each for each in members if each.node_id in named or not sites]
-    notes = [
-        f"member {each.node_id.hex()[:8]} is not asked, because its version of Shoal has no jobs; "
-        "its operator needs to update Shoal"
-        for each in chosen
-        if each.is_outdated
-    ]
-    asked = {each.node_id.hex(): each.name for each in chosen if not each.is_outdated}
+    asked = {each.node_id.hex(): each.name for each in chosen}
     if len(asked) > SITES_MAX:
         raise UserError(f"a job can ask at most {SITES_MAX} sites; choose them with --sites")
-    return Asking(name, dataset, asked, minimum, None if wait_s is None else float(wait_s), notes)
+    return Asking(name, dataset, asked, minimum, None if wait_s is None else float(wait_s))
 
 
 def _members(site: Site) -> Sequence[MemberSite]:

@@ -317,12 +317,11 @@ class Supervisor:
         linked = board.links.connected
         answers = await asyncio.gather(*(exchange.probe(board, each, PROBE_S) for each in linked))
         known = dict(zip(linked, answers, strict=True))
-        known[caller] = board.site.settings.node.name, False
+        known[caller] = board.site.settings.node.name
         # A member that is busy or offline keeps the name that it last gave.
-        self._names.update((peer, name) for peer, (name, _) in known.items() if name)
-        outdated = {peer for peer, (_, is_outdated) in known.items() if is_outdated}
+        self._names.update((peer, name) for peer, name in known.items() if name)
         members = board.ledger().members
-        return [MemberSite(it, self._names.get(it, ""), it in outdated) for it in members]
+        return [MemberSite(it, self._names.get(it, "")) for it in members]
 
     def reports(self, caller: bytes) -> list[Report]:
         """Return what the open jobs are doing here, and for the operator also elsewhere."""

@@ -132,8 +132,8 @@ class Checkpointer:
     ) -> Procedure[T]:
         """Repeat a computation if the epoch or its members changed while it ran.
 
-        A result counts in the epoch in which it is sent. Joins cause at most one repetition, which
-        helps validators of the first release: they refuse a candidate that omits any member.
+        A result counts in the epoch in which it is sent. Joins cause at most one repetition, so
+        that a stream of newcomers cannot delay it for ever.
         """
         while True:
             roster, began = self._roster(among), self._run.now

@@ -106,7 +106,7 @@ class Neighbourhood:
             self._liveness.step(paced)
 
     def announced(self, peer: bytes) -> None:
-        """Answer a member's gossip in kind. It has lost its neighbours, or runs an older version.
+        """Answer a member's gossip in kind. It has lost its neighbours.
 
         Only validators do so, or two members would keep each other as guests for ever.
         """

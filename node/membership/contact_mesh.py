@@ -118,8 +118,6 @@ async def fetch_mesh(
             if isinstance(error, transfers.NotInvited) and error.reason in REFUSALS:
                 raise refusal_error(error.reason) from None
             why = f"cannot download the mesh's files from {address}: {error}"
-            if isinstance(error, transfers.TooOld):
-                raise UnreachableError(why) from None
             raise DownloadError(why, await acquaintances(stub, invitation.mesh_id)) from None
         except (PeerError, GossipError, ConsensusError) as error:
             raise UserError(f"{address} sent invalid data: {error}") from None

@@ -43,11 +43,10 @@ class Pushed(NamedTuple):
 
 
 class MemberSite(NamedTuple):
-    """A member, and whether its version of Shoal is too old for jobs."""
+    """A member, and its name if it is known."""
 
     node_id: bytes
     name: str
-    is_outdated: bool
 
 
 class Report(NamedTuple):
@@ -65,10 +64,6 @@ class Report(NamedTuple):
     turn: int = 0
     repeat: int = 0
     cause: str = ""
-
-
-class OutdatedError(UnreachableError):
-    """The peer's version of Shoal has no jobs."""
 
 
 class JobHost(Protocol):
@@ -169,8 +164,6 @@ def _as_unreachable() -> Iterator[None]:
     try:
         yield
     except grpc.aio.AioRpcError as error:
-        if error.code() is grpc.StatusCode.UNIMPLEMENTED:
-            raise OutdatedError("its version of Shoal has no jobs; update it") from None
         raise UnreachableError(f"{error.code().name}: {error.details()}") from None
     except (PeerError, TimeoutError, asyncio.InvalidStateError, grpc.aio.UsageError) as error:
         raise UnreachableError(str(error) or "no answer in time") from None
@@ -214,7 +207,7 @@ class JobClient:
         """Ask this node's own daemon for the members."""
         with _as_unreachable():
             reply = sound(await self._stub.Sites(SitesRequest(), timeout=CALL_S))
-        return [MemberSite(each.node_id, each.name, each.is_outdated) for each in reply.sites]
+        return [MemberSite(each.node_id, each.name) for each in reply.sites]
 
     async def reports(self, timeout_s: float) -> list[Report]:
         """Ask what the open jobs are doing there."""

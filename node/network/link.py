@@ -57,15 +57,13 @@ class Link:
         stream: Stream,
         *,
         good_until: float,
-        batches: bool,
         record: PeerRecord,
         meters: Meters,
         limits: PeerLimits,
         load_delta: LoadDelta,
     ) -> None:
-        """good_until: when this link's leaf is replaced, in seconds since 1970; batches: whether
-        the peer understands batches and requests for small deltas."""
-        self.peer, self.good_until, self.batches = peer, good_until, batches
+        """good_until: when this link's leaf is replaced, in seconds since 1970."""
+        self.peer, self.good_until = peer, good_until
         self._stream, self._record, self._meters, self._limits = stream, record, meters, limits
         self._loop = asyncio.get_running_loop()
         self.queue = SendQueue()
@@ -174,7 +172,7 @@ class Link:
 
     async def _write(self) -> None:
         while True:
-            taken = await self.queue.take(several=self.batches)
+            taken = await self.queue.take()
             await self._stream.write(pack([each.frame for each in taken]))
             for frame, size in taken:
                 self._record.sent_bytes += size

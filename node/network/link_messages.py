@@ -18,9 +18,6 @@ from shoal.node.network.message_screen import Screen
 from shoal.proto import mesh_pb2
 
 PROTOCOL_VERSION = 12
-# In the initial metadata of a link: this end understands batches and requests for small deltas.
-# Older versions refuse unknown fields in a Hello, but ignore unknown metadata.
-BATCHES = ("shoal-link", "batches")
 
 # The largest frame or chunk with its envelope fits; larger messages could exhaust memory.
 MESSAGE_BYTES_MAX = 4 << 20

@@ -32,7 +32,6 @@ from shoal.node.identity.identity import Identity, link_proof_bytes, short, veri
 from shoal.node.network.channels import Channels
 from shoal.node.network.link import Link, Stream
 from shoal.node.network.link_messages import (
-    BATCHES,
     PROTOCOL_VERSION,
     Frame,
     Hello,
@@ -190,8 +189,8 @@ class Links:
             self.send(peer, message)
 
     def small_deltas(self, peer: bytes) -> SmallDeltas | None:
-        """Return the downloader on a link to `peer`; None without a link that offers one."""
-        usable = (link for link in self._links.get(peer, ()) if link.batches and not link.is_cut)
+        """Return the downloader on a link to `peer`; None without a link."""
+        usable = (link for link in self._links.get(peer, ()) if not link.is_cut)
         return next((link.deltas for link in usable), None)
 
     def dial(self, targets: Mapping[str, bytes], *, is_large: bool = False) -> None:
@@ -309,15 +308,14 @@ class Links:
         try:
             # Our leaf is replaced before it expires, and the link must end by then too.
             good_until = self.admitted.leaf.rotate_at
-            call = self._channels.stub(peer, address).Link(metadata=(BATCHES,))
+            call = self._channels.stub(peer, address).Link()
             try:
                 await self._handshake(call, peer)
                 reached = True
                 record = self.record(peer)
                 record.tunnel = address if is_tunnel(address) else ""
                 record.address = record.address if record.tunnel else address
-                batches = BATCHES in tuple(await call.initial_metadata() or ())
-                await self._hold(peer, call, good_until, batches=batches)
+                await self._hold(peer, call, good_until)
             finally:
                 call.cancel()
         except grpc.aio.AioRpcError as error:
@@ -355,17 +353,11 @@ class Links:
             log.warning("peer.cut-off", peer=short(peer), why=reason)
 
     async def serve(
-        self,
-        stream: Stream,
-        caller: Presented,
-        proved: Callable[[], None] = lambda: None,
-        *,
-        batches: bool = False,
+        self, stream: Stream, caller: Presented, proved: Callable[[], None] = lambda: None
     ) -> None:
         """Hold a link that a neighbour dialled, until it ends; raises PeerError to refuse it.
 
-        caller: the id proved by TLS; proved: called once the handshake is complete; batches:
-        whether the caller has sent BATCHES.
+        caller: the id proved by TLS; proved: called once the handshake is complete.
         """
         stated = await self._handshake(stream, caller.node_id)
         if len(self._links.get(caller.node_id, ())) >= LINKS_MAX:
@@ -377,7 +369,7 @@ class Links:
         known = self.record(caller.node_id)
         looking = asyncio.create_task(self._look(caller.node_id, stated, known.address))
         try:
-            await self._hold(caller.node_id, stream, caller.not_after, batches=batches)
+            await self._hold(caller.node_id, stream, caller.not_after)
         finally:
             looking.cancel()
 
@@ -399,7 +391,7 @@ class Links:
                 raise PeerError(
                     "wrong-protocol",
                     f"the peer uses protocol version {theirs.protocol}, but this node uses "
-                    f"{PROTOCOL_VERSION}; update the older one",
+                    f"{PROTOCOL_VERSION}; upgrade all members to the same version of Shoal",
                 )
             if theirs.mesh_id != self._mesh_id:
                 raise PeerError(
@@ -455,14 +447,13 @@ class Links:
         now = asyncio.get_running_loop().time()
         return any(now - link.heard_at < ANSWERS_S for link in self._links.get(peer, ()))
 
-    async def _hold(self, peer: bytes, stream: Stream, good_until: float, *, batches: bool) -> None:
+    async def _hold(self, peer: bytes, stream: Stream, good_until: float) -> None:
         record = self.record(peer)
         record.state, record.last_error = "connected", ""
         link = Link(
             peer,
             stream,
             good_until=good_until,
-            batches=batches,
             record=record,
             meters=self._meters,
             limits=self._limits,

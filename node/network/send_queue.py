@@ -79,14 +79,14 @@ class SendQueue:
         ):
             self._consensus_bytes -= len(self._consensus.popleft())
 
-    async def take(self, *, several: bool = False) -> list[Outgoing]:
-        """Return the next frame, or as many as fit into a batch; waits while there is none."""
+    async def take(self) -> list[Outgoing]:
+        """Return as many frames as fit into a batch; waits while there is none."""
         while (each := self._next()) is None:
             self._wake.clear()
             await self._wake.wait()
         taken, size = [each], each.size
         # Only the first frame may be one of consensus, which can fill a batch by itself.
-        while several and not self._consensus and size < BATCH_BYTES:
+        while not self._consensus and size < BATCH_BYTES:
             if len(taken) == BATCH_FRAMES_MAX or (each := self._next()) is None:
                 break
             taken.append(each)

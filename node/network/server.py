@@ -28,7 +28,7 @@ from shoal.node.network.authorization import Gate
 from shoal.node.network.checked_stubs import StrictServer
 from shoal.node.network.dial_back import serve_looks
 from shoal.node.network.job_service import JobHost, serve_jobs
-from shoal.node.network.link_messages import BATCHES, MESSAGE_BYTES_MAX
+from shoal.node.network.link_messages import MESSAGE_BYTES_MAX
 from shoal.node.network.links import Links
 from shoal.node.network.message_screen import sound
 from shoal.node.network.nat_relay import serve_nat_relay
@@ -67,10 +67,6 @@ JOIN_CONNECTIONS_MAX = 1024
 READ_MAX_S = 30.0
 JOIN_CALLS_MAX = 64
 LISTEN_AGAIN_S = 2.0
-TOKENIZER_TOO_LARGE = (
-    "the tokenizer of this mesh is too large for this version of Shoal: update Shoal, then join "
-    "again"
-)
 # Joining nodes send at most a signed request.
 NEWCOMER_BYTES_MAX = 1 << 16
 SERVER_OPTIONS = (
@@ -96,10 +92,6 @@ JOIN_OPTIONS = (
 
 class _NotHereError(Exception):
     """The requested data is not on this node."""
-
-
-class _TooLargeError(Exception):
-    """The genesis does not fit into one message, and the client may not support chunks."""
 
 
 def _found(value: T | None) -> T:
@@ -136,9 +128,7 @@ class MeshServicer(mesh_pb2_grpc.MeshServicer):
         try:
             await self._admit(handshake, "handshake", context)
             caller = self._gate.caller(context)
-            batches = BATCHES in tuple(context.invocation_metadata() or ())
-            await context.send_initial_metadata((BATCHES,))
-            await self._links.serve(context, caller, handshake.close, batches=batches)
+            await self._links.serve(context, caller, handshake.close)
         except PeerError as error:
             await self._turn_away(context, error, grpc.StatusCode.FAILED_PRECONDITION)
         except TimeoutError:
@@ -188,9 +178,6 @@ class MeshServicer(mesh_pb2_grpc.MeshServicer):
             await _abort(
                 context, grpc.StatusCode.NOT_FOUND, "this node does not have the requested data"
             )
-        except _TooLargeError:
-            # Current clients now ask for chunks; older ones show this text to the user.
-            await _abort(context, grpc.StatusCode.RESOURCE_EXHAUSTED, TOKENIZER_TOO_LARGE)
 
     async def _answer(self, want: Want, context: Any) -> AsyncIterator[mesh_pb2.Chunk]:
         holdings = self._backend.holdings
@@ -200,12 +187,9 @@ class MeshServicer(mesh_pb2_grpc.MeshServicer):
                     raise _NotHereError
                 for chunk in chunks(blob):
                     yield chunk
-            case WantGenesis(in_pieces):
+            case WantGenesis():
                 genesis = self._backend.genesis
-                parts = genesis.in_pieces if in_pieces else genesis.whole
-                if parts is None:
-                    raise _TooLargeError
-                yield make_genesis_header(parts)
+                yield make_genesis_header(genesis.parts)
                 async for chunk in _stream(_found(await genesis.open_anchor())):
                     yield chunk
             case WantDescription(height):

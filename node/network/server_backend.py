@@ -35,9 +35,7 @@ class ServingGenesis(Protocol):
 
     # The file of the first anchor.
     anchor: Path
-    # As one message; None if it does not fit.
-    whole: GenesisParts | None
-    in_pieces: GenesisParts
+    parts: GenesisParts
     # What a client without an invitation gets instead; None if the model is public.
     for_strangers: GenesisParts | None
 

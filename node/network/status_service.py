@@ -16,7 +16,7 @@ from shoal.node.network.public_replies import public
 from shoal.proto import inspect_pb2, inspect_pb2_grpc
 
 WATCH_INTERVAL_MS_MIN = 100
-# Asks for a status whose size does not grow with the mesh. Older versions ignore it.
+# Asks for a status whose size does not grow with the mesh.
 BRIEF_METADATA = "shoal-brief"
 # Carries "Bearer TOKEN", with the token in the node's directory.
 TOKEN_METADATA, BEARER = "authorization", "Bearer "

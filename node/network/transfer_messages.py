@@ -119,9 +119,7 @@ class WantHoldings:
 
 @dataclass(frozen=True, slots=True)
 class WantGenesis:
-    """Request for the genesis; in_pieces: allows a tokenizer of any size."""
-
-    in_pieces: bool = False
+    """Request for the genesis."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -220,10 +218,8 @@ def make_fetch(mesh_id: bytes, want: Want) -> mesh_pb2.FetchRequest:
     match want:
         case WantDelta(reference):
             return mesh_pb2.FetchRequest(mesh_id=mesh_id, delta=make_reference(reference))
-        case WantGenesis(in_pieces=False):
-            return mesh_pb2.FetchRequest(mesh_id=mesh_id, genesis=mesh_pb2.Nothing())
         case WantGenesis():
-            return mesh_pb2.FetchRequest(mesh_id=mesh_id, genesis_in_pieces=mesh_pb2.Nothing())
+            return mesh_pb2.FetchRequest(mesh_id=mesh_id, genesis=mesh_pb2.Nothing())
         case WantDescription(height):
             return mesh_pb2.FetchRequest(mesh_id=mesh_id, describe=height)
         case WantChunk(height, address):
@@ -244,8 +240,8 @@ def parse_fetch(request: mesh_pb2.FetchRequest) -> Want:
     kind = request.WhichOneof("what")
     if kind == "delta":
         return WantDelta(parse_reference(request.delta, id_required=False))
-    if kind in ("genesis", "genesis_in_pieces"):
-        return WantGenesis(in_pieces=kind == "genesis_in_pieces")
+    if kind == "genesis":
+        return WantGenesis()
     if kind == "describe":
         require(request.describe <= SEQUENCE_MAX, "a height is out of range")
         return WantDescription(request.describe)

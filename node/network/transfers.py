@@ -55,7 +55,7 @@ if TYPE_CHECKING:
 STALL_TIMEOUT_S = 10.0
 # The invitation of a joining node or a follower, sent with each request to a join port.
 INVITATION_METADATA = "shoal-invitation-bin"
-# Sent with a member's contacts: the height of the best checkpoint. Older versions omit it.
+# Sent with a member's contacts: the height of the best checkpoint.
 BEST_METADATA = "shoal-best-height"
 
 
@@ -75,23 +75,9 @@ class NotInvited(FetchFailed):
         return str(self).partition(": ")[2]
 
 
-class TooOld(FetchFailed):
-    """The holder's version cannot send the data."""
-
-
-class _TooMuch(FetchFailed):
-    """The reply does not fit into a message, or the holder is overloaded."""
-
-
-class _NotUnderstood(FetchFailed):
-    """The holder does not know this kind of request."""
-
-
 _KINDS = {
     grpc.StatusCode.NOT_FOUND: NotHeld,
     grpc.StatusCode.PERMISSION_DENIED: NotInvited,
-    grpc.StatusCode.RESOURCE_EXHAUSTED: _TooMuch,
-    grpc.StatusCode.INVALID_ARGUMENT: _NotUnderstood,
 }
 
 
@@ -254,9 +240,8 @@ async def recall(stub: "MeshAsyncStub", timeout_s: float) -> Recalled | None:
     """
     try:
         return parse_recalled(await stub.Recall(RecallRequest(), timeout=timeout_s))
-    except grpc.aio.AioRpcError as error:
-        # A member of an earlier release does not store this.
-        return Recalled() if error.code() is grpc.StatusCode.UNIMPLEMENTED else None
+    except grpc.aio.AioRpcError:
+        return None
 
 
 async def fetch_epochs(stub: "MeshAsyncStub", mesh_id: bytes) -> bytes:
@@ -311,28 +296,7 @@ async def fetch_genesis(
     `check` gets the document before the anchor arrives: it raises PeerError, or returns the size of
     the anchor. A tokenizer that does not fit into a message is replaced by the list of its chunks.
     """
-    try:
-        return await _fetch_genesis(stub, WantGenesis(), check, with_anchor)
-    except _TooMuch:
-        # Only as a retry: older members refuse the unknown field.
-        with_pieces = WantGenesis(in_pieces=True)
-    try:
-        return await _fetch_genesis(stub, with_pieces, check, with_anchor)
-    except _NotUnderstood:
-        raise TooOld(
-            "this member's version of Shoal is too old to send a tokenizer of this size; ask "
-            "its operator to update, or join through another member: shoal join ADDRESS "
-            "--trust-id ID --token TOKEN"
-        ) from None
-
-
-async def _fetch_genesis(
-    stub: "MeshAsyncStub",
-    want: WantGenesis,
-    check: Callable[[GenesisParts], int],
-    with_anchor: bool,
-) -> tuple[GenesisParts, bytes | None]:
-    call = stub.Fetch(make_fetch(b"", want), wait_for_ready=True)
+    call = stub.Fetch(make_fetch(b"", WantGenesis()), wait_for_ready=True)
     try:
         stream = aiter(call)
         parts = parse_genesis_header(await _first(stream))

@@ -41,5 +41,5 @@ def approval_rule(
         return Approval.NEVER
     if access.require_approval:
         return Approval.ALWAYS
-    has_sums = for_jobs or (privacy is not None and privacy.masked_sums)
+    has_sums = for_jobs or (privacy is not None and privacy.secure_aggregation)
     return Approval.LIMITED if has_sums else Approval.NEVER

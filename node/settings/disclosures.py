@@ -38,7 +38,7 @@ class Mode(Flag):
             return cls.PLAIN
         if not privacy.has_budget:
             return cls.SECURE
-        return cls.BOTH if privacy.masked_sums else cls.DP
+        return cls.BOTH if privacy.secure_aggregation else cls.DP
 
 
 WITH_DP, WITHOUT_DP = Mode.DP | Mode.BOTH, Mode.PLAIN | Mode.SECURE

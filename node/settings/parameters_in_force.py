@@ -34,8 +34,8 @@ def _layout(version: int) -> tuple[list[str], Struct]:
 def encode(mesh: MeshParameters) -> bytes:
     """Encode the changeable parameters for an epoch's record; they must be in range."""
     assert not mesh.problems(), "parameters out of range"
-    names, layout = _layout(version := mesh.version_of(CHANGEABLE))
-    return layout.pack(version, *(getattr(mesh, name) for name in names))
+    names, layout = _layout(VERSIONS[-1])
+    return layout.pack(VERSIONS[-1], *(getattr(mesh, name) for name in names))
 
 
 def decode(data: bytes, genesis: MeshParameters) -> MeshParameters:
@@ -57,7 +57,7 @@ def decode(data: bytes, genesis: MeshParameters) -> MeshParameters:
     decoded |= {name: bool(decoded[name]) for name in switches if decoded[name] in (0, 1)}
     mesh = MeshParameters(**decoded, **{name: getattr(genesis, name) for name in FIXED})
     problems = mesh.problems()
-    # Such meshes may have members of an older release, which would ignore the whole record.
+    # Only creating a mesh checks that these fit its privacy and its strategy.
     if (mesh.ends or mesh.epochs) and not genesis.ends:
         problems.append("the mesh was created without a fixed run length, so none can be set")
     for name in ("stage_shrink", "min_members", "rounds", "screening"):

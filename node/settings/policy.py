@@ -13,10 +13,10 @@ from shoal.node.common.errors import UserError
 from shoal.node.settings.access import Access, approval_rule, is_public
 from shoal.node.settings.disclosures import Disclosed
 from shoal.node.settings.node_settings import PolicySettings, load_settings
-from shoal.node.settings.presets import Preset, check_names, stored_privacy, with_preset
+from shoal.node.settings.presets import Preset, check_names, with_preset
 from shoal.tables.toml_text import toml_value
 from shoal.training.errors import TrainingError
-from shoal.training.privacy.settings import EXAMPLES, MASKED, NONE, SWITCHES, Privacy
+from shoal.training.privacy.settings import ALSO_SUMMED, EXAMPLES, NONE, Privacy
 
 NO_PROTECTION = "none; the mesh has neither differential privacy nor secure aggregation"
 # The keys of [privacy] that mean something only with differential privacy.
@@ -59,7 +59,7 @@ def _shortfalls(
             yield f"it has no differential privacy, but policy.max_{name} is {limit:g}"
         elif limit and (value := getattr(privacy, name)) > limit:
             yield f"its {name} is {value:g}, but policy.max_{name} is {limit:g}"
-    if policy.secure_aggregation and not (privacy and privacy.masked_sums):
+    if policy.secure_aggregation and not (privacy and privacy.secure_aggregation):
         yield "it has no secure aggregation, which policy.secure_aggregation requires"
     if policy.closed_mesh and is_public(access):
         yield "anyone can download its model, which policy.closed_mesh forbids"
@@ -68,10 +68,10 @@ def _shortfalls(
 def privacy_table(
     preset: Preset, flags: Mapping[str, object], origin: str = "--set"
 ) -> dict[str, Any]:
-    """Return the [privacy] settings of a preset and of `--set`, under their stored names."""
+    """Return the [privacy] settings of a preset and of `--set`."""
     given = {name[8:]: each for name, each in flags.items() if name.startswith("privacy.")}
-    table = {**preset.privacy, **stored_privacy(given, "--set")}
-    check_names(f"{origin}: [privacy] ", table, ["secure_aggregation", *asdict(Privacy())])
+    table = {**preset.privacy, **given}
+    check_names(f"{origin}: [privacy] ", table, asdict(Privacy()))
     return table
 
 
@@ -84,7 +84,9 @@ def with_minimum(preset: Preset, flags: Mapping[str, object]) -> dict[str, objec
         raise UserError(f'privacy.{unused[0]} has no effect with mode = "none"; remove one of them')
     try:
         # A joiner may ask for less than a whole mode, so each value is checked alone.
-        for name in table.keys() - SWITCHES - ({"mode"} if not has_dp else set()):
+        for name in (
+            table.keys() - {*ALSO_SUMMED, "full_batch"} - ({"mode"} if not has_dp else set())
+        ):
             Privacy.from_json({name: table[name]})
     except TrainingError as error:
         raise UserError(f"[privacy] {error}") from None
@@ -93,7 +95,7 @@ def with_minimum(preset: Preset, flags: Mapping[str, object]) -> dict[str, objec
     for name, bound in (("max_epsilon", epsilon), ("max_delta", table.get("delta", 0))):
         if bound and not 0 < getattr(own, name) <= bound:
             values[f"policy.{name}"] = float(bound)
-    if table.get("aggregation") == MASKED:
+    if table.get("secure_aggregation"):
         values["policy.secure_aggregation"] = True
     if table.get("sum_metrics") is False:
         values["policy.share_metrics"] = False

@@ -23,9 +23,7 @@ from shoal.node.settings.node_settings import (
     write_settings,
 )
 from shoal.node.settings.toml_file import read_toml
-from shoal.training.privacy.settings import CLEAR, MASKED
 
-SECURE_AGGREGATION = "secure_aggregation"
 # The tables that apply only when a mesh is created.
 SHARED = ("mesh", "recipe", "lora", "access")
 OWN = Path(shoal.__file__).parent / "configs"
@@ -65,8 +63,7 @@ def load_preset(path: Path | None) -> Preset:
             raise UserError(
                 f"{path}: {name} must be a table; write [{name}] with its keys below it"
             )
-    shared = {name: content.pop(name, {}) for name in SHARED}
-    privacy = stored_privacy(content.pop("privacy", {}), str(path))
+    shared = {name: content.pop(name, {}) for name in (*SHARED, "privacy")}
     settings = flatten(content)
     check_names(f"{path}: ", settings, setting_names())
     try:
@@ -75,29 +72,7 @@ def load_preset(path: Path | None) -> Preset:
         first = error.errors(include_url=False)[0]
         name = ".".join(map(str, first["loc"][:2]))
         raise UserError(f"{path}: {name}: {first['msg']}, not {first['input']!r}") from None
-    return Preset(settings=settings, privacy=privacy, **shared)
-
-
-def stored_privacy(table: Mapping[str, Any], where: str) -> dict[str, Any]:
-    """Translate `secure_aggregation` in a [privacy] table to `aggregation`, which a genesis stores.
-
-    Raises UserError if its value is not a boolean or contradicts `aggregation`.
-    """
-    stored = dict(table)
-    if SECURE_AGGREGATION not in stored:
-        return stored
-    enabled = stored.pop(SECURE_AGGREGATION)
-    if not isinstance(enabled, bool):
-        raise UserError(
-            f"{where}: privacy.{SECURE_AGGREGATION} must be true or false, not {enabled!r:.60}"
-        )
-    aggregation = MASKED if enabled else CLEAR
-    if stored.setdefault("aggregation", aggregation) != aggregation:
-        raise UserError(
-            f"{where}: privacy.{SECURE_AGGREGATION} contradicts privacy.aggregation; "
-            "set only one of them"
-        )
-    return stored
+    return Preset(settings=settings, **shared)
 
 
 def planned_settings(preset: Path | None, flags: Mapping[str, object]) -> Settings:

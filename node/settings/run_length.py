@@ -1,8 +1,6 @@
 """When a finite run needs a checkpoint. No I/O. Lengths are in tokens of the whole mesh."""
 
-from shoal.aggregation.rules.mesh_parameters import MeshParameters
 from shoal.node.common.clock import CHECKPOINT_S
-from shoal.recipe import next_round
 from shoal.recipe.run_plan import CHECKPOINTS
 
 # The last checkpoint waits this long after a delta, in case more are on their way.
@@ -33,10 +31,3 @@ def seconds_to_checkpoint(
     the seconds since the first delta after that checkpoint; negative if it is still to come.
     """
     return max(0.0, min(token_s * (interval - learned), CHECKPOINT_S - waited_s))
-
-
-def schedule(
-    mesh: MeshParameters, length: int, *, in_short_rounds: bool = False
-) -> dict[str, float]:
-    """Return `next_round.schedule`, under the name that released examples import."""
-    return next_round.schedule(mesh, length, in_short_rounds)

@@ -16,7 +16,6 @@ from shoal.aggregation.rules.mesh_parameters import FIXED, RANGES, MeshParameter
 from shoal.aggregation.strategies.built_in import BUILT_IN
 from shoal.node.settings.access import Access
 from shoal.node.settings.node_settings import SECTIONS, Settings
-from shoal.node.settings.presets import SECURE_AGGREGATION
 from shoal.recipe import recipe
 from shoal.recipe.recipe import DELTA_LOG
 from shoal.tables.toml_text import toml_value
@@ -97,7 +96,7 @@ def page() -> str:
     blocks.append(MESH.format(fixed=", ".join(f"`{name}`" for name in FIXED)))
     blocks.append(_table(COLUMNS, _shared_rows(MeshParameters, RANGES, {})))
     blocks += [RECIPE, _table(("setting", "range", "description"), _recipe_rows())]
-    blocks += [PRIVACY, _table(COLUMNS, _privacy_rows())]
+    blocks += [PRIVACY, _table(COLUMNS, _shared_rows(Privacy, PRIVACY_RANGES, CHOICES))]
     blocks += [ACCESS, _table(COLUMNS, _shared_rows(Access, {}, {}))]
     return "\n".join(blocks)
 
@@ -129,15 +128,6 @@ def _recipe_rows() -> Iterator[tuple[str, ...]]:
     for name, text in RECIPE_SETTINGS.items():
         schema = _schema(name, getattr(recipe.Recipe(), name), ranges, choices)
         yield f"`{name}`", _describe_values(schema) or "`true`, `false`", text
-
-
-def _privacy_rows() -> Iterator[tuple[str, ...]]:
-    yield (
-        f"`{SECURE_AGGREGATION}`",
-        "`false`",
-        "whether members see only sums of updates",
-    )
-    yield from _shared_rows(Privacy, PRIVACY_RANGES, CHOICES)
 
 
 def _shared_rows(

@@ -156,7 +156,7 @@ class Genesis:
     @property
     def is_secure(self) -> bool:
         """Whether the mesh has secure aggregation."""
-        return self.privacy is not None and self.privacy.masked_sums
+        return self.privacy is not None and self.privacy.secure_aggregation
 
     @property
     def is_full_batch(self) -> bool:
@@ -217,7 +217,7 @@ class Genesis:
 
     def _rule(self, read_initial: ReadInitial) -> Rule:
         schema, recipe = self.schema.trainable, self.recipe
-        if self.privacy is None or not self.privacy.masked_sums:
+        if self.privacy is None or not self.privacy.secure_aggregation:
             is_dense = recipe.fine_tunes and self.workload.predicts
             return ClearRule(
                 schema,

@@ -40,9 +40,8 @@ class ServedGenesis:
             pieces[name] = FilePieces(len(data), tuple(address for address, _ in chunks))
         document, anchor_bytes = genesis.document, 4 * genesis.schema.layout.total
         whole = GenesisParts(document, anchor_bytes, dict(tokenizer))
-        # None if it does not fit into one message.
-        self.whole = whole if whole.fits else None
         self.in_pieces = GenesisParts(document, anchor_bytes, {}, pieces)
+        self.parts = whole if whole.fits else self.in_pieces
 
     async def open_anchor(self) -> Blob | None:
         """Return the first anchor, or None if its file is missing."""

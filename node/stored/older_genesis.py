@@ -32,15 +32,18 @@ KEYS = frozenset(
 
 def upgraded(content: Mapping[str, Any]) -> dict[str, Any]:
     """Return the content of a genesis with today's keys. Without `access`, the mesh is public."""
-    if (version := content["format"]) >= _RECIPE:
+    version, current = content["format"], {**content}
+    if version == _PRIVATE or (version > _PRIVATE and "privacy" in content):
+        current["privacy"] = privacy_of(content["privacy"])
+    else:
+        current.pop("privacy", None)
+    if version >= _RECIPE:
         # The first release of format 8 wrote this field, always as false.
         recipe = {name: it for name, it in content["recipe"].items() if name != "legacy_data_rules"}
-        return {**content, "recipe": recipe, "access": dict(content["access"])}
+        return current | {"recipe": recipe, "access": dict(content["access"])}
     workload = describe(content["model"])
     kind = {"is_task": workload.predicts, "has_labels": bool(workload.labels)}
-    return {
-        **{name: each for name, each in content.items() if name != "privacy"},
-        **({"privacy": content["privacy"]} if _is_private(content) else {}),
+    return current | {
         "recipe": recipe_of(content["model"], **kind).to_json(),
         "frozen_tensors": content["frozen_tensors"] if version >= _EPOCHS else 0,
         "constant_tensors": 0,
@@ -49,10 +52,12 @@ def upgraded(content: Mapping[str, Any]) -> dict[str, Any]:
     }
 
 
-def _is_private(content: Mapping[str, Any]) -> bool:
-    return bool(
-        content["format"] == _PRIVATE or (content["format"] > _PRIVATE and "privacy" in content)
-    )
+def privacy_of(stored: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a genesis's privacy settings, with `secure_aggregation` for the key `aggregation`."""
+    table = {**stored}
+    if table.get("aggregation") in ("clear", "masked"):
+        table["secure_aggregation"] = table.pop("aggregation") == "masked"
+    return table
 
 
 def is_sampled(version: int, parameters: int) -> bool:

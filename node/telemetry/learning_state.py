@@ -175,8 +175,7 @@ def overfitting(reply: StatusReply) -> str:
 def metrics_state(reply: StatusReply) -> str:
     """Return this node's metrics other than the loss."""
     training, metrics = reply.training, metrics_of(reply.training.metrics)
-    # Older versions do not say which checkpoint they have evaluated.
-    names = [n for n in metrics if n.startswith(HELD_OUT) and training.HasField("metrics_height")]
+    names = [name for name in metrics if name.startswith(HELD_OUT)]
     held_out = {name.removeprefix(HELD_OUT): metrics.pop(name) for name in names}
     parts = [describe_metrics(metrics)] if metrics else []
     if held_out:

@@ -94,7 +94,7 @@ def snapshot(ids: Sequence[str], answers: Mapping[str, Answer], home: str = "") 
         "height": height,
         "state": state._replace(sentence=clean(state.sentence, TEXT_MAX))._asdict(),
         "harms": [clean(line, HARM_TEXT_MAX) for line in islice(harm_lines(source), HARMS_MAX)],
-        "tokens": _tokens(source),
+        "tokens": source.gossip.tokens,
         "length": source.run.length,
         "done": source.run.done,
         "loss_before": fmean(before) if before else 0.0,
@@ -130,11 +130,6 @@ def _opinions(
             if peer.node_id in seen and peer.node_id != other:
                 seen[peer.node_id][other] = peer
     return seen
-
-
-def _tokens(reply: StatusReply) -> int:
-    """Return how much all members have trained on. Older versions count only checkpoints."""
-    return reply.gossip.tokens or max((each.tokens for each in reply.checkpoints), default=0)
 
 
 def verdict(opinions: Sequence[str], *, answers: bool) -> str:
@@ -177,7 +172,7 @@ def _member(
         "loss": _finite(reply.training.loss),
         "trains": trains,
         "tokens": reply.training.tokens,
-        "mesh_tokens": _tokens(reply),
+        "mesh_tokens": reply.gossip.tokens,
         "device": clean(reply.training.device),
         "up_s": _finite(reply.uptime_seconds) if fresh else 0.0,
         "metrics": clean(metrics_state(reply), TEXT_MAX),

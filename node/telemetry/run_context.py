@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple
 
+from shoal.node.stored.older_genesis import privacy_of
 from shoal.node.telemetry.run_store import Run
 from shoal.node.verify.formats import mesh_id_of
 from shoal.node.verify.origin import parse_origin
@@ -49,13 +50,14 @@ def context_of(run: Run) -> Context:
 def _settings(genesis: Mapping[str, Any]) -> dict[str, Any]:
     model, lora, recipe = genesis["model"], genesis.get("lora", {}), genesis.get("recipe", {})
     origin = parse_origin(genesis.get("origin", ()))
+    privacy = privacy_of(genesis.get("privacy", {}))
     return {
         "initial_members": len(genesis["founders"]),
         "model.type": model.get("model_type"),
         "model.labels": _labels([*map(str, model.get("id2label", {}).values())]),
         "model.origin": str(origin[0]) if origin else None,
         "model.initial_weights": genesis.get("anchor_root", "")[:16],
-        "privacy.secure_aggregation": genesis.get("privacy", {}).get("aggregation") == "masked",
+        "privacy.secure_aggregation": privacy.get("secure_aggregation", False),
         **{f"lora.{name}": each for name, each in lora.items() if name != "base_files"},
         **{f"recipe.{name}": each for name, each in recipe.items() if name != "reasons"},
     }

@@ -24,7 +24,7 @@ WORST_LABELS_SHOWN = 5
 
 
 def unit_of(reply: StatusReply) -> str:
-    """Return what the node counts: "tokens" or "examples". Older versions do not report it."""
+    """Return what the node counts: "tokens" or "examples"."""
     return "examples" if reply.training.unit == "examples" else "tokens"
 
 

@@ -158,7 +158,6 @@ def bulk_seeds() -> list[bytes]:
         WantDelta((member(1), 7, b"")),
         WantDelta((member(1), 7, member(3))),
         WantGenesis(),
-        WantGenesis(in_pieces=True),
         WantDescription(0),
         WantChunk(4, member(4)),
         WantDeltaLog(4),

@@ -133,7 +133,7 @@ def test_programs_learn_by_masked_sums(tmp_path, strategy, event):
         {"w": torch.zeros(99)},
         nodes=3,
         port=free_ports(3)[0],
-        masked_sums=True,
+        secure_aggregation=True,
         strategy=strategy,
     )
     # Each pulls towards a value of its own.

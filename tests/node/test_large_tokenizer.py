@@ -1,28 +1,20 @@
-"""A tokenizer too large for one message reaches joining nodes, or older versions are told why."""
+"""A tokenizer too large for one message reaches joining nodes."""
 
 import asyncio
-import json
 import random
-from collections.abc import AsyncIterator
 from pathlib import Path
-from typing import Any
 
-import grpc
 import pytest
 import tokenizers
 
 from shoal.gossip.chunks.chunks import chunk_count
 from shoal.node.common.errors import UserError
-from shoal.node.network import transfers
-from shoal.node.network.channels import open_channel
-from shoal.node.network.transfer_messages import GenesisParts, WantGenesis, make_fetch
 from shoal.node.storage.checkpoint_dirs import newest_checkpoint
 from shoal.node.storage.served_genesis import ServedGenesis
 from shoal.node.verify.verify import verify_checkpoint
-from shoal.proto.mesh_pb2_grpc import MeshStub
 from shoal.training.lm.tokenizer import TOKENIZER_FILE
 from tests.node.membership.test_join import is_killed, join, joined
-from tests.support.mesh import TINY_MODEL, RunningNode, found_mesh, running, until
+from tests.support.mesh import TINY_MODEL, found_mesh, running, until
 from tests.training.base_models import write_base
 
 ENTRIES, CHARACTERS = 20_000, 1_000
@@ -128,59 +120,8 @@ def test_pieces_of_another_tokenizer_are_not_taken(tmp_path: Path) -> None:
                 anchor=node.genesis.anchor,
                 meters=node.meters,
             )
-            node.genesis.whole = None
+            node.genesis.parts = node.genesis.in_pieces
             with pytest.raises(UserError, match="sent invalid data: genesis-tokenizer"):
                 await join(tmp_path / "second", nodes[0])
 
     asyncio.run(story())
-
-
-# --- older Shoals ---------------------------------------------------------------------------------
-
-
-def test_an_older_joiner_reads_what_to_do(tmp_path: Path) -> None:
-    async def ask(first: RunningNode) -> None:
-        """What an older Shoal asks."""
-        async with open_channel(first.settings.node.join_listen, first.id, None) as channel:
-            async for _ in MeshStub(channel).Fetch(make_fetch(b"", WantGenesis())):
-                raise AssertionError("it does not fit")
-
-    async def story() -> None:
-        # An older Shoal sends no invitation, so only a public model gets this far.
-        mesh = found_mesh(tmp_path / "mesh", nodes=1, access={"public_model": True})
-        async with running(mesh, rounds=2) as nodes:
-            nodes[0].node.genesis.whole = None
-            with pytest.raises(grpc.aio.AioRpcError, match="update Shoal, then join again"):
-                await ask(nodes[0])
-
-    asyncio.run(story())
-
-
-class OlderMember:
-    """Answers as older Shoals do where the tokenizer is larger than a message."""
-
-    def Fetch(self, request: Any, **how: Any) -> "OlderMember":
-        del how
-        self._knows = request.WhichOneof("what") == "genesis"
-        return self
-
-    async def __aiter__(self) -> AsyncIterator[Any]:
-        code, why = (
-            (grpc.StatusCode.RESOURCE_EXHAUSTED, "Sent message larger than max")
-            if self._knows
-            else (grpc.StatusCode.INVALID_ARGUMENT, "unknown-field: field 11 of FetchRequest")
-        )
-        raise grpc.aio.AioRpcError(code, grpc.aio.Metadata(), grpc.aio.Metadata(), why)
-        yield
-
-    def cancel(self) -> None:
-        return None
-
-
-def test_an_older_member_that_cannot_hand_it_out_is_named_as_such() -> None:
-    def check(parts: GenesisParts) -> int:
-        raise AssertionError(f"nothing comes, and not {json.dumps(parts.anchor_bytes)}")
-
-    member: Any = OlderMember()
-    with pytest.raises(transfers.FetchFailed, match="too old to send a tokenizer of this size"):
-        asyncio.run(transfers.fetch_genesis(member, check))

@@ -11,7 +11,7 @@ from shoal.training.privacy.settings import Privacy, coarse
 from tests.node.settings.test_mesh_parameters_story import joined
 from tests.support.mesh import RunningNode, found_mesh, running, until
 
-MASKED = Privacy(mode="none", aggregation="masked")
+MASKED = Privacy(mode="none", secure_aggregation=True)
 MESH = {"local_steps": 4, "rounds_per_checkpoint": 1, "trust": False}
 
 

@@ -23,7 +23,6 @@ from shoal.node.identity.identity import Identity
 from shoal.node.identity.key_backup import import_key
 from shoal.node.membership.invitations import parse_line
 from shoal.node.settings.node_settings import setting_names
-from shoal.node.settings.presets import SECURE_AGGREGATION
 from shoal.node.telemetry.run_store import read_run, runs_of
 from shoal.node.verify import verify_checkpoint
 from shoal.training.privacy.settings import Privacy
@@ -60,7 +59,7 @@ def test_every_setting_and_mesh_parameter_is_there():
 
 def test_every_privacy_setting_is_there():
     fields = {each.name for each in dataclasses.fields(Privacy)}
-    assert set(NAMES["privacy"]) <= {*fields, SECURE_AGGREGATION}
+    assert set(NAMES["privacy"]) - {"aggregation"} <= fields
 
 
 def test_every_grpc_method_and_message_field_is_there():

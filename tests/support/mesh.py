@@ -100,7 +100,7 @@ def found_mesh(
     defaults = {"local_steps": 2, "rounds_per_checkpoint": 2, "budget": budget_for(256, nodes)}
     # With every parameter set, none is replaced by a default for fine-tuning or for DP-SGD.
     parameters = asdict(MeshParameters(**defaults | mesh))
-    if privacy is not None and privacy.masked_sums:
+    if privacy is not None and privacy.secure_aggregation:
         parameters |= SECURE_PARAMETERS | mesh
     request = MeshRequest(
         directory,

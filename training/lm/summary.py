@@ -118,8 +118,6 @@ class Summary:
     @classmethod
     def from_json(cls, values: Mapping[str, Any]) -> Self:
         """Parse the result of `to_json`; raises KeyError, TypeError and ValueError."""
-        # Earlier versions wrote no questions and no records.
-        known = {"questions": [], "units": [], "records": 0, **values}
-        summary = cls(**{each.name: known[each.name] for each in fields(cls)})
+        summary = cls(**{each.name: values[each.name] for each in fields(cls)})
         summary.lengths = {int(length): int(count) for length, count in summary.lengths.items()}
         return summary

@@ -12,8 +12,7 @@ from shoal.recipe.checked import checked
 from shoal.training.errors import TrainingError
 
 EXAMPLES, NONE = "examples", "none"
-CLEAR, MASKED = "clear", "masked"
-CHOICES = {"mode": (EXAMPLES, NONE), "aggregation": (CLEAR, MASKED)}
+CHOICES = {"mode": (EXAMPLES, NONE)}
 # The data size that every member announces, because the real size depends on its records.
 SHARD_TOKENS = 1 << 20
 SHARED_DATA_CONFLICT = (
@@ -23,7 +22,6 @@ SHARED_DATA_CONFLICT = (
 NEEDS_PROBE = "privacy.full_batch needs a classifier that trains only its output layer"
 # The settings that add something to the sums of secure aggregation, and what they add.
 ALSO_SUMMED = {"weighted": "dataset sizes", "sum_metrics": "validation metrics"}
-SWITCHES = (*ALSO_SUMMED, "full_batch")
 # Inclusive ranges.
 RANGES: dict[str, tuple[float, float]] = {
     "epsilon": (0.01, 100.0),
@@ -45,8 +43,8 @@ class Privacy:
 
     mode: str = EXAMPLES
     """use "examples" to protect each record with DP-SGD, or "none" for no differential privacy"""
-    aggregation: str = CLEAR
-    """older name of secure_aggregation: "masked" means true, and "clear" means false"""
+    secure_aggregation: bool = False
+    """whether members see only sums of updates"""
     epsilon: float = 8.0
     """privacy budget of each member; smaller is more private"""
     delta: float = 1e-5
@@ -70,7 +68,7 @@ class Privacy:
         checked("privacy", content, cls(), TrainingError, RANGES, CHOICES)
         # An epsilon of 8 must not become 8.0, because the hash of the genesis covers its spelling.
         privacy = cls(**content)
-        if (privacy.mode, privacy.aggregation) == (NONE, CLEAR):
+        if privacy.mode == NONE and not privacy.secure_aggregation:
             raise TrainingError(
                 'mode "none" without secure aggregation protects nothing; set '
                 "privacy.secure_aggregation = true, or remove [privacy]"
@@ -93,7 +91,7 @@ class Privacy:
     @property
     def guarantee(self) -> str:
         """The mesh's privacy guarantees, as a sentence."""
-        sums = "members see only sums of three or more updates" if self.masked_sums else ""
+        sums = "members see only sums of three or more updates" if self.secure_aggregation else ""
         if not self.has_budget:
             further = ["dataset sizes"] * self.weighted
             further += ["final validation metrics"] * self.sum_metrics
@@ -106,19 +104,13 @@ class Privacy:
         )
         return f"{budget}; {sums}" if sums else budget
 
-    @property
-    def masked_sums(self) -> bool:
-        """Whether the mesh uses secure aggregation."""
-        return self.aggregation == MASKED
-
     def sampling_rate(self, records: int) -> float:
         """Return the probability that a step uses a record, for a member with this many."""
         return 1.0 if self.full_batch else self.lot / coarse(records)
 
     def to_json(self) -> dict[str, Any]:
         """Return the JSON that `from_json` reads."""
-        # Older versions refuse names that they do not know.
-        return {key: each for key, each in asdict(self).items() if each or key not in SWITCHES}
+        return asdict(self)
 
 
 def rounded(value: float) -> float:

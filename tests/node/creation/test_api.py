@@ -1,8 +1,5 @@
 """Meshes founded of what people hold, for programs of their own."""
 
-from importlib import import_module
-from pkgutil import resolve_name
-
 import numpy as np
 import pytest
 import torch
@@ -56,34 +53,6 @@ def test_running_statistics_need_a_choice_with_delta_log(tmp_path):
     assert "running_var" in founded(tmp_path / "b", module, statistics="frozen")[1]
 
 
-def test_found_mesh_is_an_alias():
-    assert (
-        shoal.found_mesh
-        is shoal.create_mesh
-        is import_module("shoal.node.membership.own_model").found_mesh
-    )
-
-
-# The names that the first release documented or exported, by their module at that time.
-RELEASED = {
-    "shoal.node.membership.own_model": ["found_mesh"],
-    "shoal.training.kinds": [],
-    "shoal.training.kinds.media": ["sound"],
-    "shoal.training.kinds.writers": ["SpeechToText", "TextToText"],
-    "shoal.training.lightning_callback": ["LightningCallback"],
-    "shoal.training.own_module": ["ModuleTraining"],
-    "shoal.training.own_program": ["join_training", "ArrayTraining"],
-    "shoal.training.trainer_callback": ["MeshCallback"],
-}
-
-
-@pytest.mark.parametrize("path", sorted(shoal._MOVED.keys() | RELEASED.keys()))
-def test_a_moved_module_imports_under_its_released_path(path):
-    assert import_module(path) is import_module(shoal._MOVED[path])
-    for name in RELEASED.get(path, ()):
-        assert callable(resolve_name(f"{path}:{name}"))
-
-
 @pytest.mark.parametrize(
     ("arguments", "options", "why"),
     [
@@ -115,10 +84,9 @@ def test_neither_create_mesh_nor_init_overwrites_a_mesh(tmp_path, capsys):
     assert (node / "identity.key").read_bytes() == key
 
 
-@pytest.mark.parametrize("argument", ["secure_aggregation", "masked_sums"])
-def test_secure_aggregation_under_both_names(tmp_path, argument):
-    genesis, _ = founded(tmp_path / "m", torch.nn.Linear(3, 2), **{argument: True})
-    assert genesis.privacy.masked_sums and genesis.budget is None
+def test_secure_aggregation(tmp_path):
+    genesis, _ = founded(tmp_path / "m", torch.nn.Linear(3, 2), secure_aggregation=True)
+    assert genesis.privacy.secure_aggregation and genesis.budget is None
 
 
 @pytest.mark.parametrize(

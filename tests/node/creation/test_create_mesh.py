@@ -337,14 +337,14 @@ def test_a_promise_is_in_the_genesis_and_hides_the_amount_of_text(tmp_path: Path
     assert {initial_member.shard_tokens for initial_member in genesis.initial_members} == {1 << 20}
 
 
-MASKED = {"privacy.mode": "none", "privacy.aggregation": "masked"}
+MASKED = {"privacy.mode": "none", "privacy.secure_aggregation": True}
 
 
 def test_masked_sums_bring_the_parameters_that_they_need(tmp_path: Path) -> None:
     make(tmp_path / "mesh", flags={**MASKED, "mesh.rounds_per_checkpoint": 4})
     genesis, _, _ = load_genesis(tmp_path / "mesh" / "node0" / "genesis")
     parameters = genesis.parameters
-    assert genesis.privacy.masked_sums and genesis.budget is None
+    assert genesis.privacy.secure_aggregation and genesis.budget is None
     assert (parameters.rounds_per_checkpoint, parameters.trust) == (1, False)
     assert {initial_member.shard_tokens for initial_member in genesis.initial_members} == {1 << 20}
 
@@ -354,19 +354,17 @@ def test_masked_sums_bring_the_parameters_that_they_need(tmp_path: Path) -> None
     [
         ("", {"privacy.secure_aggregation": True}),
         ("secure_aggregation = true", {}),
-        ('aggregation = "clear"', {"privacy.secure_aggregation": True}),
-        ("secure_aggregation = false", {"privacy.aggregation": "masked"}),
+        ("secure_aggregation = false", {"privacy.secure_aggregation": True}),
     ],
 )
-def test_secure_aggregation_is_stored_as_masked_and_a_flag_overrides_a_preset(
+def test_secure_aggregation_is_stored_and_a_flag_overrides_a_preset(
     tmp_path: Path, table, flags
 ) -> None:
     preset = tmp_path / "preset.toml"
     preset.write_text(f'[privacy]\nmode = "none"\n{table}\n')
     make(tmp_path / "mesh", preset=preset, flags=flags)
     genesis, _, _ = load_genesis(tmp_path / "mesh" / "node0" / "genesis")
-    assert genesis.privacy == Privacy(mode="none", aggregation="masked")
-    assert not {"secure_aggregation", "weighted"} & genesis.privacy.to_json().keys()
+    assert genesis.privacy == Privacy(mode="none", secure_aggregation=True)
 
 
 @pytest.mark.parametrize(
@@ -374,9 +372,8 @@ def test_secure_aggregation_is_stored_as_masked_and_a_flag_overrides_a_preset(
     [
         ({"mesh.trust": True}, "trust must be false with secure aggregation"),
         ({"mesh.staleness": 1}, "staleness must be 2 or more with secure aggregation"),
-        ({"privacy.aggregation": "clear"}, 'mode "none" without secure aggregation protects'),
-        ({"privacy.aggregation": "hidden"}, "aggregation must be one of clear, masked"),
-        ({"privacy.secure_aggregation": False}, "contradicts privacy.aggregation"),
+        ({"privacy.secure_aggregation": False}, 'mode "none" without secure aggregation protects'),
+        ({"privacy.aggregation": "clear"}, "did you mean secure_aggregation"),
         ({"privacy.secure_aggregation": "yes"}, "must be true or false, not 'yes'"),
         ({"privacy.sum_metrics": True, "privacy.mode": "examples"}, "does not cover validation"),
         ({"privacy.weighted": "yes"}, "weighted must be true or false"),

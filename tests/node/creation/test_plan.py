@@ -72,7 +72,7 @@ def test_a_plan_follows_from_the_request_and_the_measurements_alone(tmp_path):
         ({"mesh.round_wait_s": 0}, (1, 40, 0)),
         ({"mesh.local_steps": 20}, (20, 8, 0)),
         ({"mesh.budget": 0.5}, (0, 8, 0)),
-        ({"privacy.mode": "none", "privacy.aggregation": "masked"}, (10, 1, 0)),
+        ({"privacy.mode": "none", "privacy.secure_aggregation": True}, (10, 1, 0)),
     ],
 )
 def test_the_users_settings_replace_a_workloads_short_rounds(tmp_path, flags, expected):
@@ -86,14 +86,14 @@ def test_the_users_settings_replace_a_workloads_short_rounds(tmp_path, flags, ex
     [({}, (0, True)), ({"mesh.local_steps": 5}, (5, False)), ({"mesh.ends": False}, (10, True))],
 )
 def test_a_secure_mesh_does_not_disclose_whether_its_labels_are_skewed(tmp_path, flags, expected):
-    flags = flags | {"privacy.mode": "none", "privacy.aggregation": "masked"}
+    flags = flags | {"privacy.mode": "none", "privacy.secure_aggregation": True}
     request = MeshRequest(tmp_path, nodes=4, flags={"mesh.ends": True} | flags)
     skewed, even = (mesh_parameters(request, each) for each in (SHORT, {"short_rounds": True}))
     assert skewed == even and (even.local_steps, even.short_rounds) == expected
 
 
 def test_secure_aggregation_refuses_a_wait_for_individual_deltas(tmp_path):
-    flags = {"privacy.mode": "none", "privacy.aggregation": "masked", "mesh.round_wait_s": 5}
+    flags = {"privacy.mode": "none", "privacy.secure_aggregation": True, "mesh.round_wait_s": 5}
     with pytest.raises(UserError, match=r"round_wait_s must be 0\.0 with secure aggregation"):
         mesh_parameters(MeshRequest(tmp_path, nodes=4, flags=flags), {})
 

@@ -94,7 +94,7 @@ def test_a_node_estimates_from_its_own_speed_until_the_mesh_has_trained_two_roun
 
 def test_the_expected_rounds_count_the_keys_of_secure_aggregation(tmp_path, monkeypatch):
     tiny.examples(tmp_path / "data", "text-classification")
-    secure = ("--set", "privacy.mode=none", "--set", "privacy.aggregation=masked")
+    secure = ("--set", "privacy.mode=none", "--set", "privacy.secure_aggregation=true")
     options = ("--nodes", 3, "--port", free_ports(3)[0], "--epochs", 100)
     assert tiny.init(tmp_path, "bert", *secure, *options) == 0
     monkeypatch.setattr(

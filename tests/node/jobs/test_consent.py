@@ -183,7 +183,7 @@ def test_a_proposal_waits_for_a_node_that_is_starting_but_not_for_ever(jobs, mon
 def test_a_job_needs_the_sites_that_its_settings_do(jobs, monkeypatch, setting):
     def proposed(name, others, minimum=None):
         sites = dict.fromkeys([jobs.site.id, *IDS[:others]], "")
-        ask = propose.Asking(name, "table", sites, minimum, None, ())
+        ask = propose.Asking(name, "table", sites, minimum, None)
         monkeypatch.setattr(jobs, "asking", lambda *_: ask)
         return jobs.propose_program(name, WEIGHTS, dataset="table", **setting)
 

@@ -31,14 +31,13 @@ STORED[200] = bytes(SMALL_DELTA_BYTES_MAX + 1)
 class End:
     """A link, and the stream that it runs on."""
 
-    def __init__(self, batches, blame=pytest.fail):
+    def __init__(self, blame=pytest.fail):
         self.inbox, self.written, self.messages, self.other = asyncio.Queue(), [], [], None
         self.record, self.meters = PeerRecord(), Meters()
         self.link = Link(
             MEMBER,
             self,
             good_until=0.0,
-            batches=batches,
             record=self.record,
             meters=self.meters,
             limits=PeerLimits(),
@@ -62,8 +61,8 @@ class End:
 
 
 @asynccontextmanager
-async def linked(batches=True):
-    one, other = End(batches), End(batches)
+async def linked():
+    one, other = End(), End()
     one.other, other.other = other, one
     yield one, other
     for end in (one, other):
@@ -107,7 +106,7 @@ def test_a_large_delta_is_left_to_a_stream_and_a_missing_one_fails():
 def test_an_invalid_frame_counts_as_received_bytes(data):
     async def story():
         reasons = []
-        end = End(batches=True, blame=reasons.append)
+        end = End(blame=reasons.append)
         end.inbox.put_nowait(data)
         await settle()
         end.link.cut()
@@ -132,15 +131,14 @@ def test_a_download_fails_when_its_link_ends():
     asyncio.run(story())
 
 
-@pytest.mark.parametrize(("batches", "frames"), [(True, 1), (False, 3)])
-def test_only_a_peer_that_understands_batches_gets_one(batches, frames):
+def test_waiting_messages_travel_in_one_batch():
     async def story():
-        async with linked(batches) as (one, other):
+        async with linked() as (one, other):
             sent = [Announced(((MEMBER, number, bytes(32)),)) for number in (1, 2, 3)]
             for message in sent:
                 one.link.queue.put(message)
             await settle()
-            assert other.messages == sent and len(one.written) == frames
+            assert other.messages == sent and len(one.written) == 1
 
     asyncio.run(story())
 

@@ -37,7 +37,7 @@ def drained(queue: SendQueue) -> list[bytes]:
 
 def batch(queue: SendQueue) -> bytes:
     """The next batch as it is sent."""
-    taken = asyncio.run(queue.take(several=True))
+    taken = asyncio.run(queue.take())
     assert all(0 <= size - frame.ByteSize() < 100 for frame, size in taken)
     return pack([each.frame for each in taken]).SerializeToString()
 

@@ -152,7 +152,7 @@ async def as_outsider(node):
     """Return the replies to every kind of request on the join port and on the member port."""
     mesh_id, replies, height = node.node.mesh_id, [], node.height
     wants = [
-        *({name: {}} for name in ("genesis", "genesis_in_pieces", "contacts", "epochs")),
+        *({name: {}} for name in ("genesis", "contacts", "epochs")),
         *({name: at} for name in ("describe", "holdings", "delta_log") for at in (0, height)),
         *({"chunk": {"address": each}} for each in node.node.genesis.in_pieces.addresses[:1]),
     ]

@@ -35,7 +35,7 @@ DP = Privacy(epsilon=4.0, lot=8, steps=100)
     [
         ({"epsilon": 1}, {}, {"max_epsilon": 1.0}),
         ({"epsilon": 4.0}, {"policy.max_epsilon": 2.0}, {"max_epsilon": 2.0}),
-        ({"aggregation": "masked"}, {}, {"secure_aggregation": True}),
+        ({"secure_aggregation": True}, {}, {"secure_aggregation": True}),
         ({}, {"privacy.delta": 1e-6}, {"max_epsilon": 8.0, "max_delta": 1e-6}),
         ({"mode": "none", "sum_metrics": False}, {}, {"share_metrics": False}),
     ],

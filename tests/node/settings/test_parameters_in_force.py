@@ -31,6 +31,8 @@ from shoal.node.verify.parameters import first_parameters, parameters_after
 
 GENESIS = MeshParameters(alpha=1.7, staleness=3)
 ENDING = replace(GENESIS, ends=True)
+# A record of version 3, which ends with evict_harmful.
+FIRST = b"\x03" + encode(GENESIS)[1:66]
 # Bytes that put nothing in force: unreadable, of another version, or out of range.
 BEFORE_BETA = pack(">BIHd", 3, 8, 8, 0.06)
 NOTHING = (
@@ -40,13 +42,13 @@ NOTHING = (
     encode(GENESIS) + b"\x00",
     b"\x01" + encode(GENESIS)[1:],
     b"\x02" + encode(GENESIS)[1:],
-    pack(">BIHd", 3, 100_001, 8, 0.06) + encode(GENESIS)[15:],
-    pack(">BIHd", 3, 8, 8, 5000.0) + encode(GENESIS)[15:],
-    BEFORE_BETA + pack(">d", float("nan")) + encode(GENESIS)[23:],
-    BEFORE_BETA + pack(">d", float("inf")) + encode(GENESIS)[23:],
-    encode(GENESIS)[:-10] + b"\xff" * 8 + b"\x00\x01",
-    encode(GENESIS)[:-1] + b"\x02",
-    encode(GENESIS)[:-2] + b"\x02\x01",
+    pack(">BIHd", 3, 100_001, 8, 0.06) + FIRST[15:],
+    pack(">BIHd", 3, 8, 8, 5000.0) + FIRST[15:],
+    BEFORE_BETA + pack(">d", float("nan")) + FIRST[23:],
+    BEFORE_BETA + pack(">d", float("inf")) + FIRST[23:],
+    FIRST[:-10] + b"\xff" * 8 + b"\x00\x01",
+    FIRST[:-1] + b"\x02",
+    FIRST[:-2] + b"\x02\x01",
 )
 
 
@@ -61,13 +63,16 @@ def test_what_is_written_is_what_is_read_and_the_fixed_ones_stay() -> None:
     assert decode(b"", GENESIS) == GENESIS
 
 
-def test_a_run_may_get_another_end_but_not_where_older_versions_may_take_part() -> None:
+def test_a_run_may_get_another_end_but_not_in_a_mesh_without_one() -> None:
     longer = replace(ENDING, epochs=12.5)
     assert decode(encode(longer), ENDING) == longer
     assert decode(encode(GENESIS), ENDING) == GENESIS
     with pytest.raises(PeerError, match="created without a fixed run length"):
         decode(encode(longer), GENESIS)
-    assert len(encode(GENESIS)) == 66
+
+
+def test_a_stored_record_of_the_first_version_is_read() -> None:
+    assert decode(FIRST, GENESIS) == GENESIS
 
 
 def test_shrinking_can_be_turned_off_and_on_only_in_a_mesh_that_was_created_with_it() -> None:

@@ -21,7 +21,7 @@ def test_the_page_is_what_the_settings_say_now() -> None:
 
 def test_privacy_settings_list_every_allowed_value() -> None:
     assert '| `mode` | `"examples"` (`"examples"`, `"none"`) |' in page()
-    assert '| `aggregation` | `"clear"` (`"clear"`, `"masked"`) |' in page()
+    assert '| `mode` | `"examples"` (`"examples"`, `"none"`) |' in page()
     assert "| `secure_aggregation` | `false` |" in page()
 
 

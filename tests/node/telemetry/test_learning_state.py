@@ -95,7 +95,6 @@ def test_a_nodes_own_validation_metrics_name_their_checkpoint():
     reply = StatusReply()
     for name, value in {"accuracy": 0.8, "f1/fee": 0.75, "f1/refund": 0.5}.items():
         reply.training.metrics.add(name=f"held_out_{name}", value=value)
-    assert metrics_state(reply).startswith("held_out_accuracy 0.8, ")
     reply.training.metrics_height = 0
     assert metrics_state(reply) == "validation before training: accuracy 0.8"
     reply.training.metrics_height = 3

@@ -16,7 +16,7 @@ from tests.support.mesh import MadeUpTraining, found_mesh, running, until
 from tests.training.base_models import write_base
 from tests.training.worker_process import TINY_MODEL
 
-SECURE = {"privacy.mode": "none", "privacy.aggregation": "masked"}
+SECURE = {"privacy.mode": "none", "privacy.secure_aggregation": True}
 
 
 def create(place, answers, flags, deviation=0.2):
