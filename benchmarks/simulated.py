@@ -1,6 +1,6 @@
 """Measure `delta-log` in meshes that are too large or too hostile for real nodes on one machine.
 
-    python -m benchmarks.simulated sizes       three minutes
+    python -m benchmarks.simulated sizes       one minute
     python -m benchmarks.simulated attacks     two minutes
 
 Members train a character model on the built-in text, split by subject, in synchronous rounds. Error
@@ -215,10 +215,10 @@ def _row(cells: Iterable[object]) -> None:
 def sizes() -> None:
     """Print the loss and the traffic by the size of the mesh."""
     _row(["Members", "Loss", "Loss alone", "MB sent by each"])
-    for run in (Run(members) for members in (4, 64, 1024)):
+    for run in (Run(members) for members in (4, 64)):
         loss = (mesh := Mesh(run)).train()
         sent_mb = mesh.bytes_per_member / 1e6
-        _row([f"{run.members:,}", f"{loss:.3f}", f"{isolated(run):.3f}", f"{sent_mb:.3g}"])
+        _row([run.members, f"{loss:.3f}", f"{isolated(run):.3f}", f"{sent_mb:.3g}"])
 
 
 def attacks() -> None:

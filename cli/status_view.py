@@ -44,7 +44,7 @@ _JOB_STYLES = {"waiting": _STYLES["warn"], "failed": _STYLES["bad"]}
 _BY = {
     "evidence": "proof of misbehaviour",
     "people": "a vote of the validators",
-    "harm": "the validators, whose spot checks showed that it harmed the model",
+    "harm": "the validators, who measured that it harmed the model",
 }
 
 
@@ -348,7 +348,7 @@ def _harm_lines(reply: StatusReply) -> list[RenderableType]:
         f"evicted: {each.node_id[:8]}, by {_BY.get(each.why, each.why)}" for each in reply.evicted
     ]
     lines += [
-        f"spot checks: {peer.node_id[:8]} harmed the model, failed checks in a row: {peer.strikes}"
+        f"{peer.node_id[:8]} raised this node's validation loss, strikes: {peer.strikes}"
         for peer in reply.peers
         if peer.strikes
     ]

@@ -1400,7 +1400,7 @@ class Peer(_message.Message):
     pending_deltas: _builtins.int
     """its deltas that are held here and not yet in a committed cut"""
     strikes: _builtins.int
-    """consecutive spot checks on this node that found it harmful"""
+    """toward its expulsion, from this node's screening"""
     through: _builtins.str
     """hex id of the relay to it, if one is needed"""
     join_address: _builtins.str
@@ -1487,7 +1487,7 @@ class Evicted(_message.Message):
     WHY_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     why: _builtins.str
-    """"evidence" (a proof), "people" (a vote) or "harm" (spot checks)"""
+    """"evidence" (a proof), "people" (a vote) or "harm" (screening)"""
     def __init__(
         self,
         *,

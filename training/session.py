@@ -35,7 +35,7 @@ from shoal.training.privacy.settings import NEEDS_PROBE, Privacy
 from shoal.training.privacy.spending_log import Account, SpendingLog
 from shoal.training.process import transformers_lock
 from shoal.training.rounds import RoundOrder, RoundReport
-from shoal.training.scores import MASK_SEED, Score, ScreeningLoss
+from shoal.training.scores import Score, ScreeningLoss
 from shoal.training.settings import SessionConfig as SessionConfig
 from shoal.training.workload import Data, Workload
 from shoal.training.workloads import workload_of
@@ -243,29 +243,21 @@ class TrainingSession:
         with self._weights_of(path) as weights, self.model.holding(weights):
             return self.workload.answers(self.model, self.data)
 
-    def batch_losses(self, weights: torch.Tensor) -> list[float]:
-        """Return the loss of `weights` [P] on each validation batch, for paired comparisons.
-
-        Invalid weights give losses that are not finite.
-        """
-        random, batches = np.random.default_rng(MASK_SEED), self.workload.validation_batches
-        with self._evaluating("batch-losses", weights):
-            return [float(self.model.loss(each, random)) for each in batches(self.data)]
-
     def screening_loss(
         self, path: Path | None, step: torch.Tensor, seed: int
     ) -> ScreeningLoss | None:
         """Return the loss of a checkpoint whose first weights are moved by `step`.
 
-        It is None for a sharded model, and if the workload cannot judge. Raises FileNotFoundError.
+        It is None if the workload cannot judge. Raises FileNotFoundError.
         """
-        if self._leader is not None and self._config.shard_base:
-            return None
         with self._weights_of(path) as weights:
             weights[: len(step)] += step
-            with self.model.holding(weights):
-                random = np.random.default_rng(seed)
-                return self.workload.screening_loss(self.model, self.data, random)
+            return self.screen(weights, seed)
+
+    def screen(self, weights: torch.Tensor, seed: int) -> ScreeningLoss | None:
+        """Return the screening loss of `weights` [P] on the validation sample of this seed."""
+        with self._evaluating("screen", weights, seed=seed):
+            return self.workload.screening_loss(self.model, self.data, np.random.default_rng(seed))
 
     def forget_training(self) -> None:
         """Reset the optimiser."""

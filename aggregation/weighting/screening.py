@@ -7,6 +7,7 @@ A member is suspended only on evidence that a different population would not pro
     by_size        in exact rounds, an update that is larger than any before by orders of magnitude
 
 Harm to an ordinary loss, such as that of user code, and `by_direction` only show that it differs.
+A mesh with `evict_harmful` expels for such harm all the same, and for that of `by_full_trust`.
 
 Each test returns a result for the members that it does not clear. It compares a member with the
 others, of which fewer than a third may be harmful too (docs/design/aggregation.md).
@@ -32,6 +33,8 @@ STARK_OUTLIER, GRAVE_SHARE, GRAVE_MIN, SLIGHT_SHARE = 10, 0.1, 0.1, 0.005
 # At first, all honest updates help. Later ones overshoot, and hide moderate harm in that noise.
 FIRST_SHARE = 0.05
 SIZE_FACTOR = 1000
+# Up to this trust score, a member has too little weight for `by_loss` to find its harm.
+MUTED_TRUST = 0.5
 # Later on, every member that differs from the others opposes them.
 DIRECTION_ROUNDS = 4
 # The cosine at which the others clearly agree.
@@ -46,6 +49,9 @@ REMOVED_MULTIPLES = (1, 2, 4, 8, 16, 32)
 # The strikes of a harmful result, and those after which a member objects. A harmless result clears
 # them.
 HARMFUL, STRIKES = 2, 4
+# An expulsion cannot be undone, so it takes more. This also lets a suspension come first, which
+# removes the member's updates from the model.
+EXPULSION_STRIKES = 2 * STRIKES
 
 
 class Result(NamedTuple):
@@ -106,6 +112,19 @@ def by_loss(
     return results
 
 
+def by_full_trust(loss: float, losses: Mapping[bytes, float], height: int) -> Results:
+    """Judge the muted members by the losses that a checkpoint would have if each counted fully."""
+    return {
+        member: Result(
+            HARMFUL,
+            f"this node's validation loss at checkpoint {height} is {loss:.3g}, but would be "
+            f"{each:.3g} if that member's trust score had not reduced its latest updates",
+        )
+        for member, each in losses.items()
+        if each - loss > max(LOSS_MIN, SLIGHT_SHARE * abs(loss))
+    }
+
+
 def confirmed(with_own_rates: Results, ordinary: Results) -> Results:
     """Combine the results of both losses. The first shows harm, and either how grave it is."""
     return {
@@ -118,6 +137,14 @@ def cost(loss: float, lowest: float) -> float:
     """Return the share of a loss that removing a member's pull saves; 0 if that is negligible."""
     share = (loss - lowest) / max(abs(loss), abs(lowest), math.ulp(1))
     return min(share, 1.0) if share > LOSS_SHARE else 0.0
+
+
+class Lengths(NamedTuple):
+    """The norms of the members' updates in a round, and their shares of its weight."""
+
+    height: int
+    norms: Mapping[bytes, float]
+    shares: Mapping[bytes, float]
 
 
 def by_size(

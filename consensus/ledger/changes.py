@@ -6,7 +6,7 @@ takes no second protocol, anybody can recount them later, and the ledger acts wh
 complete. An approval names its epoch and does not count in the next.
 
 An OBJECT is a change that no person approves: a node measured on its own data that the model is
-better without what a member added (docs/adr/0027). This is an opinion, not proof, and an honest
+better without what a member added (`evict_harmful`). This is an opinion, not proof, and an honest
 node may be wrong about data unlike its own. So f + 1 objections, of which only one is sure to be
 honest, are not enough: they take a full quorum, most of which is honest. Epochs have no maximum
 length but opinions should expire, so an objection also names its term, a range of TERM_HEIGHTS

@@ -8,6 +8,7 @@ import asyncio
 import math
 import time
 from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -32,8 +33,6 @@ ASK_REST = 40
 RUN_PARTS = 4
 # It may also spend this many seconds beyond its share, so a short run scores every checkpoint.
 ALLOWANCE_S = 1.0
-# A spot check to run after the evaluation (spot_checks.py).
-Check = Callable[[], Awaitable[None]]
 
 
 class Evaluation:
@@ -73,18 +72,14 @@ class Evaluation:
         """Whether no evaluation is running."""
         return self._task is None or self._task.done()
 
-    def soon(
-        self, trainer: TrainerProcess, height: int, directory: Path, check: Check | None = None
-    ) -> None:
-        """Evaluate the checkpoint in `directory` if it is due, and then run `check`."""
+    def soon(self, trainer: TrainerProcess, height: int, directory: Path) -> None:
+        """Evaluate the checkpoint in `directory` if it is due."""
         if not trainer.ready:
             return
         if not self.is_idle:
-            self._next = partial(self.soon, trainer, height, directory, check)
-            return
-        due = (height, directory) if self._is_due(height) else None
-        if due is not None or check is not None:
-            self._begin(self._work(trainer, due, check))
+            self._next = partial(self.soon, trainer, height, directory)
+        elif self._is_due(height):
+            self._begin(self._work(trainer, height, directory))
 
     def _is_due(self, height: int) -> bool:
         if self._facts.state == "finished":
@@ -112,23 +107,16 @@ class Evaluation:
             await asyncio.wait({self._task})
         if not height or height not in self._facts.evaluations:
             # A caller that stops waiting must not leave the trainer with an unread answer.
-            await asyncio.shield(self._begin(self._work(trainer, (height, directory), None)))
+            await asyncio.shield(self._begin(self._work(trainer, height, directory)))
 
     def _start_next(self, done: asyncio.Task[None]) -> None:
         following, self._next = self._next, None
         if following is not None and not done.cancelled():
             following()
 
-    async def _work(
-        self, trainer: TrainerProcess, due: tuple[int, Path | None] | None, check: Check | None
-    ) -> None:
-        try:
-            if due is not None:
-                await self._evaluate(trainer, *due)
-            if check is not None:
-                await check()
-        except TrainingFailed:
-            return
+    async def _work(self, trainer: TrainerProcess, height: int, place: Path | None) -> None:
+        with suppress(TrainingFailed):
+            await self._evaluate(trainer, height, place)
 
     async def _evaluate(self, trainer: TrainerProcess, height: int, place: Path | None) -> None:
         # The trainer reads the weights from disk, so no copy waits in memory until its step ends.

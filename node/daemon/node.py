@@ -55,7 +55,6 @@ from shoal.node.daemon.score_sum import STORED_SUM
 from shoal.node.daemon.screening import Screening
 from shoal.node.daemon.shared_model import SharedModel
 from shoal.node.daemon.shared_text import share_text
-from shoal.node.daemon.spot_checks import SpotChecks
 from shoal.node.daemon.state_log import log_state
 from shoal.node.daemon.status import StatusReply, status_reply
 from shoal.node.daemon.trainer import TrainerProcess, TrainingFailed
@@ -139,16 +138,14 @@ class Node:
             identity, model, sender, stored.facts, self._worker.certain, self.state.disclosed
         )
         self._submissions = Submissions(stored.replica, stored.mesh, self.driver.submit)
-        self._spot_checks = SpotChecks(
-            identity, model, stored.replica, self.state.strikes, self.driver.submit
-        )
         self._validation = MeshValidation(
             self.state, self.rows.tell, database.put_meta, self._worker.fetch_earlier, identity
         )
         self._evaluation = self._validation.evaluation
         self._screening = Screening(self.state, self._vote)
         self._restores = Restores(self.state, self._vote, self._worker.fetch_earlier)
-        self.state.findings = lambda: self._screening.findings
+        self.state.findings = self._screening.shown_findings
+        self.state.strikes = self._screening.strikes
         self.state.awaits_restore = lambda: (
             self._screening.holds_training() or self._restores.is_awaited()
         )
@@ -475,10 +472,7 @@ class Node:
         self._validation.news()
         self._screening.on_checkpoint(found)
         if (trainer := self.state.trainer) is not None:
-            # A vote that depends on private data would leak information about it.
-            may_vote = "status.peers.strikes" in self.state.disclosed
-            check = self._spot_checks.of(trainer, found) if may_vote else None
-            self._evaluation.soon(trainer, found.height, directory, check)
+            self._evaluation.soon(trainer, found.height, directory)
 
     # --- what others ask for (server.Backend) -----------------------------------------------------
 

@@ -8,7 +8,6 @@ from typing import Literal
 
 from shoal.aggregation.weighting.basis import Basis, Weight
 from shoal.aggregation.weighting.screening import Finding
-from shoal.aggregation.weighting.spot_check import Strikes
 from shoal.consensus.ledger.records import Join
 from shoal.gossip.liveness.messages import State
 from shoal.node.common.counters import LoopLag, Meters
@@ -74,9 +73,9 @@ class NodeState:
     applicants: Callable[[], list[Join]] = list
     # What screening.py has found, and whether restores.py expects a restore.
     findings: Callable[[], dict[bytes, Finding]] = dict
+    strikes: Callable[[], dict[bytes, int]] = dict
     awaits_restore: Callable[[], bool] = bool
     facts: RoundFacts = field(default_factory=RoundFacts)
-    strikes: Strikes = field(default_factory=Strikes)
     # Kept up to date by mesh_validation.py.
     validation: inspect_pb2.Validation = field(default_factory=inspect_pb2.Validation)
     best_validation: inspect_pb2.Validation | None = None

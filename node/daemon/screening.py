@@ -1,9 +1,8 @@
 """Tests the other members' updates after a checkpoint: objects to harm, and reports differences.
 
-aggregation/weighting/screening.py judges the measurements, and consensus/ledger/oversight.py
-records the verdicts. Nothing here affects attestation. Losses are measured in the training process,
-and checkpoints other than ALWAYS_TESTED are skipped as long as that would take more than a small
-share of the training time.
+measurements.py measures, aggregation/weighting/screening.py judges, and the ledger records the
+verdicts (consensus/ledger/oversight.py). Nothing here affects attestation. The mesh parameter
+`screening` turns findings into votes to suspend a member, and `evict_harmful` to expel it.
 """
 
 import asyncio
@@ -12,66 +11,49 @@ import time
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 
-import numpy as np
 import structlog
-from numpy.typing import NDArray
 
-from shoal.aggregation.rules.exact import ExactTally
 from shoal.aggregation.weighting import screening as tests
-from shoal.aggregation.weighting.screening import HARMFUL, STRIKES, Effect, Finding, Results, Round
-from shoal.compression.vectors import Array, norm
-from shoal.consensus.ledger.changes import Change, ChangeKind
+from shoal.aggregation.weighting.screening import (
+    EXPULSION_STRIKES,
+    HARMFUL,
+    STRIKES,
+    Effect,
+    Finding,
+    Results,
+    Round,
+)
+from shoal.consensus.ledger.changes import Change, ChangeKind, objection
 from shoal.consensus.ledger.oversight import COST_UNKNOWN, JUDGES_MIN, WHOLE_LOSS, Report
-from shoal.gossip.delta import DeltaReference
-from shoal.gossip.relay.delta_index import DeltaIndex
 from shoal.node.common.signals import Watch
+from shoal.node.daemon.measurements import Contributions, Measurements
 from shoal.node.daemon.node_state import NodeState
 from shoal.node.daemon.trainer import TrainingFailed
 from shoal.node.identity.identity import short
 from shoal.node.storage.certified_checkpoint import CertifiedCheckpoint
-from shoal.node.storage.checkpoints import model_file
-from shoal.training.scores import ScreeningLoss
 
 log = structlog.get_logger()
 
 # The share of the training time that tests may take while no member is suspected.
 TIME_SHARE, PROGRAM_ALLOWANCE_S = 0.1, 2.0
-# A built-in task is tested at these checkpoints, whatever that costs.
-ALWAYS_TESTED = (4, 16, 64)
+# Whatever it costs, the loss is also tested at checkpoint 1 and each time the run has grown by this
+# factor. Harm shows only once the model has learned more than rates, which takes an unknown time.
+# It is then found within a fixed multiple of that time, at a cost that vanishes in a long run.
+GROWTH = 4
 # One test covers this many members, besides any suspects.
 MEMBERS_MAX = 6
 # After an update of absurd size, training waits this long for the other members' objections.
 HOLD_S = 10.0
 # The most checkpoints that are skipped after a loss could not be measured.
 PAUSE_MAX = 64
-# Updates are compared on this many random coordinates.
-COORDINATES = 1 << 14
 # A cost is reported again once it has changed by this share.
 COST_CHANGE = 0.2
 # The tests that can suspend a member, and those that only show that it differs.
 HARM, SIZE, RESPONSE = CONCLUSIVE = "harm", "size", "response"
 LOSS, DIRECTION = DIFFERING = "loss", "direction"
-
-
-class _Cut:
-    """The contributions to one checkpoint."""
-
-    def __init__(self, state: NodeState, found: CertifiedCheckpoint) -> None:
-        self.height, self._model = found.height, state.model
-        self._base: DeltaIndex = state.model.base
-        self.is_first = not self._base.terms(self._base.height).tokens
-        self.deltas: dict[bytes, list[DeltaReference]] = {}
-        for each in found.cut:
-            self.deltas.setdefault(each.member, []).append(each)
-        tally = state.model.tally
-        self.shares = tally.shares if isinstance(tally, ExactTally) else {}
-
-    async def step(self, member: bytes) -> Array | None:
-        """Return a member's change to the weights; None if its deltas are no longer stored."""
-        deltas = [*filter(None, await self._model.deltas.load(self.deltas[member]))]
-        if len(deltas) < len(self.deltas[member]):
-            return None
-        return await asyncio.to_thread(self._model.rule.step_of, self._base, deltas)
+# The tests that count toward an expulsion.
+MUTED = "muted"
+EXPELLING = HARM, LOSS, MUTED
 
 
 class Screening:
@@ -79,9 +61,11 @@ class Screening:
 
     def __init__(self, state: NodeState, vote: Callable[[Change], None]) -> None:
         """`vote` signs and submits a change, unless the ledger would refuse it."""
-        self._state, self._vote = state, vote
-        self._findings: dict[str, Mapping[bytes, Finding]] = {n: {} for n in CONCLUSIVE + DIFFERING}
-        self._due: dict[str, asyncio.Queue[_Cut]] = {
+        self._state, self._vote, self._measure = state, vote, Measurements(state)
+        self._findings: dict[str, Mapping[bytes, Finding]] = {
+            test: {} for test in (*CONCLUSIVE, *DIFFERING, MUTED)
+        }
+        self._due: dict[str, asyncio.Queue[Contributions]] = {
             LOSS: asyncio.Queue(1),
             RESPONSE: asyncio.Queue(tests.RESPONSE_ROUNDS),
         }
@@ -89,12 +73,12 @@ class Screening:
         self._rounds: list[Round] = []
         self._rounds_left, self._restores = tests.RESPONSE_ROUNDS, 0
         self._senders: set[bytes] = set()
-        self._coordinates: NDArray[np.int64] | None = None
         # What this node has last measured of the members that differ.
         self._reports: dict[bytes, Report] = {}
         self._largest: dict[bytes, float] = {}
         self._sized = self._testing = self._pause = self._resumes_at = 0
-        self._spent_s = self._held_until = 0.0
+        self._overdue_at, self._held_until = 1, 0.0
+        self._expelling: set[Change] = set()
         self._suspended: Collection[bytes] = ()
 
     @property
@@ -103,30 +87,52 @@ class Screening:
         every = (pair for test in CONCLUSIVE for pair in self._findings[test].items())
         return dict(sorted(every, key=lambda pair: pair[1].strikes))
 
+    def shown_findings(self) -> dict[bytes, Finding]:
+        """Return the findings for the status, which says that they lead to a suspension."""
+        return self.findings if self._state.mesh.now().screening else {}
+
+    def strikes(self) -> dict[bytes, int]:
+        """Return the strikes that count toward an expulsion. Any harm to the loss does."""
+        every = (pair for test in EXPELLING for pair in self._findings[test].items())
+        ranked = sorted((each.strikes, member) for member, each in every)
+        return {member: strikes for strikes, member in ranked} if self._expels else {}
+
     def heights(self) -> list[int]:
         """Return the checkpoints that a test or a later restore may need."""
         testing = [self._testing - 1, self._testing] if self._testing else []
         return [*(each.clean for each in self.findings.values()), *testing]
 
     @property
-    def _is_on(self) -> bool:
+    def _may_object(self) -> bool:
+        return "ledger.objections" in self._state.disclosed and not self._state.is_suspended
+
+    @property
+    def _suspends(self) -> bool:
         state = self._state
         judges = state.member.replica.ledger.judges(state.node_id)
-        is_allowed = state.mesh.now().screening and "ledger.objections" in state.disclosed
-        return is_allowed and len(judges) >= JUDGES_MIN and not state.is_suspended
+        return state.mesh.now().screening and len(judges) >= JUDGES_MIN and self._may_object
+
+    @property
+    def _expels(self) -> bool:
+        state = self._state
+        # In a program's own loss, any other population looks harmful.
+        if not state.mesh.now().evict_harmful or state.settings.train.program:
+            return False
+        return state.node_id in state.member.replica.validators.keys and self._may_object
 
     def holds_training(self) -> bool:
         """Whether the newest round had an update of absurd size, which is about to be undone."""
-        tally = self._state.model.tally
-        if not (isinstance(tally, ExactTally) and self._is_on):
+        if (lengths := self._measure.lengths()) is None or not self._suspends:
             return False
-        if (height := tally.terms.height) != self._sized:
+        height, norms, shares = lengths
+        if height != self._sized:
             self._sized, self._held_until = height, 0.0
-            for member, length in tally.norms.items():
+            for member, length in norms.items():
                 self._largest[member] = max(length, self._largest.get(member, 0.0))
-            self._largest = {n: it for n, it in self._largest.items() if n in tally.terms.members}
+            members = self._state.model.terms.members
+            self._largest = {n: it for n, it in self._largest.items() if n in members}
             if len(self._largest) > JUDGES_MIN and (
-                results := tests.by_size(tally.norms, self._largest, tally.shares, height)
+                results := tests.by_size(norms, self._largest, shares, height)
             ):
                 self._held_until = time.monotonic() + HOLD_S
                 results.pop(self._state.node_id, None)
@@ -135,29 +141,29 @@ class Screening:
 
     def on_checkpoint(self, found: CertifiedCheckpoint) -> None:
         """Begin the tests of the newest checkpoint."""
-        state = self._state
-        if state.trainer is None or not self._is_on or state.model.base.height != found.height - 1:
+        state, is_on = self._state, self._suspends or self._expels
+        if state.trainer is None or not is_on or state.model.base.height != found.height - 1:
             return
         self.holds_training()
         if found.terms.restored.number != self._restores:
             self._findings |= {test: {} for test in DIFFERING}
             self._restores, self._senders, self._reports = found.terms.restored.number, set(), {}
-        cut = _Cut(state, found)
-        if len(cut.deltas.keys() - {state.node_id}) < JUDGES_MIN:
+        cut = Contributions(state, found)
+        if len(cut.members - {state.node_id}) < (JUDGES_MIN if self._suspends else 1):
             return
-        is_due = self._is_affordable or bool(self._suspects())
-        if state.settings.train.program or state.genesis.workload.runs_user_code:
+        is_user_code = state.settings.train.program or state.genesis.workload.runs_user_code
+        if is_user_code and self._suspends:
             self._follow(cut)
-        else:
-            # At first a model learns only rates, in which wrong labels look like other people.
-            is_due |= found.height in ALWAYS_TESTED
+        is_due = found.height >= self._overdue_at or self._is_affordable or self._suspects()
         if found.height >= self._resumes_at and is_due:
             self._queue(LOSS, cut)
+            while self._overdue_at <= found.height:
+                self._overdue_at *= GROWTH
 
-    def _follow(self, cut: _Cut) -> None:
+    def _follow(self, cut: Contributions) -> None:
         """Queue the first rounds after the start, a restore or the arrival of a member."""
-        if cut.deltas.keys() - self._senders:
-            self._senders |= cut.deltas.keys()
+        if cut.members - self._senders:
+            self._senders |= cut.members
             self._rounds, self._rounds_left = [], tests.RESPONSE_ROUNDS
         if self._rounds_left:
             self._rounds_left -= 1
@@ -167,12 +173,12 @@ class Screening:
     def _is_affordable(self) -> bool:
         facts = self._state.facts
         if not self._state.settings.train.program:
-            return self._spent_s <= TIME_SHARE * facts.computing_seconds
+            return self._measure.spent_s <= TIME_SHARE * facts.computing_seconds
         # A small program spends most of its time waiting, and its whole run may take seconds.
         elapsed_s = asyncio.get_running_loop().time() - facts.began_at
-        return self._spent_s <= PROGRAM_ALLOWANCE_S + TIME_SHARE * elapsed_s
+        return self._measure.spent_s <= PROGRAM_ALLOWANCE_S + TIME_SHARE * elapsed_s
 
-    def _queue(self, test: str, cut: _Cut) -> None:
+    def _queue(self, test: str, cut: Contributions) -> None:
         if self._due[test].full():
             self._due[test].get_nowait()
         self._due[test].put_nowait(cut)
@@ -185,7 +191,10 @@ class Screening:
             {member for member, each in self._findings[test].items() if each.strikes >= HARMFUL}
             for test in (HARM, LOSS)
         )
-        return (accused | harmful | (costly - self._reports.keys())) & ledger.contributors.keys()
+        undecided = {n for n, it in self.strikes().items() if HARMFUL <= it < EXPULSION_STRIKES}
+        if self._suspends:
+            undecided |= accused | harmful | (costly - self._reports.keys())
+        return undecided & ledger.contributors.keys()
 
     def _differing(self) -> set[bytes]:
         """The members whose cost this node measures."""
@@ -207,11 +216,11 @@ class Screening:
                 self._object()
 
     async def _keep_testing(
-        self, test: str, judge: Callable[[_Cut, Sequence[bytes]], Awaitable[None]]
+        self, test: str, judge: Callable[[Contributions, Sequence[bytes]], Awaitable[None]]
     ) -> None:
         while True:
             cut = await self._due[test].get()
-            others = [each for each in cut.deltas if each != self._state.node_id]
+            others = [each for each in cut.members if each != self._state.node_id]
             drawn = random.sample(others, min(len(others), MEMBERS_MAX))
             members = sorted({*drawn, *(self._suspects() | self._differing()).intersection(others)})
             if cut.height < self._state.model.terms.restored.height:
@@ -219,17 +228,20 @@ class Screening:
             with suppress(TrainingFailed):
                 await judge(cut, members)
 
-    async def _by_loss(self, cut: _Cut, members: Sequence[bytes]) -> None:
+    async def _by_loss(self, cut: Contributions, members: Sequence[bytes]) -> None:
         self._testing = cut.height
         try:
-            if (loss := await self._loss(cut, None)) is None:
+            if (loss := await self._measure.loss(cut)) is None:
                 # Most programs cannot evaluate, so they are asked ever more rarely.
                 self._pause = min(2 * self._pause or 1, PAUSE_MAX)
                 self._resumes_at = cut.height + self._pause
                 return
             self._pause, effects, own = 0, {}, {}
-            for member in members:
-                if (without := await self._without(cut, member, tests.REMOVED_SHARE)) is None:
+            # With too few others to tell what is ordinary, this node's own update shows it.
+            reference = cut.members & {self._state.node_id} if len(members) < JUDGES_MIN else ()
+            for member in (*members, *reference):
+                without = await self._measure.loss_without(cut, member, tests.REMOVED_SHARE)
+                if without is None:
                     return
                 effects[member] = Effect(without[0].ordinary, without[1])
                 own[member] = Effect(without[0].with_own_rates or 0.0, without[1])
@@ -238,56 +250,52 @@ class Screening:
             if loss.with_own_rates is not None:
                 harms = self._judged(cut, HARM, loss.with_own_rates, own)
                 self._record(HARM, members, tests.confirmed(harms, results), cut.height)
-            for member in self._differing().intersection(members):
+            if self._expels:
+                await self._by_full_trust(cut, members, loss.ordinary)
+            for member in self._differing().intersection(members if self._suspends else ()):
                 lowest = await self._lowest(cut, member, effects[member].loss)
                 cost = round(WHOLE_LOSS * tests.cost(loss.ordinary, lowest))
                 self._report(member, Report(cut.height, cost))
         finally:
             self._testing = 0
 
-    @staticmethod
-    def _judged(cut: _Cut, test: str, loss: float, effects: Mapping[bytes, Effect]) -> Results:
+    async def _by_full_trust(
+        self, cut: Contributions, members: Sequence[bytes], loss: float
+    ) -> None:
+        losses = {}
+        for member in (each for each in members if cut.trust[each] <= tests.MUTED_TRUST):
+            if whole := await self._measure.loss_without(cut, member, 1 - 1 / cut.trust[member]):
+                losses[member] = whole[0].ordinary
+        self._record(MUTED, members, tests.by_full_trust(loss, losses, cut.height), cut.height)
+
+    def _judged(
+        self, cut: Contributions, test: str, loss: float, effects: Mapping[bytes, Effect]
+    ) -> Results:
         shown = {
             short(n): [round(loss - it.loss, 4), round(it.norm, 3)] for n, it in effects.items()
         }
         log.info(
             "members.screened", test=test, height=cut.height, loss=round(loss, 4), effects=shown
         )
-        return tests.by_loss(loss, effects, len(cut.deltas), cut.height, is_first=cut.is_first)
+        results = tests.by_loss(loss, effects, len(cut.members), cut.height, is_first=cut.is_first)
+        results.pop(self._state.node_id, None)
+        return results
 
-    async def _without(
-        self, cut: _Cut, member: bytes, removed: float
-    ) -> tuple[ScreeningLoss, float] | None:
-        """Return the loss without this multiple of a member's contribution, and its norm."""
-        began = time.perf_counter()
-        if (step := await cut.step(member)) is None:
-            return None
-        step *= -removed * cut.shares.get(member, 1.0)
-        self._spent_s += time.perf_counter() - began
-        loss = await self._loss(cut, step)
-        return None if loss is None else (loss, norm(step))
-
-    async def _lowest(self, cut: _Cut, member: bytes, lowest: float) -> float:
+    async def _lowest(self, cut: Contributions, member: bytes, lowest: float) -> float:
         """Return the lowest loss on the way against a member's pull."""
         for multiple in tests.REMOVED_MULTIPLES:
-            without = await self._without(cut, member, multiple)
+            without = await self._measure.loss_without(cut, member, multiple)
             if without is None or without[0].ordinary >= lowest:
                 break
             lowest = without[0].ordinary
         return lowest
 
-    async def _loss(self, cut: _Cut, step: Array | None) -> ScreeningLoss | None:
-        trainer = self._state.trainer
-        assert trainer is not None, "only a node that trains queues a test"
-        place = self._state.settings.node.directory / "checkpoints" / str(cut.height)
-        loss, seconds = await trainer.screening_loss(model_file(place), step, seed=cut.height)
-        self._spent_s += seconds
-        return loss
-
-    async def _by_response(self, cut: _Cut, members: Sequence[bytes]) -> None:
+    async def _by_response(self, cut: Contributions, members: Sequence[bytes]) -> None:
         del members  # A trend needs every round of a member.
         rounds, me = self._rounds, self._state.node_id
-        if (latest := await self._sampled(cut)) is None or len(latest.updates) <= JUDGES_MIN:
+        if (latest := await self._measure.directions(cut)) is None or len(
+            latest.updates
+        ) <= JUDGES_MIN:
             return
         rounds.append(latest)
         others = [*latest.updates.keys() - {me}]
@@ -303,23 +311,6 @@ class Screening:
             for member in self._differing() - self._reports.keys():
                 self._report(member, Report(cut.height, COST_UNKNOWN))
 
-    async def _sampled(self, cut: _Cut) -> Round | None:
-        """Return some coordinates of a round; None if it is no longer stored."""
-        if (anchor := await self._state.model.stored(cut.height - 1)) is None:
-            return None
-        weights = np.empty((anchor := anchor.trainable).schema.layout.total, np.float32)
-        await asyncio.to_thread(anchor.write_weights, weights)
-        if self._coordinates is None:
-            count = min(len(weights), COORDINATES)
-            self._coordinates = np.random.default_rng().choice(len(weights), count, replace=False)
-        weights, updates = weights[self._coordinates], {}
-        del anchor
-        for member, deltas in cut.deltas.items():
-            if (step := await cut.step(member)) is None:
-                return None
-            updates[member] = step[self._coordinates] / len(deltas)
-        return Round(weights, updates)
-
     def _report(self, member: bytes, report: Report) -> None:
         record = self._state.member.replica.ledger.oversight
         known = record.reports.get((member, self._state.node_id)) if record else None
@@ -331,13 +322,37 @@ class Screening:
 
     def _record(self, test: str, tested: Sequence[bytes], results: Results, height: int) -> None:
         self._findings[test] = tests.with_results(self._findings[test], tested, results, height)
-        for member, (strikes, evidence) in results.items() if test in CONCLUSIVE else ():
+        is_harm = test in CONCLUSIVE or (test in EXPELLING and self._expels)
+        for member, (strikes, evidence) in results.items() if is_harm else ():
             if strikes and self._findings[test][member].strikes >= HARMFUL:
                 log.warning("member.harmful", member=short(member), evidence=evidence)
         self._object()
 
     def _object(self) -> None:
         """Submit the objections and reports that the ledger lacks, for example in a new term."""
+        self._suspend()
+        if self._expels:
+            self._expel()
+
+    def _expel(self) -> None:
+        ledger = self._state.member.replica.ledger
+        members = {n for n, it in self.strikes().items() if it >= EXPULSION_STRIKES}
+        if record := ledger.oversight:
+            # A suspended member stays until its updates are undone, which its expulsion would stop.
+            members -= record.suspended.keys()
+            members |= {
+                member
+                for member, each in record.suspended.items()
+                if each.objections and each.restores < record.restore.number
+            }
+        changes = {objection(member, ledger.height) for member in members & ledger.members.keys()}
+        for change in changes:
+            if change not in self._expelling:
+                log.warning("member.objected", member=short(change.member), term=change.term)
+            self._vote(change)
+        self._expelling = changes
+
+    def _suspend(self) -> None:
         state = self._state
         if (record := state.member.replica.ledger.oversight) is None:
             return
@@ -347,10 +362,10 @@ class Screening:
             for test, found in self._findings.items():
                 self._findings[test] = {n: it for n, it in found.items() if n not in admitted}
         self._suspended = {*record.suspended}
-        for member, (strikes, clean, _) in self.findings.items() if self._is_on else ():
+        for member, (strikes, clean, _) in self.findings.items() if self._suspends else ():
             if strikes >= STRIKES:
                 # A run with an end can afford to repeat everything that the member took part in.
                 height = record.clean.get(member, clean) if state.run_tokens() else clean
                 self._vote(Change(ChangeKind.SUSPEND, member, term=record.term, height=height))
-        for member, (height, cost) in self._reports.items() if self._is_on else ():
+        for member, (height, cost) in self._reports.items() if self._suspends else ():
             self._vote(Change(ChangeKind.REPORT, member, height=height, cost=cost))

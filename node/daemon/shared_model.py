@@ -61,15 +61,6 @@ class _CachedOutcome(NamedTuple):
     outcome: Outcome
 
 
-class Before(NamedTuple):
-    """The committed state before a cut, which determines the weight of its deltas, and the anchor
-    after it."""
-
-    anchor: Anchor
-    settled: SettledState
-    after: Anchor
-
-
 def _not_stored(height: int) -> SettledState:
     raise FileNotFoundError(height)
 
@@ -140,8 +131,6 @@ class SharedModel:
         self._cuts: Earlier = {}
         # Only the newest, since each holds a whole anchor.
         self._last_outcome: _CachedOutcome | None = None
-        # The state before the newest cut; None if its anchor was fetched whole, or nobody needs it.
-        self.before: Before | None = None
         # The index before the newest cut that was applied here, without pending deltas.
         self.base = DeltaIndex(mesh_id, settled)
         # Deltas added to the live anchor since the start, and those removed as no cut included
@@ -507,11 +496,8 @@ class SharedModel:
             why = "the mesh has new data, and will train on the earlier data again"
             log.info("weights.shrunk", height=outcome.terms.height, why=why)
         async with self._lock:
-            self.before = None
             if self.rule.is_exact:
                 self.problems = outcome.problems
-            elif self.mesh().evict_harmful:
-                self.before = Before(await self.committed(), self.index.settled, outcome.anchor)
             self.base = base = DeltaIndex(self.mesh_id, self.index.settled)
             self._unwritten = outcome.anchor
             settled = self.index.commit(cut, outcome.terms)
@@ -538,7 +524,6 @@ class SharedModel:
             news = [restored] if restored != self.terms.restored else []
             # The relay refers to the same index.
             gone = self.index.jump(settled)
-            self.before = None
             self._unwritten = anchor
             earlier = await self._earlier_if_here()
             deltas = await self._load_all([header.reference for header in self.index.pending()])

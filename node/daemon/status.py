@@ -381,7 +381,7 @@ def _peers(state: NodeState) -> list[inspect_pb2.Peer]:
             last_error=record.last_error,
             committed_height=record.committed_height,
             pending_deltas=state.model.index.pending_of(peer),
-            strikes=state.strikes.of(peer),
+            strikes=state.strikes().get(peer, 0),
             through=state.links.tunnels.relay_of(peer).hex() if record.tunnel else "",
         )
         if peer in opinions:

@@ -82,14 +82,6 @@ class Answered:
     seconds: float
 
 
-@dataclass(frozen=True, slots=True)
-class BatchLosses:
-    """The loss of some weights per held-out batch, and the seconds that training was paused."""
-
-    losses: list[float]
-    seconds: float
-
-
 class TrainingFailed(Exception):
     """The training process ended or reported an error; the message is one line."""
 
@@ -134,7 +126,7 @@ class TrainerProcess:
         # Features that are switched off or replaced by slower ones, one sentence each.
         self.fallbacks: deque[str] = deque(maxlen=FALLBACKS_SHOWN)
         # Held while the evaluation slot is in use.
-        self.evaluating = asyncio.Lock()
+        self._screening = asyncio.Lock()
         self._child = child
         self._commands: asyncio.WriteTransport | None = None
         self._event_source: asyncio.ReadTransport | None = None
@@ -330,10 +322,6 @@ class TrainerProcess:
         if self.ready.get("is_program"):
             self._send({"cmd": "warn", "text": text, "is_fatal": is_fatal})
 
-    def evaluation_slot(self) -> Array:
-        """Return the slot for the weights that `batch_losses` evaluates."""
-        return cast(Array, self._vectors[EVALUATE_IN])
-
     async def evaluate(self, tag: str, weights: Path | None, *, full: bool = False) -> Evaluated:
         """Score a checkpoint between two steps. The score is empty if its file is gone.
 
@@ -352,13 +340,6 @@ class TrainerProcess:
             event = await self._answer("ask", "questions", weights=weights and str(weights))
         return Answered(event["answers"], event["seconds"])
 
-    async def batch_losses(self, tag: str) -> BatchLosses:
-        """Return the loss of the evaluation slot on each held-out batch, measured between two
-        steps; NaN if it is not finite."""
-        event = await self._answer("batch-losses", tag)
-        losses = [math.nan if loss is None else loss for loss in event["losses"]]
-        return BatchLosses(losses, event["seconds"])
-
     async def screening_loss(
         self, weights: Path, step: Array | None, *, seed: int
     ) -> tuple[ScreeningLoss | None, float]:
@@ -367,9 +348,9 @@ class TrainerProcess:
         `seed` selects the validation sample. The loss is None if it cannot be measured.
         """
         size = 0 if step is None else len(step)
-        async with self.evaluating:
+        async with self._screening:
             if step is not None:
-                self.evaluation_slot()[:size] = step
+                self._vectors[EVALUATE_IN][:size] = step
             event = await self._answer(
                 "screen", "screening", path=str(weights), size=size, seed=seed
             )

@@ -17,6 +17,7 @@ from shoal.consensus.ledger.changes import Approve, Change, ChangeKind
 from shoal.consensus.ledger.invitations import Invitation, InvitedRole
 from shoal.consensus.ledger.ledger import Eviction
 from shoal.consensus.ledger.records import Join, operation_bytes
+from shoal.consensus.quorum import quorum
 from shoal.consensus.replica import Replica
 from shoal.node.common.addresses import is_wildcard, split_peer
 from shoal.node.common.clock import now_ms
@@ -292,7 +293,8 @@ class Membership:
         me, replica = self._identity.node_id, self._replica
         state = replica.inspect()
         if replica.ledger.is_evicted(me):
-            is_cut_off = state.faults_tolerated and not self._links.connected
+            is_needed = quorum(len(state.validators)) == len(state.validators)
+            is_cut_off = not (is_needed or self._links.connected)
             return me in state.validators and not is_cut_off
         return me in replica.ledger.members or me in state.validators or not state.started
 

@@ -83,8 +83,8 @@ def test_who_is_out_and_by_whose_word_is_told_apart() -> None:
     text = text_of(status_view(reply))
     assert "evicted: 33333333, by proof of misbehaviour" in text
     assert "evicted: 44444444, by a vote of the validators" in text
-    assert "evicted: 55555555, by the validators, whose spot checks showed that it harmed" in text
-    assert "spot checks: 22222222 harmed the model, failed checks in a row: 1" in text
+    assert "evicted: 55555555, by the validators, who measured that it harmed" in text
+    assert "22222222 raised this node's validation loss, strikes: 1" in text
 
 
 def test_a_failed_training_shows_its_reason() -> None:

@@ -128,7 +128,6 @@ class MadeUpTraining:
         self.in_last_step = False
         self.awaits_program = self.has_failed = False
         self.program_weight = None
-        self.evaluating = asyncio.Lock()
         self._slots = [torch.zeros(parameters) for _ in range(4)]
         self._start_in = self._slots[0]
         self._random = torch.Generator().manual_seed(seed)
@@ -220,9 +219,6 @@ class MadeUpTraining:
         del number, keep
         self.starts += 1
         self.start = self._start_in.clone()
-
-    def evaluation_slot(self) -> Array:
-        return self._slots[3].numpy()
 
     async def evaluate(self, tag: str, weights: Path | None, *, full: bool = False) -> Evaluated:
         if weights is None:

@@ -52,9 +52,6 @@ class Session(Protocol):
     def answers(self, path: Path | None) -> list[str]:
         """Generate answers to the sample questions."""
 
-    def batch_losses(self, weights: Any) -> list[float]:
-        """Return the loss of these weights on each held-out batch."""
-
     def screening_loss(self, path: Path | None, step: Any, seed: int) -> ScreeningLoss | None:
         """Return the loss of a checkpoint plus a step, or None if it cannot be measured."""
 
@@ -269,14 +266,6 @@ class CommandLoop:
         except FileNotFoundError:
             # The checkpoint was deleted because newer ones exist.
             return default, 0.0
-
-    def _batch_losses(self, tag: str) -> None:
-        weights = self._vectors[EVALUATE_IN]
-        losses, took_s = self._pause(lambda: self._session.batch_losses(weights))
-        self._vectors.forget(EVALUATE_IN)
-        # JSON has no NaN and no infinity.
-        finite = [loss if math.isfinite(loss) else None for loss in losses]
-        self._outbox.send("batch-losses", tag=tag, losses=finite, seconds=took_s)
 
     def _screen(self, tag: str, path: str, size: int, seed: int) -> None:
         step = self._vectors[EVALUATE_IN][:size]

@@ -231,11 +231,6 @@ class ProgramSession:
         del path
         return []
 
-    def batch_losses(self, weights: Array) -> list[float]:
-        """Return no losses, because a program does not report them per batch."""
-        del weights
-        return []
-
 
 class _Stopped(Exception):
     """The node has closed its command pipe."""

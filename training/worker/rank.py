@@ -56,12 +56,10 @@ def _follow(inbox: Inbox) -> NoReturn:
                 session.forget_training()
             case "share":
                 session.share_data(**command)
-            case "evaluate" | "batch-losses" as what:
+            case "evaluate" | "screen" as what:
                 weights = torch.empty_like(session.model.flat)
                 dist.broadcast(weights, 0)
-                (session.evaluate if what == "evaluate" else session.batch_losses)(
-                    weights, **command
-                )
+                (session.evaluate if what == "evaluate" else session.screen)(weights, **command)
             case "loss":
                 dist.all_reduce(total)
                 total.zero_()

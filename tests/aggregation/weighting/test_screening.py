@@ -6,6 +6,7 @@ import pytest
 from shoal.aggregation.weighting.screening import (
     AGREEMENT_MIN,
     GRAVE_MIN,
+    HARMFUL,
     LOSS_MIN,
     LOSS_SHARE,
     OUTLIER,
@@ -16,6 +17,7 @@ from shoal.aggregation.weighting.screening import (
     Result,
     Round,
     by_direction,
+    by_full_trust,
     by_loss,
     by_response,
     by_size,
@@ -175,3 +177,8 @@ def test_strikes_add_up_until_a_harmless_result_clears_them():
     first = Finding(1, 4, "first")
     assert after == {A: Finding(2, 4, "second"), C: first, D: first}
     assert with_results(after, [B], {B: Result(1, "again")}, 7)[B] == Finding(1, 6, "again")
+
+
+def test_a_muted_member_is_judged_by_the_harm_that_it_would_do():
+    results = by_full_trust(2.0, {b"harms": 2.1, b"negligible": 2.005, b"helps": 1.9}, 3)
+    assert {member: each.strikes for member, each in results.items()} == {b"harms": HARMFUL}

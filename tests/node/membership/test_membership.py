@@ -7,19 +7,22 @@ from unittest.mock import MagicMock
 import pytest
 
 from shoal.consensus.ledger.ledger import Eviction
+from shoal.consensus.quorum import faults
 from shoal.node.common.errors import DamagedError
 from shoal.node.common.signals import Watch
 from shoal.node.identity.identity import Identity
 from shoal.node.membership.membership import Membership
 
 
-def run_evicted(*, faults_tolerated, connected):
+def run_evicted(*, validators, connected):
     """Run one that has executed its eviction, but not the end of its epoch."""
     identity, replica = Identity.generate(), MagicMock()
     replica.ledger.members = {}
     replica.ledger.evictions.return_value = {identity.node_id: Eviction.HARM}
     replica.inspect.return_value = SimpleNamespace(
-        validators=(identity.node_id,), started=True, faults_tolerated=faults_tolerated
+        validators=(identity.node_id, *[b"other"] * (validators - 1)),
+        started=True,
+        faults_tolerated=faults(validators),
     )
 
     async def run():
@@ -42,12 +45,13 @@ def run_evicted(*, faults_tolerated, connected):
     asyncio.run(run())
 
 
-def test_it_ends_once_the_others_have_gone_on_without_it():
+@pytest.mark.parametrize("validators", [3, 4])
+def test_it_ends_once_the_others_have_gone_on_without_it(validators):
     with pytest.raises(DamagedError, match="measured that its updates harm the model"):
-        run_evicted(faults_tolerated=1, connected=[])
+        run_evicted(validators=validators, connected=[])
 
 
-@pytest.mark.parametrize(("faults_tolerated", "connected"), [(1, [b"other"]), (0, [])])
-def test_it_stays_while_it_is_heard_or_needed(faults_tolerated, connected):
+@pytest.mark.parametrize(("validators", "connected"), [(4, [b"other"]), (2, [])])
+def test_it_stays_while_it_is_heard_or_needed(validators, connected):
     with pytest.raises(TimeoutError):
-        run_evicted(faults_tolerated=faults_tolerated, connected=connected)
+        run_evicted(validators=validators, connected=connected)

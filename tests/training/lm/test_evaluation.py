@@ -85,21 +85,12 @@ def test_broken_weights_are_said_to_be_broken(model: LanguageModel) -> None:
         held_out_loss(torch.full((model.size,), np.nan), tokens, batches=1, batch=1, sequence=16)
 
 
-def test_batch_by_batch_it_is_the_same_loss(model: LanguageModel) -> None:
-    tokens: Tokens = np.random.default_rng(0).integers(0, 256, 17 * 8, dtype=np.uint8)
-    size = {"batches": 100, "batch": 2, "sequence": 16}
-    losses = session_on(tokens, **size).batch_losses(model.flat)
-    assert len(losses) == len(set(losses)) == 4
-    whole = held_out_loss(model.flat, tokens, **size)
-    assert sum(losses) / 4 == pytest.approx(whole, abs=1e-5)
-
-
 @pytest.mark.parametrize("in_chunks", [False, True])
 def test_screening_gets_the_same_loss_and_one_with_own_rates(in_chunks: bool) -> None:
     session = session_on(np.arange(17 * 8, dtype=np.uint8) % 4, batches=4, batch=2, sequence=16)
     session.model.chunks_loss = in_chunks
     loss = session.screening_loss(None, torch.zeros(0), 1)
-    assert loss.ordinary == pytest.approx(np.mean(session.batch_losses(session.model.flat)))
+    assert loss.ordinary == pytest.approx(session.evaluate(session.model.flat)["loss"])
     # A new model guesses among 256 tokens, of which this member has four.
     assert loss.with_own_rates == pytest.approx(math.log(4), abs=0.3)
 
@@ -108,7 +99,7 @@ def test_a_masked_model_is_compared_on_the_same_tokens() -> None:
     masked = LanguageModel(build_model(TINY_BERT, seed=0))
     tokens: Tokens = np.random.default_rng(0).integers(0, 256, 17 * 8, dtype=np.uint8)
     session = session_on(tokens, model=TINY_BERT, batches=4, batch=2)
-    once, twice = (session.batch_losses(masked.flat) for _ in range(2))
+    once, twice = (session.screen(masked.flat, 1) for _ in range(2))
     assert once == twice
 
 
@@ -118,5 +109,5 @@ def test_weights_that_a_liar_broke_end_nothing(model: LanguageModel) -> None:
     session = session_on(tokens, batches=2, batch=1)
     own = session.model.flat.clone()
     broken = torch.full((model.size,), math.nan)
-    assert [*map(math.isnan, session.batch_losses(broken))] == [True, True]
+    assert math.isnan(session.screen(broken, 1).ordinary)
     assert torch.equal(session.model.flat, own)

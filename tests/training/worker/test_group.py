@@ -113,10 +113,9 @@ def test_processes_that_hold_a_part_of_the_base_each_do_what_one_does(tmp_path) 
         assert delta.abs().max() > 1e-3
         measured = worker.evaluate((start - delta).numpy())["score"]["means"]
         assert measured == pytest.approx(session.evaluate(start - delta), rel=1e-4)
-        worker.slots[EVALUATE_IN] = start - delta
-        worker.send("batch-losses", tag="1")
-        losses = worker.event()["losses"]
-        assert losses == pytest.approx(session.batch_losses(start - delta), rel=1e-4)
+        worker.slots[EVALUATE_IN] = delta
+        worker.send("screen", tag="1", path=None, size=len(delta), seed=1)
+        assert worker.event()["loss"] == pytest.approx([*session.screen(start, 1)], rel=1e-4)
     finally:
         worker.close()
 

@@ -97,17 +97,17 @@ class TestRunningWorker:
         gone = {"event": "evaluated", "tag": "7", "score": Score().to_json(), "seconds": 0.0}
         assert worker.event() == gone
 
-    def test_two_models_can_be_compared_batch_by_batch(self, worker: WorkerProcess) -> None:
-        losses = []
-        for weights in (tiny_weights(), tiny_weights() * np.float32(np.nan)):
-            worker.slots[EVALUATE_IN] = weights
-            worker.send("batch-losses", tag="before 3")
+    def test_a_step_can_be_screened_whatever_its_values(self, worker: WorkerProcess) -> None:
+        losses, weights = [], tiny_weights()
+        worker.rebase(weights)
+        for value in (0.0, np.nan):
+            worker.slots[EVALUATE_IN] = np.full_like(weights, value)
+            worker.send("screen", tag="3", path=None, size=len(weights), seed=3)
             event = worker.event()
-            assert (event["event"], event["tag"]) == ("batch-losses", "before 3")
-            losses.append(event["losses"])
-        assert all(5 < loss < 6 for loss in losses[0])
-        assert losses[1] == [None] * len(losses[0]), "no number, and the process lives"
-        assert self.loss_of(worker, tiny_weights()) == pytest.approx(np.mean(losses[0]), abs=1e-4)
+            assert (event["event"], event["tag"]) == ("screened", "3")
+            losses.append(event["loss"][0])
+        assert losses[1] > 1e300, "no number, and the process lives"
+        assert self.loss_of(worker, weights) == pytest.approx(losses[0], abs=0.1)
 
     def test_a_rebase_overtakes_the_end_of_a_round_and_is_no_part_of_its_delta(
         self, worker: WorkerProcess
