@@ -259,9 +259,7 @@ class StatusReply(_message.Message):
         """suspended members, and those with objections; at most 64"""
 
     @_builtins.property
-    def restore(self) -> Global___Restore:
-        """unset if the mesh's genesis is older than format 8"""
-
+    def restore(self) -> Global___Restore: ...
     @_builtins.property
     def best_validation(self) -> Global___Validation:
         """At the end of a run, the metrics of the best checkpoint if that is not the last one."""

@@ -12,8 +12,7 @@ honest, are not enough: they take a full quorum, most of which is honest. Epochs
 length but opinions should expire, so an objection also names its term, a range of TERM_HEIGHTS
 heights, and counts only within it.
 
-From genesis format 8 on, there are also SUSPEND and REPORT, which any member may sign, and RESTORE
-and SET_ASIDE (oversight.py).
+Any member may sign SUSPEND and REPORT. They belong with RESTORE and SET_ASIDE (oversight.py).
 """
 
 import hashlib

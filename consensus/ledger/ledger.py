@@ -107,8 +107,7 @@ class Ledger:
         # Who first invited each member, oldest first. It outlasts both memberships, so that leaving
         # does not hide who brought in a member's own invitees.
         self.inviters: dict[bytes, bytes] = {}
-        # None in a mesh whose genesis is older than format 8.
-        self.oversight: Oversight | None = None
+        self.oversight = Oversight(is_dormant=True)
 
     @classmethod
     def genesis(
@@ -124,7 +123,7 @@ class Ledger:
         """The state before sequence 1: the genesis members and validators, no checkpoint."""
         ledger = cls(first_epoch(mesh_id, validators), interval)
         ledger.admissions = Admissions(approval)
-        ledger.oversight = Oversight() if has_oversight else None
+        ledger.oversight = Oversight(is_dormant=not has_oversight)
         ledger.members = dict(sorted(members, key=lambda item: item[0]))
         if len(ledger.members) > MEMBERS_MAX:
             raise ValueError(f"a mesh can have at most {MEMBERS_MAX} members")
@@ -184,14 +183,14 @@ class Ledger:
     @property
     def contributors(self) -> Mapping[bytes, MemberRecord]:
         """The members whose updates count: those that are not suspended, if any is left."""
-        if not (suspended := self.oversight.suspended if self.oversight else {}):
+        if not (suspended := self.oversight.suspended):
             return self.members
         return {n: each for n, each in self.members.items() if n not in suspended} or self.members
 
     @property
     def last_restore(self) -> Restore:
         """The newest decision to restore a checkpoint."""
-        return self.oversight.restore if self.oversight else Restore()
+        return self.oversight.restore
 
     def judges(self, member: bytes) -> set[bytes]:
         """The members whose objections to this one count."""
@@ -251,8 +250,6 @@ class Ledger:
                 return self._check_removal(change.member)
 
     def _check_opinion(self, change: Change, judge: bytes) -> str | None:
-        if self.oversight is None:
-            return "no-oversight"
         if change.member not in self.members:
             return "not-a-member"
         if change.height > self.height:
@@ -262,15 +259,13 @@ class Ledger:
         return self.oversight.refusal(change, judge, self.judges(change.member))
 
     def _check_restore(self, change: Change) -> str | None:
-        if self.oversight is None:
-            return "no-oversight"
         if change.term != self.oversight.restore.number + 1:
             return "wrong-restore"
         return "future-height" if change.height > self.height else None
 
     def _check_admission(self, node: bytes) -> str | None:
         admissions = self.admissions
-        if self.oversight and node in self.oversight.suspended:
+        if node in self.oversight.suspended:
             return None
         if admissions.approval is Approval.NEVER:
             return "no-approval-needed"
@@ -301,9 +296,8 @@ class Ledger:
             case Checkpoint(record, _):
                 self.height, self.record_digest = record.height, record.digest
                 self.round = record.round
-                if self.oversight:
-                    senders = (entry.member for entry in record.cut)
-                    self.oversight.committed(record.height, senders, self.members)
+                senders = (entry.member for entry in record.cut)
+                self.oversight.committed(record.height, senders, self.members)
             case Join():
                 self.departed.pop(operation.member, None)
                 if operation.member not in self.members and operation.invitation is not None:
@@ -317,9 +311,11 @@ class Ledger:
                 self._remove(operation.member, operation.time_ms)
             case Evict():
                 self._remove(operation.member, Eviction.EVIDENCE)
-            case Approve(change=change) if change.kind is ChangeKind.SUSPEND and self.oversight:
+            case Approve(change=change) if change.kind is ChangeKind.SUSPEND:
+                self.oversight.wake(self.members)
                 self.oversight.object_to(change, operation.validator, self.judges(change.member))
-            case Approve(change=change) if change.kind is ChangeKind.REPORT and self.oversight:
+            case Approve(change=change) if change.kind is ChangeKind.REPORT:
+                self.oversight.wake(self.members)
                 report = Report(change.height, change.cost)
                 self.oversight.reports[change.member, operation.validator] = report
             case Approve():
@@ -331,8 +327,7 @@ class Ledger:
         """Remove a member at once; a validator still votes until the epoch ends."""
         del self.members[member]
         self.admissions.sponsors.pop(member, None)
-        if self.oversight:
-            self.oversight.forget(member)
+        self.oversight.forget(member)
         self.turns.pop(member, None)
         if member in self.epoch.keys:
             self.turns[member] = False
@@ -361,11 +356,12 @@ class Ledger:
                 self._remove(change.member, Eviction.HARM)
             case ChangeKind.PARAMETERS:
                 self.next_parameters = change.parameters
-            case ChangeKind.RESTORE | ChangeKind.SET_ASIDE if self.oversight:
+            case ChangeKind.RESTORE | ChangeKind.SET_ASIDE:
+                self.oversight.wake(self.members)
                 self.oversight.decide_restore(change)
                 if change.kind is ChangeKind.RESTORE and change.member != NOBODY:
                     self._remove(change.member, Eviction.PEOPLE)
-            case ChangeKind.ADMIT if self.oversight and change.member in self.oversight.suspended:
+            case ChangeKind.ADMIT if change.member in self.oversight.suspended:
                 self.oversight.reinstate(change.member)
             case ChangeKind.ADMIT:
                 self.admissions.approve(change.member, is_member=change.member in self.members)
@@ -430,7 +426,7 @@ class Ledger:
         """The canonical encoding of the whole state; `restore` is the inverse."""
         has_admissions = self.admissions.approval is not Approval.NEVER
         parts = [
-            u8(_VERSIONS[has_admissions, self.oversight is not None, bool(self.inviters)]),
+            u8(_VERSIONS[has_admissions, not self.oversight.is_dormant, bool(self.inviters)]),
             blob(self.epoch.to_bytes()),
             u8(self.interval),
             u64(self.sequence),
@@ -453,7 +449,7 @@ class Ledger:
             parts += [validator, u16(len(digests)), *digests]
         if has_admissions:
             parts.append(self.admissions.to_bytes(self.members))
-        if self.oversight:
+        if not self.oversight.is_dormant:
             parts.append(self.oversight.to_bytes(is_last=not self.inviters))
         if self.inviters:
             parts += [u16(len(self.inviters)), *map(b"".join, self.inviters.items())]
@@ -490,7 +486,8 @@ class Ledger:
         )
         if has_admissions:
             ledger.admissions = read_admissions(reader, ledger.members)
-        ledger.oversight = read_oversight(reader) if has_oversight else None
+        if has_oversight:
+            ledger.oversight = read_oversight(reader)
         for _ in range(reader.count(INVITERS_MAX) if has_inviters else 0):
             identity = reader.take(ID_BYTES)
             ledger.inviters[identity] = reader.take(ID_BYTES)

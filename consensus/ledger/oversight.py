@@ -59,7 +59,11 @@ def objections_needed(judges: int) -> int:
 
 @dataclass(slots=True)
 class Oversight:
-    """Part of the ledger of a mesh with genesis format 8 or later."""
+    """Part of the ledger.
+
+    A mesh from before genesis format 8 has certified snapshots without it. There it is dormant,
+    and no part of a snapshot, until the first operation that needs it.
+    """
 
     restore: Restore = Restore()  # noqa: RUF009 - it is immutable
     # Objections count only in the term that they name, so that they expire and cannot be replayed.
@@ -71,6 +75,15 @@ class Oversight:
     suspended: dict[bytes, Suspension] = field(default_factory=dict)
     # The newest report, by (member, reporter).
     reports: dict[tuple[bytes, bytes], Report] = field(default_factory=dict)
+    is_dormant: bool = False
+
+    def clean_heights(self, members: Iterable[bytes]) -> dict[bytes, int]:
+        """Return `clean`. Without a record, only the genesis is known to be clean."""
+        return dict.fromkeys(members, 0) if self.is_dormant else self.clean
+
+    def wake(self, members: Iterable[bytes]) -> None:
+        """Begin the record, if it is dormant."""
+        self.clean, self.is_dormant = self.clean_heights(sorted(members)), False
 
     def objectors(self, member: bytes) -> list[bytes]:
         """The members that currently object to this one."""
@@ -136,6 +149,8 @@ class Oversight:
 
     def committed(self, height: int, senders: Iterable[bytes], members: Container[bytes]) -> None:
         """Record a checkpoint with the deltas of these senders."""
+        if self.is_dormant:
+            return
         for sender in senders:
             self.clean.setdefault(sender, height - 1)
         for former in [each for each in self.clean if each not in members][:-FORMER_MAX]:

@@ -203,7 +203,7 @@ def _first_ledger(genesis: Genesis) -> Ledger:
         initial_members,
         genesis.validators,
         approval=approval_rule(genesis.access, genesis.privacy, for_jobs=genesis.has_no_model),
-        # Members of earlier releases do not know these operations.
+        # Before genesis format 8, the ledger began without it.
         has_oversight=genesis.access is not None,
     )
 

@@ -17,8 +17,7 @@ def harms(
     ledger: Ledger, findings: Mapping[bytes, Finding], names: Mapping[bytes, str]
 ) -> list[inspect_pb2.Harm]:
     """Return the suspended members, and then those to which this node or several object."""
-    if (record := ledger.oversight) is None:
-        return []
+    record = ledger.oversight
     own = (member for member, each in findings.items() if each.strikes >= STRIKES)
     # One other member's objection may be chance, or slander.
     counts = Counter(member for member, _ in record.objections)
@@ -43,7 +42,7 @@ def differences(ledger: Ledger, names: Mapping[bytes, str]) -> list[inspect_pb2.
     """Return the contributors that several others have reported."""
     costs: dict[bytes, list[int]] = {}
     contributors = ledger.contributors.keys()
-    for pair, each in ledger.oversight.reports.items() if ledger.oversight else ():
+    for pair, each in ledger.oversight.reports.items():
         if each.cost and {*pair} <= contributors:
             costs.setdefault(pair[0], []).append(each.cost)
     return [
@@ -58,11 +57,10 @@ def differences(ledger: Ledger, names: Mapping[bytes, str]) -> list[inspect_pb2.
     ][:HARMS_SHOWN]
 
 
-def restore(ledger: Ledger, restored: Restored) -> inspect_pb2.Restore | None:
+def restore(ledger: Ledger, restored: Restored) -> inspect_pb2.Restore:
     """Return the newest decision. `restored` is the newest that a checkpoint has carried out."""
-    if (record := ledger.oversight) is None:
-        return None
+    record = ledger.oversight
     is_pending = record.restore.number > restored.number
     number, source, height = (*record.restore, 0) if is_pending else restored
-    clean = {member.hex(): each for member, each in record.clean.items()}
+    clean = {member.hex(): each for member, each in record.clean_heights(ledger.members).items()}
     return inspect_pb2.Restore(number=number, source=source, height=height, clean_heights=clean)

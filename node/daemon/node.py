@@ -174,7 +174,7 @@ class Node:
 
     def _excluded(self) -> list[bytes]:
         ledger = self._replica.ledger
-        return [*ledger.oversight.suspended, *ledger.evictions()] if ledger.oversight else []
+        return [*ledger.oversight.suspended, *ledger.evictions()]
 
     def _collapsed(self) -> dict[int, int]:
         """Return the checkpoints that secure aggregation may have hidden a harmful update in."""

@@ -44,8 +44,8 @@ class Restores:
         record = self._state.member.replica.ledger.oversight
         return {
             member: each.height
-            for member, each in (record.suspended.items() if record else ())
-            if record and each.restores == record.restore.number
+            for member, each in record.suspended.items()
+            if each.restores == record.restore.number
         }
 
     def _decided(self) -> int | None:
@@ -63,14 +63,13 @@ class Restores:
         """Yield the heights that a restore needs now, or may need after the present objections."""
         if (decided := self._decided()) is not None:
             yield decided
-        if record := self._state.member.replica.ledger.oversight:
-            yield from self._proposed().values()
-            yield from record.objections.values()
+        yield from self._proposed().values()
+        yield from self._state.member.replica.ledger.oversight.objections.values()
 
     def useful_heights(self) -> Iterator[int]:
         """Yield the heights that a run with an end keeps, the most useful ones first."""
         record, newest = self._state.member.replica.ledger.oversight, self._state.model.height
-        if record and self._state.run_tokens():
+        if self._state.run_tokens():
             yield from sorted(record.clean.values())
             yield from range(newest, max(0, newest - HEIGHTS_MAX), -1)
 

@@ -49,9 +49,9 @@ def retrain(directory: Path, member: str) -> str:
         if any(each.node_id == chosen.hex() and each.is_undone for each in status.harms):
             return f"already decided: the mesh trains without {member}"
         clean = dict(status.restore.clean_heights).get(chosen.hex())
-        if clean is None and status.HasField("restore"):
+        if clean is None:
             raise UserError(f"the model has no update of {member}")
-        return await _vote(directory, status, clean or 0, chosen, ChangeKind.SET_ASIDE)
+        return await _vote(directory, status, clean, chosen, ChangeKind.SET_ASIDE)
 
     return asyncio.run(work())
 
@@ -64,8 +64,8 @@ def expel(directory: Path, member: str, *, force: bool, restores: bool) -> str:
         require_validators(status, force=force)
         expelled = member_named(member, status)
         clean = dict(status.restore.clean_heights).get(expelled.hex())
-        if restores and (clean is not None or not status.HasField("restore")):
-            return await _vote(directory, status, clean or 0, expelled)
+        if restores and clean is not None:
+            return await _vote(directory, status, clean, expelled)
         change = Change(ChangeKind.EXPEL, expelled)
         await submit(address, identity, approval(identity, mesh_id, status.consensus.epoch, change))
         if clean is None:
@@ -87,12 +87,6 @@ async def _vote(
     kind: ChangeKind = ChangeKind.RESTORE,
 ) -> str:
     identity, mesh_id, address, _ = await own_node(directory)
-    if not status.HasField("restore"):
-        raise UserError(
-            "this mesh was created by an earlier release, whose members cannot restore a "
-            "checkpoint; create a new mesh from one instead: shoal init NEW --model "
-            f"{directory}/checkpoints/HEIGHT"
-        )
     newest, last = max((each.height for each in status.checkpoints), default=0), status.restore
     if member == NOBODY and last.number and last.source == height and not last.height:
         return f"already decided: the mesh returns to {checkpoint_name(height)}"

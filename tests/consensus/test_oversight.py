@@ -187,8 +187,15 @@ def test_a_restore_cannot_expel_the_last_validator():
 
 
 @pytest.mark.parametrize("change", [suspend(), restore(), restore(key(0))])
-def test_a_mesh_without_oversight_refuses_both(change):
-    assert votes(ledger_of(4, has_oversight=False), change, 1) == ["no-oversight"]
+def test_a_stored_ledger_keeps_its_snapshot_until_an_operation_needs_oversight(change):
+    ledger = ledger_of(4, has_oversight=False)
+    ledger.oversight.committed(TERM_HEIGHTS, [key(1)], ledger.members)
+    assert ledger.snapshot()[0] == 3
+    assert Ledger.restore(ledger.snapshot()).oversight == ledger.oversight
+    assert votes(ledger, change, 1, 2, 3) == [""] * 3
+    assert ledger.snapshot()[0] == 5 and ledger.oversight.clean == {key(n): 0 for n in range(4)}
+    assert Ledger.restore(ledger.snapshot()).oversight == ledger.oversight
+    assert ledger.oversight.suspended or ledger.last_restore == Restore(1, 5)
 
 
 def test_a_member_that_is_no_validator_may_sign_only_an_objection():

@@ -172,7 +172,7 @@ def test_a_snapshot_is_restored_with_any_of_its_optional_parts(parts):
     if has_admissions:
         ledger.admissions = Admissions(Approval.LIMITED, {}, {second: None})
     reports = {(first, second): Report(1, 1)} if has_reports else {}
-    ledger.oversight = Oversight(reports=reports) if has_oversight else None
+    ledger.oversight = Oversight(reports=reports) if has_oversight else Oversight(is_dormant=True)
     ledger.inviters = {second: first} if has_inviters else {}
     restored = Ledger.restore(ledger.snapshot())
     assert (restored.oversight, restored.inviters) == (ledger.oversight, ledger.inviters)

@@ -62,12 +62,11 @@ class Auditor:
                 self._attesting(process, effect.rows)
 
     def _observe(self, ledger):
-        if ledger.oversight:
-            number, source = ledger.last_restore
-            first = self.decided_restores.setdefault(number, source)
-            self.require(first == source, "two restores with one number")
-            for member in ledger.oversight.suspended:
-                self.suspended_at[member].add(ledger.height)
+        number, source = ledger.last_restore
+        first = self.decided_restores.setdefault(number, source)
+        self.require(first == source, "two restores with one number")
+        for member in ledger.oversight.suspended:
+            self.suspended_at[member].add(ledger.height)
 
     def _attesting(self, process, rows):
         for key, row in rows:
