@@ -18,7 +18,7 @@ from shoal.tables.separated import sampled_rows
         ("text\nWell, hello\nBye\n", "text", ";", 0),
         ('text\n"Well, hello"\nBye\n', "text", ",", 0),
         ("weight\n61,5\n70,1\n", "", ";", 0),
-        ("weight\n61\n70\n", "weight", ";", 0),
+        ("kg\n61\n70\n", "kg", ";", 0),
         ("1,5;2,5\n3,5;4,5\n", "", ";", -1),
         ("a|b,fine,pos\nc|d,good,pos\ne|f,great,pos\n", "", ",", -1),
         ("id,outcome,kind\n1,lived,x\n2,died,male\n", "id died male", ",", 0),
