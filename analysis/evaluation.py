@@ -8,18 +8,18 @@ from functools import partial
 import numpy as np
 
 from shoal.analysis.chance import Key
-from shoal.analysis.concordance import concordant_pairs
 from shoal.analysis.errors import AnalysisError
 from shoal.analysis.expression import Expression
 from shoal.analysis.memory import Memory, Release
-from shoal.analysis.model import Model
+from shoal.analysis.models.concordance import concordant_pairs
+from shoal.analysis.models.model import Model
+from shoal.analysis.models.validation import Validation, scored, validate
 from shoal.analysis.query import drive
 from shoal.analysis.reading import add_roles, entry_of
 from shoal.analysis.request import BINOMIAL, Limits, Request
 from shoal.analysis.site import answer_query
 from shoal.analysis.site_data import HELD_OUT, USED, WHOLE, Rows, SiteData
 from shoal.analysis.study import Study
-from shoal.analysis.validation import Validation, scored, validate
 from shoal.tables.dictionary import Entry, Kind
 from shoal.tables.errors import TableError
 from shoal.tables.spelling import MAYBE_MISSING

@@ -6,21 +6,21 @@ rounded operations, so its queries and its result have the same bits on every ma
 
 from dataclasses import replace
 
-from shoal.analysis.cohort import count_cohort
+from shoal.analysis.columns.cohort import count_cohort
+from shoal.analysis.columns.levels import check_literals
+from shoal.analysis.columns.overlap import check_sites, has_history
+from shoal.analysis.columns.profile import agree_on_columns, common_columns
 from shoal.analysis.disclosure import disclosures, protection
 from shoal.analysis.errors import AnalysisError
-from shoal.analysis.levels import check_literals
-from shoal.analysis.overlap import check_sites, has_history
-from shoal.analysis.private_summary import summarise_privately
-from shoal.analysis.private_survival import estimate_privately
-from shoal.analysis.profile import agree_on_columns, common_columns
+from shoal.analysis.models.regression import fit
+from shoal.analysis.private.summary import summarise_privately
+from shoal.analysis.private.survival import estimate_privately
 from shoal.analysis.query import SITES_MAX, Steps, three
-from shoal.analysis.regression import fit
 from shoal.analysis.request import FIT, STATS
 from shoal.analysis.result import Result
 from shoal.analysis.study import PARTIES_MIN, Study
-from shoal.analysis.summary import summarise
-from shoal.analysis.survival import estimate_survival
+from shoal.analysis.summaries.summary import summarise
+from shoal.analysis.summaries.survival import estimate_survival
 from shoal.analysis.threshold import anywhere, receive_keys, share_keys
 
 

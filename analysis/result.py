@@ -4,14 +4,14 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING
 
-from shoal.analysis import display, tables
-from shoal.analysis.cohort import FlowStep
+from shoal.analysis.columns.cohort import FlowStep
 from shoal.analysis.json_form import JsonForm
-from shoal.analysis.private_display import private_summary_sections
-from shoal.analysis.regression import Fit
+from shoal.analysis.models.regression import Fit
+from shoal.analysis.presentation import display, tables
+from shoal.analysis.presentation.private_display import private_summary_sections
 from shoal.analysis.request import Limits, Request
-from shoal.analysis.summary import Summary
-from shoal.analysis.survival import Survival
+from shoal.analysis.summaries.summary import Summary
+from shoal.analysis.summaries.survival import Survival
 from shoal.tables.optional import library
 
 if TYPE_CHECKING:

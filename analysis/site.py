@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Mapping, Sequence
 
-from shoal.analysis.private_reading import notes_for_operator, private_rows
+from shoal.analysis.private.reading import notes_for_operator, private_rows
 from shoal.analysis.query import Query, integers
 from shoal.analysis.reading import read_rows, select_rows
 from shoal.analysis.request import COX, FIT, STATS, Limits, Request

@@ -79,8 +79,8 @@ def evaluate(
 
 
 def _evaluate_fit(path: Path, data: str, *, as_json: bool) -> None:
-    from shoal.analysis.display import validation_section
     from shoal.analysis.evaluation import REASONS, evaluate_model
+    from shoal.analysis.presentation.display import validation_section
     from shoal.node.common.terminal import printable
     from shoal.node.storage.results import open_fit
 

@@ -18,7 +18,7 @@ from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
 from shoal.analysis.errors import AnalysisError
-from shoal.analysis.model import Model
+from shoal.analysis.models.model import Model
 from shoal.serving.api import READ_MAX_S, AccessGuard, read_body, refuse
 from shoal.serving.errors import RequestError, unsupported
 from shoal.serving.requests import BODY_BYTES_MAX, read_object

@@ -233,6 +233,15 @@ def test_an_analysis_imports_no_large_library_until_it_is_shown() -> None:
     subprocess.run([sys.executable, "-c", code], check=True)
 
 
+def test_the_subpackages_of_analysis_import_only_what_lies_below() -> None:
+    floors = ("columns", "models", "summaries", "private", "presentation")
+    for height, package in enumerate(floors):
+        above = tuple(f"shoal.analysis.{each}." for each in floors[height + 1 :])
+        for path in sources(f"analysis/{package}"):
+            modules = imported_modules(ast.parse(path.read_text()))
+            assert not [each for each in modules if each.startswith(above)], path
+
+
 def floor_of(floors: Sequence[Collection[str]], module: str) -> int:
     """The layer of the subpackage in `shoal.FOLDER.PACKAGE...`."""
     package = module.split(".")[2]

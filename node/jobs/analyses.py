@@ -42,7 +42,7 @@ class Finished(NamedTuple):
 
     def write_report(self, path: Path) -> None:
         """Write the result as a self-contained HTML page."""
-        from shoal.analysis.report import html_report
+        from shoal.analysis.presentation.report import html_report
 
         path.write_text(html_report(self.result, self.provenance), encoding="utf-8")
 

@@ -4,7 +4,7 @@ import json
 from pathlib import Path
 
 from shoal.analysis.errors import AnalysisError
-from shoal.analysis.regression import Fit
+from shoal.analysis.models.regression import Fit
 from shoal.analysis.request import Request
 from shoal.analysis.result import Result
 from shoal.analysis.result_file import RESULT_FILE

@@ -10,7 +10,7 @@ from shoal.node.verify.formats import Refused
 from shoal.node.verify.verify import trusted_mesh
 
 if TYPE_CHECKING:
-    from shoal.analysis.regression import Fit
+    from shoal.analysis.models.regression import Fit
     from shoal.analysis.request import Request
 
 

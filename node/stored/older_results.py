@@ -6,8 +6,7 @@ The file itself never changes, since the sites have signed its bytes.
 import math
 from typing import Any
 
-from shoal.analysis.cells import Axis
-from shoal.analysis.design import Factor
+from shoal.analysis.columns.cells import Axis
 from shoal.analysis.expression import (
     AMONG,
     EQUALITIES,
@@ -19,6 +18,7 @@ from shoal.analysis.expression import (
     Expression,
     column,
 )
+from shoal.analysis.models.design import Factor
 from shoal.analysis.request import Request
 from shoal.analysis.variables import BINARY
 from shoal.tables.dictionary import Entry, Kind, plain_dictionary

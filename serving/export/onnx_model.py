@@ -19,8 +19,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from shoal.analysis.cells import Axis
-from shoal.analysis.design import Factor
+from shoal.analysis.columns.cells import Axis
 from shoal.analysis.errors import AnalysisError
 from shoal.analysis.expression import (
     AMONG,
@@ -36,9 +35,10 @@ from shoal.analysis.expression import (
     Expression,
     column,
 )
-from shoal.analysis.model import Model
+from shoal.analysis.models.design import Factor
+from shoal.analysis.models.model import Model
+from shoal.analysis.models.splines import truncated_powers
 from shoal.analysis.request import BINOMIAL, GAUSSIAN
-from shoal.analysis.splines import truncated_powers
 from shoal.analysis.variables import (
     VALUE_MAX,
     as_categories,

@@ -14,14 +14,15 @@ from unittest import mock
 
 import numpy as np
 
-from shoal.analysis import categories, in_process, sparse_counts
-from shoal.analysis.cells import cells_in
+from shoal.analysis import in_process, sparse_counts
+from shoal.analysis.columns import categories
+from shoal.analysis.columns.cells import cells_in
 from shoal.analysis.errors import AnalysisError
 from shoal.analysis.fixed_point import MOMENTS_LENGTH, Moments, decode_reals
-from shoal.analysis.glm import mean_of
+from shoal.analysis.models.glm import mean_of
+from shoal.analysis.models.system import Derivatives
 from shoal.analysis.site import answer_query
 from shoal.analysis.site_data import USED, WHOLE
-from shoal.analysis.system import Derivatives
 from tests.analysis.planted import ADDRESS, IN_SMALL_CELLS, OUTLIER, RARE, VISITORS
 
 LEAST = 5

@@ -10,12 +10,15 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from shoal.analysis import categories, event_times, survival, threshold
+from shoal.analysis import threshold
+from shoal.analysis.columns import categories
 from shoal.analysis.errors import AnalysisError
 from shoal.analysis.memory import Shelf
+from shoal.analysis.models import event_times
+from shoal.analysis.models.system import sum_openly
 from shoal.analysis.query import known
 from shoal.analysis.request import Limits
-from shoal.analysis.system import sum_openly
+from shoal.analysis.summaries import survival
 from tests.analysis.curious import Member
 from tests.analysis.planted import (
     ADDRESS,

@@ -14,7 +14,7 @@ import pytest
 import shoal
 from shoal.analysis.errors import AnalysisError
 from shoal.analysis.evaluation import evaluate_model
-from shoal.analysis.report import html_report
+from shoal.analysis.presentation.report import html_report
 from shoal.cli.main import main
 from shoal.node.storage.result_reading import read_result
 from tests.analysis.cohort import cohort

@@ -13,9 +13,9 @@ from sklearn import metrics
 from starlette.testclient import TestClient
 
 import shoal
-from shoal.analysis.concordance import concordant_pairs
 from shoal.analysis.errors import AnalysisError
 from shoal.analysis.in_process import run_in_process
+from shoal.analysis.models.concordance import concordant_pairs
 from shoal.analysis.request import Limits, Request
 from shoal.cli.main import main
 from shoal.node.storage.result_reading import read_fit

@@ -12,10 +12,10 @@ from scipy import stats
 from shoal.analysis.chance import Key
 from shoal.analysis.errors import AnalysisError
 from shoal.analysis.in_process import run_in_process
-from shoal.analysis.private_noise import SCALE_PARTS, Noise
-from shoal.analysis.private_reading import UNFIT, notes_for_operator, private_rows
-from shoal.analysis.private_sums import exact_cells, noisy_cells, shares_of
-from shoal.analysis.report import html_report
+from shoal.analysis.presentation.report import html_report
+from shoal.analysis.private.noise import SCALE_PARTS, Noise
+from shoal.analysis.private.reading import UNFIT, notes_for_operator, private_rows
+from shoal.analysis.private.sums import exact_cells, noisy_cells, shares_of
 from shoal.analysis.request import Limits, Request
 from shoal.analysis.result import Result
 from shoal.analysis.study import Study

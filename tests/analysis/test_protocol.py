@@ -84,10 +84,19 @@ def test_other_kernels_and_hashes_replay_the_same_bits(recorded):
 
 @pytest.mark.parametrize(
     "name",
-    ["newton", "regression", "linear_algebra", "survival", "quantiles", "estimates", "system"],
+    [
+        "models/newton",
+        "models/regression",
+        "linear_algebra",
+        "summaries/survival",
+        "columns/quantiles",
+        "models/estimates",
+        "models/system",
+    ],
 )
 def test_the_shared_arithmetic_avoids_blas_and_the_c_library(name):
-    for node in ast.walk(ast.parse(Path(protocol.__file__).with_stem(name).read_text())):
+    path = Path(protocol.__file__).parent / f"{name}.py"
+    for node in ast.walk(ast.parse(path.read_text())):
         assert not isinstance(node, ast.MatMult)
         assert getattr(node, "attr", "") not in ("linalg", "dot", "einsum", "exp", "log")
 

@@ -83,8 +83,8 @@ def test_the_scale_of_the_columns_does_not_matter(tmp_path, outcome, family):
 def test_rows_in_several_blocks_give_the_same_fit(tmp_path, monkeypatch):
     arguments = cohort(), tmp_path, f"Surv(time, died) ~ {TERMS}", "cox"
     whole = coefficients(fitted(*arguments))
-    monkeypatch.setattr("shoal.analysis.design._BLOCK_VALUES", 500)
-    monkeypatch.setattr("shoal.analysis.scaling._KEPT_VALUES", 0)
+    monkeypatch.setattr("shoal.analysis.models.design._BLOCK_VALUES", 500)
+    monkeypatch.setattr("shoal.analysis.models.scaling._KEPT_VALUES", 0)
     np.testing.assert_allclose(coefficients(fitted(*arguments)), whole, rtol=1e-9)
 
 
@@ -144,7 +144,7 @@ def test_a_model_without_a_solution_names_the_cause(tmp_path, formula, family, o
 
 
 def test_the_iterations_are_limited(tmp_path, monkeypatch):
-    monkeypatch.setattr("shoal.analysis.newton.ITERATIONS_MAX", 2)
+    monkeypatch.setattr("shoal.analysis.models.newton.ITERATIONS_MAX", 2)
     with pytest.raises(AnalysisError, match="did not converge in 2 iterations"):
         fitted(cohort(), tmp_path, "ill ~ age", "binomial")
 

@@ -7,7 +7,7 @@ from xml.etree import ElementTree
 import pytest
 
 from shoal.analysis.in_process import run_in_process
-from shoal.analysis.report import html_report
+from shoal.analysis.presentation.report import html_report
 from shoal.analysis.request import Request
 from tests.analysis.cohort import cohort, write_sites
 

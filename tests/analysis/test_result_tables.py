@@ -8,12 +8,12 @@ import numpy as np
 import pytest
 
 from shoal.analysis.in_process import run_in_process
-from shoal.analysis.numeric_summary import Statistics
+from shoal.analysis.models.splines import natural_spline
 from shoal.analysis.request import Limits, Request
 from shoal.analysis.result import Result
-from shoal.analysis.splines import natural_spline
-from shoal.analysis.summary import ColumnSummary, Summary
-from shoal.analysis.survival import Curve, Survival
+from shoal.analysis.summaries.numeric_summary import Statistics
+from shoal.analysis.summaries.summary import ColumnSummary, Summary
+from shoal.analysis.summaries.survival import Curve, Survival
 from tests.analysis.cohort import cohort, fitted, write_sites
 
 

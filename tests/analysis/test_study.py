@@ -10,8 +10,8 @@ from lifelines import CoxPHFitter, KaplanMeierFitter
 
 from shoal.analysis.errors import AnalysisError
 from shoal.analysis.in_process import run_in_process
+from shoal.analysis.models.splines import natural_spline
 from shoal.analysis.request import Request
-from shoal.analysis.splines import natural_spline
 from tests.analysis.cohort import UNLIMITED, coefficients, cohort, fitted, write_sites
 
 pytestmark = pytest.mark.filterwarnings("ignore:Starting with pandas version", "ignore:cov_type")
