@@ -57,9 +57,9 @@ def leave(
 
     def report(left: Outstanding) -> None:
         nonlocal reported
-        if left.pieces not in (0, reported):
-            print(f"handing over: {left.pieces} chunks left", file=sys.stderr, flush=True)
-        reported = left.pieces
+        if left.checkpoints not in (0, reported):
+            print(f"handing over: {left.checkpoints} checkpoints left", file=sys.stderr, flush=True)
+        reported = left.checkpoints
 
     limit_s = limit if handover else 0.0
     _print_result(governance.leave(directory, force=force, limit_s=limit_s, report=report), as_json)

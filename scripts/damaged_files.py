@@ -19,7 +19,6 @@ MARKED = re.compile(r"(<!-- damaged files -->\n).*?(<!-- end -->)", re.DOTALL)
 # The outcome of a start, keyed by a phrase of its warning or error.
 RESULTS = {
     "checkpoint.set-aside": "starts and rebuilds or downloads the checkpoint",
-    "archive.damaged": "starts and downloads the chunk again",
     "cp ": "exits (run `cp node.toml.last node.toml`)",
     "identity import": "exits (run `shoal identity import`, or replace the node)",
     "copy this directory": "exits (copy `genesis/` from another member, or create a new mesh)",

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from shoal.cli.doctor.findings import Finding, fine, from_error, warning
 from shoal.node.common.errors import UserError
-from shoal.node.replication.damage import damaged_pieces, find_newest
+from shoal.node.replication.damage import find_newest
 from shoal.node.storage.genesis import Genesis, load_genesis
 from shoal.node.storage.vote_memory import check_memory
 
@@ -38,17 +38,11 @@ def judge_checkpoints(directory: Path, genesis: Genesis, tokenizer: Mapping[str,
     """Whether the checkpoints on this disk are what was certified."""
     found = find_newest(directory, genesis, tokenizer)
     if found.damaged:
-        height, why = max(found.damaged.items())
+        path, why = next(iter(found.damaged.items()))
         return warning(
             "checkpoints",
-            f"{directory / 'checkpoints' / str(height)} is damaged ({why})",
-            "start the node; it moves the checkpoint to checkpoints/damaged and rebuilds or "
-            "downloads it",
-        )
-    if pieces := damaged_pieces(directory, genesis):
-        return warning(
-            "checkpoints",
-            f"{len(pieces)} chunks of old checkpoints are damaged, such as {pieces[0]}",
-            "start the node; it deletes them and downloads them again from other members",
+            f"{path} is damaged ({why})",
+            f"start the node; it moves the checkpoint to {path.parent.name}/damaged and "
+            "rebuilds or downloads it",
         )
     return fine("checkpoints", "intact" if found.newest is not None else "none yet")

@@ -1,4 +1,4 @@
-"""Which members keep which piece: rendezvous hashing over the agreed member list.
+"""Which members keep which old checkpoint: rendezvous hashing over the agreed member list.
 
 Every member has a score for every key, H(domain | member | key), and the r members with the
 highest scores keep it. Every node with the same member list computes the same holders, without a
@@ -16,7 +16,7 @@ MEMBER_BYTES = 32
 
 
 def copies(f: int) -> int:
-    """r, the number of members that keep each piece, so that one is left if f are lost."""
+    """r, the number of members that keep each one, so that one is left if f are lost."""
     assert f >= 0, "f is a number of members"
     return max(COPIES_MIN, f + 1)
 
@@ -27,12 +27,6 @@ def ranking(key: bytes, members: Collection[bytes]) -> list[bytes]:
     Does not depend on the order of `members`.
     """
     return sorted(set(members), key=lambda member: _score(member, key), reverse=True)
-
-
-def holders(key: bytes, members: Collection[bytes], r: int) -> tuple[bytes, ...]:
-    """The r members that keep `key`, highest score first; all of a smaller mesh."""
-    assert r >= 1, "at least one holder is required"
-    return tuple(ranking(key, members)[:r])
 
 
 def _score(member: bytes, key: bytes) -> bytes:

@@ -14,7 +14,7 @@ class Meters:
     sent_bytes: Counter[str] = field(default_factory=Counter)
     received_bytes: Counter[str] = field(default_factory=Counter)
     rejected: Counter[str] = field(default_factory=Counter)
-    # Chunks and delta logs of checkpoints: served, fetched, repaired, dropped.
+    # Chunks and delta logs of checkpoints: served, fetched, repaired; checkpoints dropped.
     pieces: Counter[str] = field(default_factory=Counter)
 
     def uptime_seconds(self) -> float:

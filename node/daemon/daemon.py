@@ -67,6 +67,7 @@ from shoal.node.storage.checkpoints import CheckpointStore
 from shoal.node.storage.database import Database
 from shoal.node.storage.frame_files import FILE_BYTES_MIN, FrameFiles
 from shoal.node.storage.genesis import Genesis, load_genesis
+from shoal.node.stored.older_archive import migrate_archive
 from shoal.node.stored.older_data import with_migrated_data
 from shoal.node.telemetry.prometheus import MetricsServer, serve_metrics
 from shoal.node.telemetry.run_events import Tracker
@@ -281,13 +282,13 @@ def newest_state(
 
     Damaged ones are set aside; the node rebuilds or fetches what it lacks while it runs.
     """
+    migrate_archive(directory / "archive")
     found = find_newest(directory, genesis, tokenizer)
     if found.damaged and (mended := mend_shared(directory, genesis, genesis_anchor, tokenizer)):
         log.warning("checkpoint.mended", files=[*map(str, mended)])
         found = find_newest(directory, genesis, tokenizer)
-    store = CheckpointStore(directory / "checkpoints")
-    for height, why in found.damaged.items():
-        aside = str(store.set_aside(height))
+    for path, why in found.damaged.items():
+        aside = str(CheckpointStore(path.parent).set_aside(height := int(path.name)))
         log.warning("checkpoint.set-aside", height=height, why=why, now=aside)
     return found.newest or (genesis_anchor, genesis.first_settled())
 

@@ -71,6 +71,7 @@ from shoal.node.membership.submit_operation import Submissions, download_refusal
 from shoal.node.network.links import Links
 from shoal.node.network.transfer_messages import Contact, Recalled
 from shoal.node.replication.archive import open_holdings
+from shoal.node.replication.next_checkpoint import CheckpointWriter
 from shoal.node.replication.repair import Repair, repair_of_node
 from shoal.node.settings.access import is_public
 from shoal.node.settings.node_settings import Settings
@@ -157,6 +158,7 @@ class Node:
             [*self._restores.heights(), *self._screening.heights()],
             [*self._restores.useful_heights()],
         )
+        self._tokenizer = stored.tokenizer
         self.genesis = ServedGenesis(genesis, stored.tokenizer, anchor=first, meters=self.meters)
         self.jobs = None if genesis.job else self._make_supervisor()
 
@@ -283,7 +285,10 @@ class Node:
 
     def _make_repair(self) -> Repair:
         largest = self._model.rule.frame_bytes_max()
+        archive = self._settings.node.directory / "archive"
+        of_mesh = self.state.genesis, self._tokenizer, self._worker.certificates
         return repair_of_node(
+            complete=lambda part: CheckpointWriter(archive, *of_mesh).write_fetched(part),
             me=self._identity.node_id,
             holdings=self.holdings,
             database=self._database,

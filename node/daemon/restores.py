@@ -10,12 +10,10 @@ from contextlib import suppress
 import structlog
 
 from shoal.consensus.ledger.changes import Change, ChangeKind
-from shoal.node.common.errors import UserError
 from shoal.node.common.signals import Watch
 from shoal.node.daemon.node_state import NodeState
 from shoal.node.member.cut_trigger import is_restoring
 from shoal.node.network.transfers import FetchFailed
-from shoal.node.storage.unpacking import unpack
 
 log = structlog.get_logger()
 
@@ -100,8 +98,8 @@ class Restores:
         directory = self._state.settings.node.directory
         place = directory / "checkpoints" / str(height)
         if height and not place.is_dir():
-            with suppress(UserError):
-                await asyncio.to_thread(unpack, directory, height, place.parent)
+            with suppress(OSError):
+                (directory / "archive" / str(height)).rename(place)
         if height and not place.is_dir():
             try:
                 await self._fetch(height, self._state.links.connected)

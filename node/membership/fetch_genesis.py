@@ -18,8 +18,8 @@ from shoal.node.common.counters import Meters
 from shoal.node.common.errors import UserError
 from shoal.node.network import transfers
 from shoal.node.network.transfer_messages import FilePieces, GenesisParts
-from shoal.node.replication.chunk_store import ChunkDirectory
-from shoal.node.replication.fetch import ChunkFetch, part_path
+from shoal.node.replication.chunk_store import ChunkDirectory, part_path
+from shoal.node.replication.fetch import ChunkFetch
 from shoal.node.replication.fetch_plan import FetchSettings
 from shoal.node.storage.genesis import Genesis, parse_document
 

@@ -136,7 +136,7 @@ def leave(
     limit_s: float,
     report: Callable[[Outstanding], None],
 ) -> str:
-    """Hand over the chunks that depend on this node, then leave the mesh; raises UserError.
+    """Hand over the checkpoints that depend on this node, then leave the mesh; raises UserError.
 
     `limit_s` is the time limit for the handover, or 0 to skip it. The node stops by itself once it
     is no longer needed.
@@ -166,7 +166,8 @@ async def _hand_over(
 ) -> None:
     settings = load_settings(directory, {})
     # The node is running, so files that it deletes in the meantime are simply skipped.
-    holdings = open_holdings(settings, anchor_bytes=4 * status.training.parameters, meters=Meters())
+    size = 4 * load_document(directory / "genesis")[0].schema.layout.total
+    holdings = open_holdings(settings, anchor_bytes=size, meters=Meters())
     estate = await asyncio.to_thread(
         estate_of,
         holdings,
@@ -184,10 +185,10 @@ async def _hand_over(
         report=report,
         proxy=settings.node.http_proxy,
     )
-    if outstanding.pieces:
+    if outstanding.checkpoints:
         unresponsive = ", ".join(short(member) for member in sorted(outstanding.silent))
         raise UserError(
-            f"this node has not left: after {limit_s:.0f} s, {outstanding.pieces} chunks of old "
+            f"this node has not left: after {limit_s:.0f} s, {outstanding.checkpoints} old "
             f"checkpoints still have fewer than {estate.copies} copies on other members"
             + (f" (no response from {unresponsive})" if unresponsive else "")
             + "; try again later, or skip the handover with --no-handover"

@@ -92,7 +92,7 @@ async def _vote(
         return f"already decided: the mesh returns to {checkpoint_name(height)}"
     if height >= newest and member == NOBODY:
         raise UserError(f"the newest checkpoint is {newest}; choose an earlier one")
-    _require_stored(directory, height)
+    _require_stored(directory, height, status)
     change = Change(kind, member, term=last.number + 1, height=height)
     await submit(address, identity, approval(identity, mesh_id, status.consensus.epoch, change))
     text = f"{approved_text(status)}. The mesh then returns to {checkpoint_name(height)}"
@@ -110,11 +110,11 @@ def _ranges(numbers: Iterable[int]) -> str:
     return ", ".join(f"{run[0]} to {run[-1]}" if len(run) > 1 else str(run[0]) for run in runs)
 
 
-def _require_stored(directory: Path, height: int) -> None:
+def _require_stored(directory: Path, height: int, status: StatusReply) -> None:
     stored = checkpoint_directories(directory)
     if not height or height in stored:
         return
-    if not (directory / "archive" / str(height)).is_dir():
+    if height not in status.archived_heights and not (directory / "archive" / str(height)).is_dir():
         archived = (it.name for it in (directory / "archive").glob("*") if it.name.isdecimal())
         heights = _ranges({0, *stored, *map(int, archived)})
         raise UserError(

@@ -1,44 +1,48 @@
-"""The checkpoints that this node keeps and serves: complete ones, and old ones in pieces.
+"""The checkpoints that this node keeps and serves.
 
-    checkpoints/<height>/   the newest, complete
-    archive/<height>/       older ones, in pieces (chunk_store.py), each with its full description
+    checkpoints/<height>/     the newest ones, the best one, and those that a restore may need
+    archive/<height>/         old ones that this node keeps for the mesh (retention.py)
+    archive/.<height>.part/   the chunks of an old one that is being fetched
 
-A plan (retention.py) marks what may be deleted; it is deleted unless leased (leases.py), since
-somebody may be fetching it. A concurrent read never fails, it finds nothing.
+A fetch is many requests with pauses, from clients that cannot be told apart, so readers cannot be
+counted. Instead, each request leases its checkpoint for a while, during which it is not deleted.
 """
 
 import asyncio
 import shutil
 import time
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 import structlog
 
 from shoal.compression.blob import Blob
 from shoal.node.common.counters import Meters
 from shoal.node.network.transfer_messages import Description, HeldChunks
-from shoal.node.replication.chunk_store import Certify, ChunkDirectory
-from shoal.node.replication.leases import WHOLE, Leases
-from shoal.node.replication.retention import (
-    DELTA_LOG,
-    Piece,
-    Retention,
-    RetentionPlan,
-    plan_holdings,
-)
+from shoal.node.replication.chunk_store import ChunkDirectory, part_path, parts_in
+from shoal.node.replication.retention import Retention
 from shoal.node.settings.node_settings import Settings
 from shoal.node.storage.checkpoint_dirs import best_height, unread
 
 log = structlog.get_logger()
 
-# Old checkpoints that stay complete because somebody fetches them, newest first. The limit bounds
+# Old checkpoints that stay because somebody fetches them, newest first. The limit bounds
 # the disk space that non-members can occupy.
 LEASED_MAX = 4
+# How long a lease lasts after the last request.
+QUIET_S = 60.0
 
 T = TypeVar("T")
+
+
+class Copy(NamedTuple):
+    """An old checkpoint here: the addresses of all its chunks, and whether it has deltas."""
+
+    height: int
+    addresses: tuple[bytes, ...]
+    has_deltas: bool
 
 
 class Archive:
@@ -57,74 +61,71 @@ class Archive:
         self._whole = directory / "checkpoints"
         self._archive = directory / "archive"
         self._anchor_bytes = anchor_bytes
-        self._retention = retention
+        self.retention = retention
         self._meters = meters
         self._clock = clock
-        self._leases = Leases()
-        self._going: set[Piece] = set()
-        # The heights that stay complete for a restore: the first in any case, and the second in
+        self._leased_until: dict[int, float] = {}
+        # The heights that stay for a restore: the first in any case, and the second in
         # order, as long as they fit into `restore_bytes`. Called on the event loop.
         self.restorable: Callable[[], tuple[Iterable[int], Iterable[int]]] = lambda: ((), ())
 
-    # --- reading --------------------------------------------------------------------------------
+    # --- reading (blocks: call it from a thread) --------------------------------------------------
 
     def whole_heights(self) -> list[int]:
-        """Return the heights that are complete here, ascending."""
+        """Return the heights in `checkpoints`, ascending."""
         return heights_in(self._whole)
 
-    def archived_heights(self) -> list[int]:
-        """Return the heights with pieces here, ascending."""
-        return heights_in(self._archive)
+    def part(self, height: int) -> ChunkDirectory:
+        """Return the directory into which an old checkpoint is fetched, which may not exist."""
+        return ChunkDirectory(part_path(self._archive, height), height, self._anchor_bytes)
 
-    def archived(self, height: int) -> ChunkDirectory:
-        """Return the directory for the pieces of an old height, which may not exist."""
-        return ChunkDirectory(self._archive / str(height), height, self._anchor_bytes)
+    def _places(self, height: int) -> list[ChunkDirectory]:
+        """The directories that may contain a height. `demote` moves it from the first to the
+        second, so a reader that misses it there finds it here."""
+        paths = (folder / str(height) for folder in (self._whole, self._archive))
+        return [
+            *(ChunkDirectory(it, height, self._anchor_bytes) for it in paths),
+            self.part(height),
+        ]
 
-    def _whole_one(self, height: int) -> ChunkDirectory:
-        return ChunkDirectory(self._whole / str(height), height, self._anchor_bytes)
+    def complete(self, height: int) -> ChunkDirectory | None:
+        """Return a checkpoint if all of it is here."""
+        return next((each for each in self._places(height)[:2] if each.path.is_dir()), None)
 
-    def _places(self, height: int) -> tuple[ChunkDirectory, ChunkDirectory]:
-        """The directories that may contain a height, in the order in which `demote` moves it: if a
-        reader misses it in the first, it is already in the second."""
-        return self._whole_one(height), self.archived(height)
-
-    def _lease(self, height: int, address: bytes) -> None:
-        self._leases.take(height, address, self._clock())
+    def copy_of(self, height: int, *, only_archived: bool = False) -> Copy | None:
+        """Return what this node has of a checkpoint, if anything."""
+        for place in self._places(height)[only_archived:]:
+            has_deltas = place.delta_log.is_file()
+            if described := place.description():
+                return Copy(height, described.addresses, has_deltas)
+        return None
 
     # --- serving (server.Serving) -----------------------------------------------------------------
 
+    async def _lend(self, height: int, read: Callable[[ChunkDirectory], T | None]) -> T | None:
+        def work() -> T | None:
+            return next((it for it in map(read, self._places(height)) if it is not None), None)
+
+        if (found := await asyncio.to_thread(work)) is not None:
+            now = self._clock()
+            running = {each: until for each, until in self._leased_until.items() if until > now}
+            self._leased_until = running | {height: now + QUIET_S}
+        return found
+
     async def describe(self, height: int) -> Description | None:
-        """Return the description of a checkpoint (0: the newest complete one), or None."""
-
-        def work() -> Description | None:
-            wanted = height or max(self.whole_heights(), default=0)
-            return _first(place.description() for place in self._places(wanted))
-
-        described = await asyncio.to_thread(work)
-        if described is not None:
-            self._lease(described.height, WHOLE)
-        return described
+        """Return the description of a checkpoint (0: the newest one), or None."""
+        height = height or max(await asyncio.to_thread(self.whole_heights), default=0)
+        return await self._lend(height, lambda place: place.description())
 
     async def chunk(self, height: int, address: bytes) -> bytes | None:
         """Return one chunk, or None if it is not here."""
-        self._lease(height, address)
-
-        def work() -> bytes | None:
-            return _first(place.read(address) for place in self._places(height))
-
-        data = await asyncio.to_thread(work)
-        if data is not None:
+        if (data := await self._lend(height, lambda place: place.read(address))) is not None:
             self._meters.pieces["served"] += 1
         return data
 
     async def delta_log(self, height: int) -> Blob | None:
         """Return a height's delta log, or None if it is not here."""
-        self._lease(height, DELTA_LOG)
-        return await asyncio.to_thread(_first, (it.deltas() for it in self._places(height)))
-
-    def _delta_log(self, height: int) -> Path | None:
-        logs = (place.delta_log for place in self._places(height))
-        return next((log for log in logs if log.is_file()), None)
+        return await self._lend(height, lambda place: place.deltas())
 
     async def held(self, height: int) -> tuple[HeldChunks, tuple[bytes, ...]] | None:
         """Return the pieces of a height that are here, and all chunk addresses; None: unknown."""
@@ -132,149 +133,85 @@ class Archive:
         def work() -> tuple[HeldChunks, tuple[bytes, ...]] | None:
             for place in self._places(height):
                 # Before the description, whose presence then confirms that these were here.
-                here = place.addresses().difference(going)
-                described = place.description()
-                if described is not None:
-                    log_is_here = self._delta_log(height) is not None and DELTA_LOG not in going
-                    return HeldChunks(here, log_is_here), described.addresses
+                here = HeldChunks(place.addresses(), place.delta_log.is_file())
+                if described := place.description():
+                    return here, described.addresses
             return None
 
-        # Taken first, since pieces that are being deleted may still be visible above.
-        going = {piece.address for piece in self._going if piece.height == height}
         return await asyncio.to_thread(work)
 
-    async def let_go(self, pieces: Collection[Piece], newest: int) -> None:
-        """Delete pieces; from the moment of the call they are no longer reported as held."""
-        self._going.update(pieces)
-        try:
-            await asyncio.to_thread(self.sweep, pieces, newest)
-        finally:
-            self._going.difference_update(pieces)
-
-    # --- mark and sweep (blocks: call it from a thread) -------------------------------------------
-
-    def drop_damaged(self, certify: Certify) -> None:
-        """Delete the damaged pieces of old checkpoints, so that a pass fetches them again."""
-        for path in damaged_in(self._archive, self._anchor_bytes, certify):
-            log.warning("archive.damaged", path=str(path))
-            path.unlink(missing_ok=True)
+    # --- deleting ---------------------------------------------------------------------------------
 
     def _fitting(self, heights: Iterable[int]) -> Iterator[int]:
         """Yield the first of these complete checkpoints that fit into the disk budget together."""
-        # Checkpoints share the files of unchanged chunks.
+        # Checkpoints share their unchanged files.
         sizes: dict[int, int] = {}
         for height in dict.fromkeys(heights):
             with suppress(OSError):
                 files = map(Path.stat, (self._whole / str(height)).rglob("*"))
                 sizes |= {each.st_ino: each.st_size for each in files}
-            if sum(sizes.values()) > self._retention.restore_bytes:
+            if sum(sizes.values()) > self.retention.restore_bytes:
                 return
             yield height
 
     def demote(self, newest: int, needed: Iterable[int] = (), useful: Iterable[int] = ()) -> None:
-        """Move complete checkpoints that are no longer new to the archive, or delete them, unless
-        somebody reads them.
+        """Archive or delete the checkpoints that are no longer new, unless somebody reads them.
 
-        All pieces of a retained height stay in the archive until the members responsible for them
-        confirm that they hold them. `needed` and `useful` are as in `restorable`.
+        Blocks. An archived one stays until the members responsible for it confirm that they hold
+        it. `needed` and `useful` are as in `restorable`.
         """
-        for folder in (self._whole, self._archive):
-            for doomed in folder.glob(".*.gone"):
-                shutil.rmtree(doomed, ignore_errors=True)
-        retained = set(self.retained(newest))
+        retained = self.retention.archived(newest)
         kept = {best_height(self._whole.parent), *needed, *self._fitting(useful)}
-        leased = []
+        expired = [it for it in heights_in(self._archive) if it not in retained]
+        doomed = {height: self._archive / str(height) for height in expired}
         # The last one stays however old it is, since a node that is catching up has no other.
         for height in self.whole_heights()[:-1]:
-            if height >= self._retention.whole_from(newest) or height in kept:
+            if height >= self.retention.whole_from(newest) or height in kept:
                 continue
-            place = self._whole / str(height)
+            place, target = self._whole / str(height), self._archive / str(height)
+            if height not in retained or target.exists():
+                doomed[height] = place
+                continue
             with unread(place) as free:
-                if not free:
-                    continue
-                if height in retained:
-                    self._to_archive(height)
-                elif self._leases.held(height, WHOLE, self._clock()):
-                    leased.append(height)
-                    continue
-                self._remove(place)
-        for height in leased[:-LEASED_MAX]:
-            self._remove(self._whole / str(height))
+                if free:
+                    self._archive.mkdir(exist_ok=True)
+                    shutil.move(place, target)
+                    log.info("checkpoint.archived", height=height)
+        leased = sorted(filter(self._is_leased, doomed))[-LEASED_MAX:]
+        for height in doomed.keys() - leased:
+            _discard(doomed[height])
+        self.empty_trash()
 
-    def _to_archive(self, height: int) -> None:
-        source = self._whole_one(height)
-        described = source.description()
-        if described is None:
-            return
-        target = self.archived(height)
-        target.describe(described)
-        for address in source.addresses() - target.addresses():
-            data = source.read(address)
-            if data is not None:
-                target.write(address, data)
-        if source.delta_log.is_file():
-            for each in (*source.path.glob("*.delta"), source.delta_log):
-                each.replace(target.path / each.name)
-        log.info("checkpoint.archived", height=height, chunks=len(described.addresses))
+    def drop_parts(self, newest: int) -> None:
+        """Delete the unfinished downloads that are no longer needed. Blocks."""
+        for height, part in parts_in(self._archive).items():
+            if height not in self.retention.archived(newest) or self.complete(height):
+                shutil.rmtree(part, ignore_errors=True)
 
-    def retained(self, newest: int) -> list[int]:
-        """Return the heights that are kept in pieces once `newest` is committed, ascending."""
-        return self._retention.archived(newest)
+    def _is_leased(self, height: int) -> bool:
+        return self._leased_until.get(height, 0.0) > self._clock()
 
-    def mark(self, newest: int, me: bytes, members: Collection[bytes], r: int) -> RetentionPlan:
-        """Plan which pieces in the archive to keep, delete, fetch and hand over."""
-        retained = self.retained(newest)
-        manifests, held = self.pieces({*self.archived_heights(), *retained})
-        pinned = self._retention.pinned
-        return plan_holdings(me, members, r, retained, manifests, held, pinned)
+    def let_go(self, height: int) -> bool:
+        """Remove a checkpoint from the archive at once; returns False if it is being read."""
+        places = [each.path for each in self._places(height)[1:] if each.path.exists()]
+        if self._is_leased(height) or not all(map(_discard, places)):
+            return False
+        self._meters.pieces["dropped"] += 1
+        return True
 
-    def pieces(self, heights: Collection[int]) -> tuple[dict[int, tuple[bytes, ...]], set[Piece]]:
-        """Return the chunk addresses of known old heights, and the pieces on this disk."""
-        manifests, held = {}, set()
-        for height in heights:
-            directory = self.archived(height)
-            described = directory.description()
-            if described is not None:
-                manifests[height] = described.addresses
-            held |= {Piece(height, address) for address in directory.addresses()}
-            if directory.delta_log.is_file():
-                held.add(Piece(height, DELTA_LOG))
-        return manifests, held
+    def empty_trash(self) -> None:
+        """Free the space of the checkpoints that have been removed. Blocks."""
+        for each in (*self._whole.glob(".*.gone"), *self._archive.glob(".*.gone")):
+            shutil.rmtree(each, ignore_errors=True)
 
-    def undescribed(self, newest: int) -> list[int]:
-        """Return the retained heights without a description here."""
-        return [
-            height
-            for height in self.retained(newest)
-            if self.archived(height).description() is None
-        ]
 
-    def sweep(self, pieces: Collection[Piece], newest: int) -> None:
-        """Delete pieces, and old heights that are no longer retained, unless they are leased."""
-        now = self._clock()
-        for piece in pieces:
-            if self._leases.held(piece.height, piece.address, now):
-                continue
-            directory = self.archived(piece.height)
-            if piece.address == DELTA_LOG:
-                directory.delta_log.unlink(missing_ok=True)
-            else:
-                directory.remove(piece.address)
-            self._meters.pieces["dropped"] += 1
-        for height in set(self.archived_heights()) - set(self.retained(newest)):
-            directory = self.archived(height)
-            if not directory.addresses() and not directory.delta_log.is_file():
-                self._remove(directory.path)
-
-    def _remove(self, path: Path) -> None:
-        """Rename a directory so that nobody finds it, then delete it."""
-        doomed = path.with_name(f".{path.name}.gone")
-        shutil.rmtree(doomed, ignore_errors=True)
-        try:
-            path.rename(doomed)
-        except FileNotFoundError:
-            return
-        shutil.rmtree(doomed, ignore_errors=True)
+def _discard(path: Path) -> bool:
+    """Rename a directory so that nobody finds it; returns False if a program is reading it."""
+    with suppress(FileNotFoundError), unread(path) as free:
+        if not free:
+            return False
+        path.rename(path.with_name(f".{path.name}.{time.time_ns()}.gone"))
+    return True
 
 
 def retention_of(settings: Settings) -> Retention:
@@ -299,10 +236,6 @@ def open_holdings(settings: Settings, *, anchor_bytes: int, meters: Meters) -> A
     )
 
 
-def _first(found: Iterable[T | None]) -> T | None:
-    return next((each for each in found if each is not None), None)
-
-
 def heights_in(directory: Path) -> list[int]:
     """Return the heights that have a directory there, ascending."""
     if not directory.is_dir():
@@ -312,10 +245,3 @@ def heights_in(directory: Path) -> list[int]:
         for entry in directory.iterdir()
         if entry.is_dir() and entry.name.isascii() and entry.name.isdecimal()
     )
-
-
-def damaged_in(archive: Path, anchor_bytes: int, certify: Certify) -> list[Path]:
-    """Return the damaged files of old checkpoints."""
-    heights = heights_in(archive)
-    places = [ChunkDirectory(archive / str(each), each, anchor_bytes) for each in heights]
-    return [path for place in places for path in place.damaged(certify)]

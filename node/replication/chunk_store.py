@@ -53,8 +53,19 @@ def sizes_of(described: Description) -> dict[bytes, int]:
     }
 
 
+def part_path(directory: Path, height: int) -> Path:
+    """The directory of a partial fetch; height 0 is the tokenizer."""
+    return directory / f".{height}.part"
+
+
+def parts_in(directory: Path) -> dict[int, Path]:
+    """The partial checkpoints, by height; excludes the tokenizer."""
+    names = {each.name[1:].removesuffix(".part"): each for each in directory.glob(".*.part")}
+    return {int(name): each for name, each in names.items() if name.isdecimal() and int(name)}
+
+
 class ChunkDirectory:
-    """The pieces of one height."""
+    """The chunks of one height. Those of a complete checkpoint are read from its weights."""
 
     def __init__(self, path: Path, height: int, anchor_bytes: int) -> None:
         """anchor_bytes: size of an anchor of this mesh."""
@@ -153,10 +164,6 @@ class ChunkDirectory:
         if self.delta_log.exists() and self.deltas() is None:
             wrong.append(self.delta_log)
         return wrong
-
-    def remove(self, address: bytes) -> None:
-        """Delete a chunk."""
-        (self._chunks / address.hex()).unlink(missing_ok=True)
 
     def verified(self, sizes: Mapping[bytes, int]) -> frozenset[bytes]:
         """Return which of the chunks `sizes` are here and intact; delete the others.

@@ -14,13 +14,16 @@ from pathlib import Path
 from shoal.gossip.anchor import Anchor
 from shoal.gossip.relay.settled import SettledState
 from shoal.node.common.errors import DamagedError
-from shoal.node.replication.archive import damaged_in, heights_in
+from shoal.node.replication.archive import heights_in
 from shoal.node.replication.chunk_store import ChunkDirectory
 from shoal.node.storage.certified_checkpoint import CertificateCache, check_state
 from shoal.node.storage.checkpoints import has_content, mesh_files, read_integers, write_synced
 from shoal.node.storage.genesis import Genesis
 from shoal.node.storage.weight_files import FROZEN, StoredAnchor, weight_files
+from shoal.node.stored.older_archive import is_in_chunks
 from shoal.training.lora import INDEX
+
+_FOLDERS = ("checkpoints", "archive")
 
 
 @dataclass
@@ -28,23 +31,26 @@ class DamageReport:
     """newest: the state of the newest intact checkpoint; damaged: what is wrong with the others."""
 
     newest: tuple[Anchor, SettledState] | None = None
-    damaged: dict[int, str] = field(default_factory=dict)
+    damaged: dict[Path, str] = field(default_factory=dict)
 
 
 def find_newest(directory: Path, genesis: Genesis, tokenizer: Mapping[str, bytes]) -> DamageReport:
-    """Check the complete checkpoints in a node's directory, without changing anything."""
+    """Check the checkpoints in a node's directory, without changing anything."""
     found, certificates = DamageReport(), CertificateCache(genesis)
-    for height in reversed(heights_in(directory / "checkpoints")):
-        path = directory / "checkpoints" / str(height)
+    folders = [directory / each for each in _FOLDERS]
+    for folder, height in ((it, height) for it in folders for height in reversed(heights_in(it))):
+        is_new, path = folder == folders[0], folder / str(height)
+        if not is_new and is_in_chunks(path):
+            continue
         place = ChunkDirectory(path, height, 4 * genesis.schema.layout.total)
         try:
             if damaged := place.damaged(certificates.check):
                 raise DamagedError(f"{damaged[0].relative_to(path)} is missing or damaged")
             _require_model(path, genesis, tokenizer)
-            if found.newest is None:
+            if is_new and found.newest is None:
                 found.newest = _read_state(place, certificates, genesis)
         except (OSError, ValueError, DamagedError) as error:
-            found.damaged[height] = str(error)
+            found.damaged[path] = str(error)
     return found
 
 
@@ -55,19 +61,14 @@ def mend_shared(
     small = mesh_files(genesis.document, genesis.model_config, tokenizer, genesis.adapter_config)
     weights, mended = weight_files(initial, genesis.anchor_root, INDEX), []
     for name in (*small, FROZEN, INDEX):
-        paths = [*directory.glob(f"checkpoints/[0-9]*/{glob.escape(name)}")]
+        found = (directory.glob(f"{each}/[0-9]*/{glob.escape(name)}") for each in _FOLDERS)
+        paths = [path for each in found for path in each]
         for path in {it.stat().st_ino: it for it in paths if it.stat().st_nlink > 1}.values():
             content = partial(iter, [small[name]]) if name in small else weights[name]
             if not has_content(path, content()):
                 write_synced(path, content())
                 mended.append(path)
     return mended
-
-
-def damaged_pieces(directory: Path, genesis: Genesis) -> list[Path]:
-    """Return the files of old checkpoints that a start deletes, to fetch them again."""
-    anchor_bytes = 4 * genesis.schema.layout.total
-    return damaged_in(directory / "archive", anchor_bytes, CertificateCache(genesis).check)
 
 
 def _read_state(

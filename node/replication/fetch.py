@@ -23,7 +23,7 @@ from shoal.node.common.progress import report_progress
 from shoal.node.common.token_bucket import TokenBucket
 from shoal.node.network import transfers
 from shoal.node.network.transfer_messages import Description
-from shoal.node.replication.chunk_store import ChunkDirectory, sizes_of
+from shoal.node.replication.chunk_store import ChunkDirectory, part_path, parts_in, sizes_of
 from shoal.node.replication.fetch_plan import Ask, FetchPlan, FetchSettings
 
 if TYPE_CHECKING:
@@ -56,12 +56,11 @@ class ChunkFetch:
         meters: Meters,
         settings: FetchSettings,
         bucket: TokenBucket | None = None,
-        patient: bool = False,
     ) -> None:
         """manifest: all addresses of the height, in order; sizes: the size of each chunk to fetch,
         by address; holders: possible holders, by a name for the log; keep: called in a thread with
-        an address and its checked bytes; bucket: rate limit, None for none; patient: fetch all
-        available chunks before failing for a missing one."""
+        an address and its checked bytes; bucket: the rate limit of a repair, which fetches all
+        available chunks before it fails for a missing one."""
         self._mesh_id = mesh_id
         self._height = height
         self._manifest = manifest
@@ -70,7 +69,6 @@ class ChunkFetch:
         self._keep = keep
         self._meters = meters
         self._bucket = bucket
-        self._patient = patient
         self._lost: list[bytes] = []
         self._plan = FetchPlan(sizes, settings)
         self._asking: set[asyncio.Task[None]] = set()
@@ -131,7 +129,7 @@ class ChunkFetch:
         if any(not task.done() for task in self._asking):
             return
         while (lost := self._plan.nobody_has()) is not None:
-            if not self._patient:
+            if self._bucket is None:
                 raise self._failure(lost)
             self._lost.append(lost)
             self._plan.forget(lost)
@@ -236,62 +234,59 @@ async def fetch_checkpoint(
     Returns the directory with every chunk in it, None if nobody has a newer checkpoint. Raises
     FetchFailed if none of `holders` answers, or with the chunk that none of them has.
     """
-    parts = _parts(directory)
-    found = await _describe(mesh_id, holders, height, certify, meters)
+    parts = parts_in(directory)
+    found = await descriptions(mesh_id, holders, height, certify, meters)
     offers = {each.height: each for each in found.values() if each.height > above}
     if not offers:
         return None
     newest = max(offers)
     for begun in sorted(parts, reverse=True):
         if max(above, newest - RESUME_BEHIND - 1) < begun < newest and begun not in offers:
-            again = await _describe(mesh_id, holders, begun, certify, meters, required=False)
+            again = await descriptions(mesh_id, holders, begun, certify, meters, required=False)
             offers.update((each.height, each) for each in again.values())
     chosen = offers[max(parts.keys() & offers.keys(), default=newest)]
     for begun, path in parts.items():
         if begun < chosen.height:
             await asyncio.to_thread(shutil.rmtree, path, ignore_errors=True)
     part = ChunkDirectory(part_path(directory, chosen.height), chosen.height, anchor_bytes)
-    sizes = sizes_of(chosen)
-    here = await asyncio.to_thread(_prepare, part, chosen, sizes)
+    await fill(part, chosen, mesh_id, holders, meters, settings or FetchSettings())
+    return part
+
+
+async def fill(
+    part: ChunkDirectory,
+    described: Description,
+    mesh_id: bytes,
+    holders: "Holders",
+    meters: Meters,
+    settings: FetchSettings,
+    bucket: TokenBucket | None = None,
+) -> None:
+    """Fetch the chunks that a directory lacks of a certified checkpoint; raises FetchFailed."""
+    sizes = sizes_of(described)
+    here = await asyncio.to_thread(_prepare, part, described, sizes)
     log.info(
         "checkpoint.fetching",
-        height=chosen.height,
+        height=described.height,
         chunks=len(sizes),
         here=len(here),
         holders=len(holders),
     )
-    fetch = ChunkFetch(
+    await ChunkFetch(
         mesh_id=mesh_id,
-        height=chosen.height,
-        manifest=chosen.addresses,
+        height=described.height,
+        manifest=described.addresses,
         sizes={address: size for address, size in sizes.items() if address not in here},
         holders=holders,
         keep=part.write,
         meters=meters,
-        settings=settings or FetchSettings(),
-    )
-    await fetch.run()
-    return part
+        settings=settings,
+        bucket=bucket,
+    ).run()
 
 
 def _name(height: int) -> str:
     return f"checkpoint {height}" if height else "the tokenizer"
-
-
-def part_path(directory: Path, height: int) -> Path:
-    """The directory of a partial fetch; height 0 is the tokenizer."""
-    return directory / f".{height}.part"
-
-
-def _parts(directory: Path) -> dict[int, Path]:
-    """The partial checkpoints, by height; excludes the tokenizer."""
-    if not directory.is_dir():
-        return {}
-    names = {
-        entry.name.removeprefix(".").removesuffix(".part"): entry
-        for entry in directory.glob(".*.part")
-    }
-    return {int(name): entry for name, entry in names.items() if name.isdecimal() and int(name)}
 
 
 def _prepare(
@@ -304,7 +299,7 @@ def _prepare(
     return part.verified(sizes)
 
 
-async def _describe(
+async def descriptions(
     mesh_id: bytes,
     holders: "Holders",
     height: int,

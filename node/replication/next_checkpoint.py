@@ -25,7 +25,7 @@ from shoal.node.storage.certified_checkpoint import (
     check_state,
     write_checkpoint,
 )
-from shoal.node.storage.checkpoints import CheckpointStore
+from shoal.node.storage.checkpoints import CheckpointStore, read_blobs
 from shoal.node.storage.cut_deltas import read_delta_log
 from shoal.node.storage.genesis import Genesis
 
@@ -59,7 +59,9 @@ class CheckpointWriter:
         anchor = mapped_anchor(part, self._genesis.schema, self.store.directory)
         outcome = check_state(found, described.settled, anchor.data, self._genesis)
         epochs = self.certifier.epochs(described)
-        write_checkpoint(self.store, found, outcome, self._genesis, self._tokenizer, epochs)
+        # An archive of an earlier release may include them.
+        deltas = None if part.deltas() is None else [*read_blobs(part.delta_log, 1 << 32)]
+        write_checkpoint(self.store, found, outcome, self._genesis, self._tokenizer, epochs, deltas)
 
     def read_cut(self, described: Description, delta_log: Path) -> Deltas:
         """Return the deltas of a checkpoint; raises as `write_next`."""

@@ -269,11 +269,11 @@ class RetentionSettings(_Section):
     archived_max: Annotated[int, Field(ge=0, le=10_000)] = 16
     """newest archived checkpoints to keep; must match on all nodes"""
     pinned: Annotated[list[Height], NoDecode, BeforeValidator(_comma_separated)] = []
-    """heights of which this node keeps every chunk"""
+    """heights that this node archives in any case"""
     restore_gb: Annotated[float, Field(ge=0, le=1e6)] = 2.0
     """disk space for the earlier checkpoints of a run with an end, which `shoal restore` needs"""
     repair_bytes_per_s: Annotated[int, Field(ge=1024, le=1 << 40)] = 8 << 20
-    """bandwidth limit for downloading missing archive chunks"""
+    """bandwidth limit for downloading archived checkpoints"""
 
 
 class TrackingSettings(_Section):

@@ -19,9 +19,10 @@ from shoal.node.common.errors import UserError
 from shoal.node.storage.checkpoint_heights import GGUF_WEIGHTS as GGUF_WEIGHTS
 from shoal.node.storage.checkpoint_heights import checkpoint_directories as checkpoint_directories
 from shoal.node.storage.checkpoint_heights import has_weights
-from shoal.node.storage.enclosing_node import enclosing_node
+from shoal.node.storage.enclosing_node import GENESIS, enclosing_node
 
 BEST, UNPACKED = "best", "unpacked"
+_FOLDERS = ("checkpoints", "archive", UNPACKED)
 CERTIFICATE = "certificate.bin"
 # Each of these marks a directory as a checkpoint.
 _PROOF_FILES = (CERTIFICATE, "operation.bin", "manifest.bin")
@@ -36,28 +37,42 @@ def current_checkpoints(node: Path) -> dict[int, Path]:
 
 
 def complete_checkpoint(directory: Path) -> Path:
-    """Return a path unchanged, unless it names a checkpoint that its node has archived.
+    """Return a path unchanged, unless it names a checkpoint that its node stores elsewhere.
 
-    That one is written to DIR/unpacked/HEIGHT, which the user may delete. Raises UserError.
+    One that is in chunks is written to DIR/unpacked/HEIGHT, which the user may delete. Raises
+    UserError.
     """
     place = directory.absolute()
     node, name = place.parent.parent, place.name
-    if place.parent.name not in ("checkpoints", "archive") or has_weights(directory):
+    is_height = place.parent.name in _FOLDERS and name.isascii() and name.isdigit()
+    if not is_height or has_weights(directory):
         return directory
-    if not (name.isascii() and name.isdigit() and (node / "archive" / name).is_dir()):
-        return directory
-    if has_weights(node / UNPACKED / name):
-        return node / UNPACKED / name
-    # This is slow to import, and rarely needed.
-    from shoal.node.storage.unpacking import unpack
+    for folder in _FOLDERS:
+        if has_weights(node / folder / name):
+            return node / folder / name
+    for source in (node / "archive" / name, node / "archive" / f".{name}.part"):
+        if (source / "chunks").is_dir():
+            # This is slow to import, and rarely needed.
+            from shoal.node.stored.older_archive import unpack
 
-    return unpack(node, int(name), node / UNPACKED)
+            return unpack(node, source, int(name), node / UNPACKED)
+    if place.parent.name == "archive" and (node / GENESIS).is_file():
+        raise UserError(not_here(node, int(name)))
+    return directory
+
+
+def not_here(node: Path, height: int) -> str:
+    """The advice for an archived checkpoint that a node does not store."""
+    return (
+        f"{node} does not store checkpoint {height}; if other members have archived it, download "
+        f"it with: shoal run {node} --set retention.pinned={height}"
+    )
 
 
 def node_of_checkpoint(directory: Path) -> Path | None:
     """Return the node directory that stores this directory as one of its checkpoints."""
     is_height = directory.resolve().name.isdecimal()
-    return enclosing_node(directory, "checkpoints", UNPACKED) if is_height else None
+    return enclosing_node(directory, *_FOLDERS) if is_height else None
 
 
 def is_checkpoint(directory: Path) -> bool:

@@ -7,11 +7,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from shoal.gossip.chunks.placement import copies, holders, ranking
+from shoal.gossip.chunks.placement import copies, ranking
 
 ids = st.binary(min_size=32, max_size=32)
 member_lists = st.lists(ids, min_size=1, max_size=20, unique=True)
 keys = st.binary(max_size=40)
+
+
+def holders(key, members, r):
+    return tuple(ranking(key, members)[:r])
 
 
 def member(number: int) -> bytes:

@@ -17,11 +17,6 @@ def heights(node: RunningNode, folder: str) -> list[int]:
     return sorted(int(entry.name) for entry in (node.directory / folder).glob("[0-9]*"))
 
 
-def pieces(node: RunningNode, height: int) -> set[str]:
-    path = node.directory / "archive" / str(height) / "chunks"
-    return {entry.name for entry in path.glob("?" * 64)}
-
-
 def test_two_checkpoints_stay_whole_and_the_older_ones_lie_on_three_disks_of_four(
     tmp_path: Path,
 ) -> None:
@@ -37,8 +32,8 @@ def test_two_checkpoints_stay_whole_and_the_older_ones_lie_on_three_disks_of_fou
             await until(lambda: all(len(heights(n, "checkpoints")) <= 3 for n in nodes), nodes)
 
             def settled() -> bool:
-                height = max(heights(nodes[0], "archive"), default=0)
-                return height > 0 and sum(len(pieces(node, height)) for node in nodes) == 3
+                archived = [height for node in nodes for height in heights(node, "archive")]
+                return bool(archived) and archived.count(min(archived)) == 3
 
             await until(settled, nodes)
             assert all(len(heights(node, "archive")) <= 3 for node in nodes)

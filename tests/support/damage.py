@@ -20,7 +20,6 @@ from shoal.node.daemon.recorder import recording
 from shoal.node.identity.key_backup import export_key, import_key
 from shoal.node.membership.issue_invitation import next_number
 from shoal.node.settings.node_settings import keep_settings, load_settings
-from shoal.node.storage.certified_checkpoint import CertificateCache
 from shoal.node.storage.checkpoint_dirs import name_best
 from tests.support.mesh import found_mesh, running, until_rebuilt
 
@@ -120,7 +119,7 @@ def start(directory: Path) -> str:
         opened = await open_node(load_settings(directory, {"train.enabled": False}))
         try:
             async with recording(opened.node.state, opened.database.boots, {}):
-                opened.node.holdings.drop_damaged(CertificateCache(opened.genesis).check)
+                pass
         finally:
             await opened.database.close()
 

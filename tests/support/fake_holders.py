@@ -12,6 +12,7 @@ import torch
 from shoal.consensus.ledger.epochs import join_links
 from shoal.gossip.chunks.chunks import chunk_address, root_of_chunks, split
 from shoal.gossip.chunks.tree import CHUNK_BYTES
+from shoal.gossip.delta import make_delta
 from shoal.gossip.schema import ModelSchema, TensorSchema
 from shoal.node.common.counters import Meters
 from shoal.node.common.errors import PeerError
@@ -19,11 +20,17 @@ from shoal.node.common.free_ports import free_ports
 from shoal.node.network.server import Server
 from shoal.node.network.transfer_messages import Description, HeldChunks, Recalled
 from shoal.node.replication.chunk_store import ChunkDirectory
+from shoal.node.storage.checkpoints import as_list
 from shoal.proto.mesh_pb2_grpc import MeshStub
 from tests.support.tls import CLIENT, HOLDER, channel_to, make_links
 
 MESH_ID = b"m" * 32
 HEIGHT = 7
+_COUNTS = {"sequence": 1, "height": 0, "steps": 1, "tokens": 1}
+_DELTA = make_delta(
+    b"x" * 9000, mesh_id=MESH_ID, sender=MESH_ID, **_COUNTS, sign=lambda _: bytes(64)
+)
+DELTAS = as_list([_DELTA.to_bytes()])[:]
 
 
 class MadeUpCheckpoint:

@@ -321,7 +321,7 @@ def test_members_behind_a_proxy_join_train_and_commit(tmp_path):
         stack.enter_context(started(tmp_path / "copy.log", *words, "--proxy", real.url))
         await until(lambda: "follow.checkpoint" in (tmp_path / "copy.log").read_text(), nodes)
 
-        estate = Estate(frozenset(), {}, {first.id: advertised}, copies=1)
+        estate = Estate((), {first.id: advertised}, copies=1)
         options = {"mesh_id": first.node.mesh_id, "limit_s": 60, "report": lambda _: None}
         assert not (await hand_over(estate, identity=identity, proxy=proxy, **options)).silent
         return str(status)

@@ -1,4 +1,4 @@
-"""What a node's disk looks like after commits: whole, in pieces, gone; and never under a reader."""
+"""What a node's disk looks like after commits: new, archived, gone; and never under a reader."""
 
 import asyncio
 from collections.abc import Callable
@@ -10,14 +10,12 @@ import pytest
 from shoal.gossip.chunks.chunks import split
 from shoal.node.common.counters import Meters
 from shoal.node.network.transfer_messages import Description
-from shoal.node.replication.archive import Archive
+from shoal.node.replication.archive import QUIET_S, Archive, Copy
 from shoal.node.replication.chunk_store import ChunkDirectory
-from shoal.node.replication.leases import QUIET_S
-from shoal.node.replication.retention import DELTA_LOG, Piece, Retention
+from shoal.node.replication.retention import Retention
 from shoal.node.storage.checkpoint_dirs import kept, name_best, reading
-from tests.support.fake_holders import MadeUpCheckpoint
+from tests.support.fake_holders import DELTAS, MadeUpCheckpoint
 
-ME, OTHER = b"\x01" * 32, b"\x02" * 32
 CHECKPOINT = MadeUpCheckpoint(4)
 
 
@@ -37,7 +35,7 @@ class Disk:
         )
 
     def commit(self, *heights: int) -> None:
-        """Write whole checkpoints as the checkpointer does: the anchor in chunks."""
+        """Write whole checkpoints with the anchor in chunks."""
         for height in heights:
             path = self.directory / "checkpoints" / str(height)
             whole = ChunkDirectory(path, height, len(CHECKPOINT.data))
@@ -54,10 +52,7 @@ class Disk:
             )
             for address, chunk in zip(CHECKPOINT.addresses, split(CHECKPOINT.data), strict=True):
                 whole.write(address, bytes(chunk))
-            (path / "deltas.bin").write_bytes(b"the deltas")
-
-    def everything(self, height: int) -> set[Piece]:
-        return {Piece(height, address) for address in (*CHECKPOINT.addresses, DELTA_LOG)}
+            (path / "deltas.bin").write_bytes(DELTAS)
 
     def names(self) -> list[str]:
         return sorted(
@@ -74,10 +69,10 @@ def test_the_newest_stay_whole_every_tenth_goes_to_the_archive_and_the_rest_away
     disk.commit(8, 9, 10, 11, 12)
     disk.holdings.demote(12)
     assert disk.names() == ["archive/10", "checkpoints/11", "checkpoints/12"]
-    archived = disk.holdings.archived(10)
+    archived = disk.holdings.complete(10)
     assert archived.addresses() == set(CHECKPOINT.addresses)
-    assert archived.delta_log.read_bytes() == b"the deltas"
-    assert disk.holdings.mark(12, ME, {ME}, 3).keep == disk.everything(10)
+    assert archived.delta_log.read_bytes() == DELTAS
+    assert disk.holdings.copy_of(10) == Copy(10, CHECKPOINT.addresses, has_deltas=True)
 
 
 def test_a_node_that_is_far_behind_keeps_its_last_checkpoint_until_it_has_another(tmp_path):
@@ -186,13 +181,14 @@ def test_a_reader_in_the_middle_of_the_move_to_the_archive_misses_nothing(
     assert disk.names() == ["archive/10", "checkpoints/12"], "it was moved"
 
 
-def test_demoting_goes_on_where_it_was_cut_off(tmp_path: Path) -> None:
+def test_an_unfinished_download_is_served_until_the_checkpoint_is_here(tmp_path: Path) -> None:
     disk = Disk(tmp_path)
+    CHECKPOINT.write(disk.holdings.part(10).path)
+    disk.holdings.drop_parts(12)
+    assert asyncio.run(disk.holdings.held(10))[0].addresses == set(CHECKPOINT.addresses)
     disk.commit(10, 12)
-    archived = disk.holdings.archived(10)
-    archived.write(CHECKPOINT.addresses[2], bytes(list(split(CHECKPOINT.data))[2]))
     disk.holdings.demote(12)
-    assert archived.addresses() == set(CHECKPOINT.addresses)
+    disk.holdings.drop_parts(12)
     assert disk.names() == ["archive/10", "checkpoints/12"]
 
 
@@ -223,34 +219,32 @@ def test_strangers_who_ask_for_everything_do_not_fill_the_disk(tmp_path: Path) -
     assert disk.holdings.whole_heights() == [4, 5, 6, 7, 8, 9]
 
 
-def test_a_piece_that_is_being_fetched_is_not_swept(tmp_path: Path) -> None:
+def test_an_archived_checkpoint_that_is_being_fetched_or_read_is_not_deleted(tmp_path):
     disk = Disk(tmp_path)
     disk.commit(10, 12)
     disk.holdings.demote(12)
     asyncio.run(disk.holdings.chunk(10, CHECKPOINT.addresses[0]))
-    disk.holdings.sweep(disk.everything(10), 12)
-    assert disk.holdings.archived(10).addresses() == {CHECKPOINT.addresses[0]}
+    assert not disk.holdings.let_go(10)
     disk.now = QUIET_S
-    disk.holdings.sweep(disk.everything(10), 12)
-    assert disk.holdings.archived(10).addresses() == frozenset()
-    assert disk.holdings.archived(10).description() is not None, "what it was stays known"
+    with kept([tmp_path / "archive/10"]):
+        assert not disk.holdings.let_go(10)
+    assert disk.holdings.let_go(10) and asyncio.run(disk.holdings.held(10)) is None
+    disk.holdings.empty_trash()
+    assert disk.names() == ["checkpoints/12"]
+    assert disk.meters.pieces["dropped"] == 1
 
 
 def test_an_old_height_that_is_retained_no_more_goes_entirely(tmp_path: Path) -> None:
     disk = Disk(tmp_path, Retention(archived_max=1))
     disk.commit(10, 12)
     disk.holdings.demote(12)
-    plan = disk.holdings.mark(22, ME, {ME, OTHER}, 3)
-    assert plan.drop == disk.everything(10)
-    disk.holdings.sweep(plan.drop, 22)
+    disk.holdings.demote(22)
     assert disk.names() == ["checkpoints/12"]
-    assert disk.meters.pieces["dropped"] == len(disk.everything(10))
 
 
-def test_a_pinned_height_stays_and_heights_that_are_unknown_are_listed(tmp_path: Path) -> None:
+def test_a_pinned_height_stays(tmp_path: Path) -> None:
     disk = Disk(tmp_path, Retention(archived_max=1, pinned=frozenset({3})))
     disk.commit(3, 45)
     disk.holdings.demote(45)
+    disk.holdings.demote(45)
     assert disk.names() == ["archive/3", "checkpoints/45"]
-    assert not disk.holdings.mark(45, ME, {OTHER}, 3).hand_over, "pinned: no membership is asked"
-    assert disk.holdings.undescribed(45) == [40]

@@ -10,56 +10,48 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from shoal.gossip.chunks.placement import holders
 from shoal.node.common.errors import UserError
 from shoal.node.membership import governance
 from shoal.node.membership.membership import MembershipEnded
 from shoal.node.network.peer_record import LEAVING_S
+from shoal.node.replication.archive import Copy, heights_in
 from shoal.node.replication.handover import Estate, Outstanding, leaving, outstanding
-from shoal.node.replication.retention import Piece
+from shoal.node.replication.retention import keepers
+from shoal.node.verify.verify import verify_checkpoint
 from tests.support.mesh import RunningNode, found_mesh, running, until
 
 MEMBERS = [bytes([index]) * 32 for index in range(1, 8)]
-PIECES = [Piece(10, bytes([index]) * 32) for index in range(6)]
+PIECES = [10, 20, 30, 40, 50, 60]
 
 
 @given(st.lists(st.sets(st.sampled_from(PIECES)), max_size=5), st.integers(0, 2))
-def test_done_is_when_each_piece_has_its_copies_elsewhere(
-    held: list[set[Piece]], mute: int
-) -> None:
+def test_done_is_when_each_piece_has_its_copies_elsewhere(held: list[set[int]], mute: int) -> None:
     others = dict.fromkeys(MEMBERS[: len(held) + mute], "")
-    estate = Estate(frozenset(PIECES), {}, others, copies=3)
+    estate = Estate([Copy(each, (), True) for each in PIECES], others, copies=3)
     said = dict(zip(others, held, strict=False))
     left = outstanding(estate, said)
     copies = [sum(piece in pieces for pieces in held) for piece in PIECES]
-    assert left.pieces == sum(count < min(3, len(others)) for count in copies)
+    assert left.checkpoints == sum(count < min(3, len(others)) for count in copies)
     assert len(left.silent) == mute
 
 
-def pieces(node: RunningNode) -> set[tuple[str, str]]:
-    paths = node.directory.glob("archive/*/chunks/" + "?" * 64)
-    return {(path.parent.parent.name, path.name) for path in paths}
+def pieces(node: RunningNode) -> set[int]:
+    return {*heights_in(node.directory / "archive")}
 
 
-def copies_of(nodes: list[RunningNode]) -> Counter[tuple[str, str]]:
+def copies_of(nodes: list[RunningNode]) -> Counter[int]:
     return Counter(piece for node in nodes for piece in pieces(node))
 
 
 def in_place(nodes: list[RunningNode]) -> bool:
-    """Whether each piece lies with the three that rank first for it, and nothing is on its way."""
-    heights = {height for height, _ in copies_of(nodes)}
-    on_the_way = [node for node in nodes for h in heights if not archived_only(node, h)]
-    ids = [node.id for node in nodes]
+    """Whether each one lies with the three that rank first for it, and nothing is on its way."""
+    heights, ids = copies_of(nodes).keys(), [node.id for node in nodes]
+    on_the_way = any(heights & node.node.holdings.whole_heights() for node in nodes)
     return bool(heights and not on_the_way) and all(
-        (piece in pieces(node)) == (node.id in holders(bytes.fromhex(piece[1]), ids, 3))
-        for piece in copies_of(nodes)
+        (height in pieces(node)) == (node.id in keepers(height, ids)[:3])
+        for height in heights
         for node in nodes
     )
-
-
-def archived_only(node: RunningNode, height: str) -> bool:
-    whole = node.directory / "checkpoints" / height
-    return (node.directory / "archive" / height).exists() and not whole.exists()
 
 
 @asynccontextmanager
@@ -94,7 +86,10 @@ def test_three_others_keep_what_it_kept_before_it_is_gone(tmp_path: Path) -> Non
             assert "leaving" in await asyncio.to_thread(leave)
             copies = copies_of(others)
             assert {piece: copies[piece] for piece in kept if copies[piece] < 3} == {}
-            assert reports[-1].pieces == 0
+            assert reports[-1].checkpoints == 0
+            for node in others:
+                for height in pieces(node) & kept:
+                    assert verify_checkpoint(node.directory / "archive" / str(height)).deltas_here
             await until(lambda: leaver.failed() is not None, others)
             assert isinstance(leaver.cause(), MembershipEnded)
             assert leaver.id not in others[0].node.member.replica.ledger.members

@@ -1,4 +1,4 @@
-"""Many nodes keep an old checkpoint together, over real gRPC: each piece on r disks, whoever comes
+"""Many nodes keep an old checkpoint together, over real gRPC: it is on r disks, whoever comes
 and goes."""
 
 import asyncio
@@ -6,25 +6,24 @@ import hashlib
 from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
+from itertools import count
 from pathlib import Path
 from typing import Any
 
-from shoal.gossip.chunks.placement import holders, ranking
 from shoal.gossip.chunks.tree import CHUNK_BYTES
 from shoal.node.common.errors import PeerError
 from shoal.node.network.transfer_messages import Description
-from shoal.node.replication.archive import Archive
-from shoal.node.replication.leases import QUIET_S
+from shoal.node.replication.archive import QUIET_S, Archive
 from shoal.node.replication.repair import Repair, Situation
-from shoal.node.replication.retention import DELTA_LOG, Piece, Retention
+from shoal.node.replication.retention import Retention, keepers
 from shoal.node.storage.database import Database
+from shoal.node.stored.older_archive import migrate_archive
 from shoal.proto.mesh_pb2_grpc import MeshStub
-from tests.support.fake_holders import MESH_ID, Holder, MadeUpCheckpoint
+from tests.support.fake_holders import DELTAS, MESH_ID, Holder, MadeUpCheckpoint
 from tests.support.tls import HOLDER, channel_to
 
 OLD, NEWEST, COPIES = 10, 12, 3
-CHECKPOINT = MadeUpCheckpoint(8, height=OLD)
-DELTAS = b"the deltas of the cut" * 1000
+CHECKPOINT = MadeUpCheckpoint(6, height=OLD)
 
 
 def check_delta_log(described: Description, path: Path) -> None:
@@ -36,7 +35,7 @@ def check_delta_log(described: Description, path: Path) -> None:
 class Keeper(Holder):
     """A node with a disk, that keeps what it should."""
 
-    def __init__(self, directory: Path, number: int, *, rate: float = 1e9) -> None:
+    def __init__(self, directory: Path, number: int, *, rate: float = 1e9, pinned=()) -> None:
         super().__init__(CHECKPOINT)
         directory.mkdir()
         self.id = hashlib.sha256(f"keeper {number}".encode()).digest()
@@ -45,7 +44,7 @@ class Keeper(Holder):
         self.disk = Archive(
             directory,
             anchor_bytes=len(CHECKPOINT.data),
-            retention=Retention(),
+            retention=Retention(pinned=frozenset(pinned)),
             meters=self.meters,
             clock=lambda: self.now,
         )
@@ -64,6 +63,7 @@ class Keeper(Holder):
             certify=CHECKPOINT.certify,
             bytes_per_s=rate,
             check_delta_log=check_delta_log,
+            complete=lambda part: part.path.rename(part.path.with_name(str(OLD))),
         )
 
     def stub(self, member: bytes) -> Any:
@@ -77,7 +77,11 @@ class Keeper(Holder):
         (self.directory / "checkpoints" / str(NEWEST)).mkdir()
 
     def kept(self) -> frozenset[bytes]:
-        return self.disk.archived(OLD).addresses()
+        return (self.disk.complete(OLD) or self.disk.part(OLD)).addresses()
+
+    def deltas(self) -> bytes | None:
+        place = self.disk.complete(OLD)
+        return place and place.delta_log.exists() and place.delta_log.read_bytes()
 
 
 class Shoal:
@@ -124,13 +128,14 @@ class Shoal:
     def copies(self) -> Counter[bytes]:
         return Counter(each for keeper in self.keepers.values() for each in keeper.kept())
 
+    def ranked(self) -> list[Keeper]:
+        return [self.keepers[each] for each in keepers(OLD, self.keepers)]
+
     def as_placed(self) -> bool:
-        """Whether each chunk lies on the disks of its holders, and nowhere else."""
-        return all(
-            {keeper.id for keeper in self.keepers.values() if address in keeper.kept()}
-            == set(holders(address, self.keepers, COPIES))
-            for address in CHECKPOINT.addresses
-        )
+        """Whether all of it lies on the disks of the first in the ranking, and nowhere else."""
+        first, others = self.ranked()[:COPIES], self.ranked()[COPIES:]
+        is_whole = (it.kept() == {*CHECKPOINT.addresses} and it.deltas() == DELTAS for it in first)
+        return all(is_whole) and not any(it.kept() for it in others)
 
 
 @asynccontextmanager
@@ -147,8 +152,6 @@ def test_what_all_had_whole_ends_on_three_disks_each(tmp_path: Path) -> None:
             assert all(await mesh.passes(2)), "nothing is left to do"
             assert mesh.as_placed()
             assert set(mesh.copies().values()) == {COPIES}
-            logs = [k for k in mesh.keepers.values() if k.disk.archived(OLD).delta_log.is_file()]
-            assert len(logs) == COPIES
 
     asyncio.run(story())
 
@@ -158,24 +161,20 @@ def test_a_newcomer_takes_over_its_share_and_one_who_leaves_is_made_up_for(
 ) -> None:
     async def story() -> None:
         async with shoal(tmp_path) as mesh:
-            first = [await mesh.join(number, whole=True) for number in range(5)]
+            for number in range(5):
+                await mesh.join(number, whole=True)
             await mesh.passes(2)
-            newcomer = await mesh.join(5, whole=False)
+            for number in count(5):
+                if (newcomer := await mesh.join(number, whole=False)) in mesh.ranked()[:COPIES]:
+                    break
             await mesh.passes(3)
             assert mesh.as_placed()
-            assert newcomer.kept(), "it learned what the height was, and pulled its pieces"
-            repaired = newcomer.meters.pieces["repaired"]
-            logs = int(newcomer.disk.archived(OLD).delta_log.is_file())
-            assert repaired == len(newcomer.kept()) + logs
+            assert newcomer.meters.pieces["repaired"] == len(CHECKPOINT.addresses) + 1
 
-            await mesh.leave(first[0])
-            assert min(mesh.copies()[each] for each in CHECKPOINT.addresses) == COPIES - 1
+            await mesh.leave(mesh.ranked()[0])
+            assert set(mesh.copies().values()) == {COPIES - 1}
             await mesh.passes(2)
             assert mesh.as_placed()
-            logs_now = [
-                k for k in mesh.keepers.values() if k.disk.archived(OLD).delta_log.is_file()
-            ]
-            assert len(logs_now) == COPIES
 
     asyncio.run(story())
 
@@ -183,11 +182,11 @@ def test_a_newcomer_takes_over_its_share_and_one_who_leaves_is_made_up_for(
 def test_a_member_that_is_down_costs_nobody_else_their_copy(tmp_path: Path) -> None:
     async def story() -> None:
         async with shoal(tmp_path) as mesh:
-            keepers = [await mesh.join(number, whole=True) for number in range(6)]
-            dead = keepers[0]
+            for number in range(6):
+                await mesh.join(number, whole=True)
+            dead, *others = mesh.ranked()
             await dead.stop()
-            dead_id = dead.id
-            living = {k.id: k for k in keepers[1:]}
+            living = {k.id: k for k in others}
             for _ in range(2):
                 for keeper in living.values():
                     keeper.stubs.update(mesh._stubs)
@@ -196,9 +195,6 @@ def test_a_member_that_is_down_costs_nobody_else_their_copy(tmp_path: Path) -> N
             for address in CHECKPOINT.addresses:
                 copies = sum(address in keeper.kept() for keeper in living.values())
                 assert copies == COPIES, "who ranks next keeps it for the one that is silent"
-            assert any(
-                dead_id in holders(each, mesh.keepers, COPIES) for each in CHECKPOINT.addresses
-            )
 
     asyncio.run(story())
 
@@ -211,8 +207,7 @@ def test_only_the_first_in_the_ranking_are_asked_in_a_large_mesh(tmp_path: Path)
             members = {hashlib.sha256(b"%d" % number).digest() for number in range(1000)}
             keeper.stubs.update(dict.fromkeys(members, mesh._stubs[others.id]))
             assert await keeper.repair.make_pass(Situation(NEWEST, frozenset(members), COPIES))
-            keys = (*CHECKPOINT.addresses, Piece(OLD, DELTA_LOG).key)
-            assert keeper.asked == {each for key in keys for each in holders(key, members, COPIES)}
+            assert keeper.asked == {*keepers(OLD, members)[:COPIES]}
             assert not keeper.kept()
 
     asyncio.run(story())
@@ -224,11 +219,56 @@ def test_the_search_widens_to_the_only_holder_at_the_end_of_the_ranking(tmp_path
             for number in range(10):
                 await mesh.join(number, whole=False)
             address = CHECKPOINT.addresses[0]
-            first, *_, last = (mesh.keepers[each] for each in ranking(address, mesh.keepers))
+            first, *_, last = mesh.ranked()
             last.give_whole()
             first.stubs.update(mesh._stubs)
             assert await first.repair.make_pass(Situation(NEWEST, frozenset(mesh.keepers), COPIES))
             assert address in first.kept()
+
+    asyncio.run(story())
+
+
+def test_chunks_that_an_earlier_release_spread_over_the_members_are_gathered(tmp_path):
+    async def story() -> None:
+        async with shoal(tmp_path) as mesh:
+            for number in range(6):
+                await mesh.join(number, whole=False)
+            # The worst case: each has the only copy of one chunk, and the last has the deltas.
+            for keeper, address in zip(mesh.ranked(), CHECKPOINT.addresses, strict=True):
+                place = CHECKPOINT.write(keeper.directory / "archive" / str(OLD))
+                place.verified({address: len(keeper.chunks[address])})
+                if address == CHECKPOINT.addresses[-1]:
+                    place.delta_log.write_bytes(DELTAS)
+                migrate_archive(keeper.directory / "archive")
+            assert all(await mesh.passes(2))
+            assert mesh.as_placed()
+
+    asyncio.run(story())
+
+
+def test_a_pinned_height_is_fetched_and_kept_whatever_the_rank(tmp_path: Path) -> None:
+    async def story() -> None:
+        async with shoal(tmp_path) as mesh:
+            for number in range(4):
+                await mesh.join(number, whole=False, pinned={OLD})
+            mesh.ranked()[0].give_whole()
+            assert all(await mesh.passes(2))
+            assert set(mesh.copies().values()) == {4}
+
+    asyncio.run(story())
+
+
+def test_a_copy_stays_while_those_above_lack_its_deltas(tmp_path: Path) -> None:
+    async def story() -> None:
+        async with shoal(tmp_path) as mesh:
+            for number in range(4):
+                await mesh.join(number, whole=True)
+            first, *_, last = mesh.ranked()
+            first.disk.complete(OLD).delta_log.unlink()
+            last.stubs.update(mesh._stubs)
+            assert not await last.repair.make_pass(Situation(NEWEST, frozenset(last.stubs), COPIES))
+            assert last.deltas() == DELTAS
+            assert all(await mesh.passes(2)) and mesh.as_placed()
 
     asyncio.run(story())
 
@@ -253,16 +293,14 @@ def test_repair_keeps_to_its_budget(tmp_path: Path) -> None:
 def test_a_false_delta_log_is_refused_and_another_holder_is_asked(tmp_path: Path) -> None:
     async def story() -> None:
         async with shoal(tmp_path) as mesh:
-            keepers = [await mesh.join(number, whole=True) for number in range(2)]
-            first = min(keepers, key=lambda keeper: keeper.id)
+            for number in range(2):
+                await mesh.join(number, whole=True)
+            first = mesh.ranked()[0]
             path = first.directory / "checkpoints" / str(OLD) / "deltas.bin"
-            path.write_bytes(b"x" + DELTAS[1:])
+            path.write_bytes(DELTAS[:-1] + b"?")
             third = await mesh.join(2, whole=False)
             await mesh.passes()
-            log = third.disk.archived(OLD).delta_log
-            if not log.is_file():
-                await mesh.passes()
-            assert log.read_bytes() == DELTAS
+            assert third.deltas() == DELTAS
             assert third.meters.rejected["delta-log"] == 1
 
     asyncio.run(story())

@@ -9,12 +9,13 @@ import torch
 from safetensors.torch import load_file
 from transformers import AutoModelForSequenceClassification
 
+from shoal.node.common.errors import UserError
 from shoal.node.daemon.daemon import newest_state
 from shoal.node.replication.chunk_store import ChunkDirectory, assemble
 from shoal.node.storage import certified_checkpoint
 from shoal.node.storage.audit import audit_all
 from shoal.node.storage.certified_checkpoint import read_anchor
-from shoal.node.storage.checkpoint_dirs import checkpoint_directories
+from shoal.node.storage.checkpoint_dirs import checkpoint_directories, complete_checkpoint
 from shoal.node.storage.genesis import load_genesis
 from shoal.node.storage.weight_files import FROZEN, INDEX, TRAINED
 from shoal.node.verify.formats import Refused
@@ -75,6 +76,25 @@ def test_each_checkpoint_can_be_restored_served_audited_and_loaded(node, tmp_pat
     assert torch.equal(evaluated, weights)
     average(node, tmp_path / "mean", last=2)
     assert load_file(tmp_path / "mean" / "model.safetensors").keys() >= {*names}
+
+
+def test_an_archive_of_an_earlier_release_opens_before_and_after_its_migration(node, tmp_path):
+    copy = shutil.copytree(node, tmp_path / "node", symlinks=True)
+    genesis, first, tokenizer = load_genesis(copy / "genesis")
+    whole = ChunkDirectory(copy / "checkpoints" / "1", 1, len(first.data))
+    older = ChunkDirectory(copy / "archive" / "1", 1, len(first.data))
+    older.describe(whole.description())
+    for address in whole.addresses():
+        older.write(address, whole.read(address))
+    whole.delta_log.rename(older.delta_log)
+    shutil.rmtree(whole.path)
+    for _ in range(2):
+        assert verify_checkpoint(complete_checkpoint(older.path), genesis.mesh_id).deltas_here
+        shutil.rmtree(copy / "unpacked")
+        newest_state(copy, genesis, first, tokenizer)
+        assert [each.name for each in (copy / "archive").iterdir()] == [".1.part"]
+    with pytest.raises(UserError, match=r"retention\.pinned=90"):
+        complete_checkpoint(copy / "archive" / "90")
 
 
 @pytest.mark.parametrize("name", [TRAINED, FROZEN, INDEX, "model.safetensors"])
