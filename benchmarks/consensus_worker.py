@@ -71,7 +71,7 @@ class Nothing:
     async def chunk(self, height: int, address: bytes) -> bytes | None:
         return None
 
-    async def delta_log(self, height: int) -> Path | None:
+    async def delta_log(self, height: int) -> None:
         return None
 
     async def held(self, height: int) -> tuple[HeldChunks, tuple[bytes, ...]] | None:

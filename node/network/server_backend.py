@@ -1,6 +1,5 @@
 """The interfaces through which the servicers of server.py access a node."""
 
-from pathlib import Path
 from typing import Protocol
 
 from shoal.compression.blob import Blob
@@ -33,11 +32,12 @@ class Serving(Protocol):
 class ServingGenesis(Protocol):
     """Access to the genesis for joining nodes (node/storage/served_genesis.py)."""
 
-    # The file of the first anchor.
-    anchor: Path
     parts: GenesisParts
     # What a client without an invitation gets instead; None if the model is public.
     for_strangers: GenesisParts | None
+
+    async def open_anchor(self) -> Blob | None:
+        """Return the first anchor, or None."""
 
     def chunk(self, address: bytes) -> bytes | None:
         """Return a chunk of the tokenizer, or None."""

@@ -9,6 +9,7 @@ from typing import Any
 
 import torch
 
+from shoal.compression.blob import Blob
 from shoal.consensus.ledger.epochs import join_links
 from shoal.gossip.chunks.chunks import chunk_address, root_of_chunks, split
 from shoal.gossip.chunks.tree import CHUNK_BYTES
@@ -102,7 +103,7 @@ class Holder:
         self.served[address] += 1
         return bytes(self.chunks[address])
 
-    async def delta_log(self, height: int) -> Path | None:
+    async def delta_log(self, height: int) -> Blob | None:
         del height
         return None
 
