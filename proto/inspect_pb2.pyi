@@ -596,7 +596,7 @@ Global___Validation: _TypeAlias = Validation  # noqa: Y015
 
 @_typing.final
 class MaskedScore(_message.Message):
-    """A member's part in the secure sum of the final validation scores."""
+    """A member's part in the secure sum of the validation scores (node/daemon/score_sum.py)."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -604,15 +604,30 @@ class MaskedScore(_message.Message):
     NONCE_FIELD_NUMBER: _builtins.int
     GROUP_FIELD_NUMBER: _builtins.int
     MASKED_FIELD_NUMBER: _builtins.int
+    HEIGHTS_FIELD_NUMBER: _builtins.int
+    NAMES_FIELD_NUMBER: _builtins.int
+    TOTALS_FIELD_NUMBER: _builtins.int
     root: _builtins.bytes
-    """the Merkle root of the scored weights"""
+    """the Merkle root of the run's last weights"""
     nonce: _builtins.bytes
-    """32 random bytes"""
+    """32 random bytes if the member offers scores"""
     masked: _builtins.bytes
-    """fixed-point totals under pairwise masks, 32 bytes each"""
+    """fixed-point totals under pairwise masks"""
     @_builtins.property
     def group(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """the ids of the members in the sum, once chosen; at most 16"""
+
+    @_builtins.property
+    def heights(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """the checkpoints whose scores on a sample it offers"""
+
+    @_builtins.property
+    def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """of the totals and the weightings that it offers"""
+
+    @_builtins.property
+    def totals(self) -> _containers.RepeatedCompositeFieldContainer[Global___Score]:
+        """the result; the full score, of the last weights, has height 0"""
 
     def __init__(
         self,
@@ -621,10 +636,13 @@ class MaskedScore(_message.Message):
         nonce: _builtins.bytes = ...,
         group: _abc.Iterable[_builtins.bytes] | None = ...,
         masked: _builtins.bytes = ...,
+        heights: _abc.Iterable[_builtins.int] | None = ...,
+        names: _abc.Iterable[_builtins.str] | None = ...,
+        totals: _abc.Iterable[Global___Score] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "masked", b"masked", "nonce", b"nonce", "root", b"root"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "heights", b"heights", "masked", b"masked", "names", b"names", "nonce", b"nonce", "root", b"root", "totals", b"totals"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

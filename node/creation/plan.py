@@ -112,10 +112,11 @@ def plan_mesh(request: MeshRequest, measured: Measurements) -> MeshPlan:
     if privacy is not None:
         if (parameters.ends or is_exact) and "weighted" not in request.privacy_table:
             privacy = replace(privacy, weighted=not privacy.has_budget)
-        if parameters.ends and "sum_metrics" not in request.privacy_table:
+        has_end = parameters.ends or (is_exact and parameters.rounds)
+        if has_end and "sum_metrics" not in request.privacy_table:
             # The sample size says about as much about the members' sizes as their weights do.
             privacy = replace(privacy, sum_metrics=privacy.weighted)
-        if privacy.sum_metrics and not parameters.ends:
+        if privacy.sum_metrics and not has_end:
             raise UserError(
                 "privacy.sum_metrics needs a run of fixed length; remove it, or pass --epochs"
             )

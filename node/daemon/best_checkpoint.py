@@ -1,8 +1,9 @@
 """Chooses the best checkpoint by the members' validation losses.
 
 Each member scores checkpoints on the same sample of its own data (evaluation.py), and shares the
-losses unless the mesh uses privacy. A model soon overfits a small dataset, so the newest checkpoint
-is not always the best. But a small sample is noisy, so an earlier one must be significantly better.
+losses; with secure aggregation only their sums, at the end of the run (secure_validation.py).
+A model soon overfits a small dataset, so the newest checkpoint is not always the best. But a small
+sample is noisy, so an earlier one must be significantly better.
 """
 
 import asyncio
@@ -20,7 +21,9 @@ from shoal.aggregation.weighting.weights import MemberShare, objective_weights
 from shoal.node.daemon.member_scores import VALUE_MAX
 from shoal.node.storage.checkpoint_dirs import best_height, checkpoint_directories, name_best
 from shoal.node.storage.database import Database
+from shoal.node.telemetry.learning_state import collapsed
 from shoal.node.telemetry.status_client import StatusReply
+from shoal.training.scores import Score
 
 log = structlog.get_logger()
 
@@ -104,6 +107,17 @@ def best_of(
     return min(losses.keys() & candidates, key=lambda height: (gap(height), -height), default=None)
 
 
+def best_of_totals(totals: Mapping[int, Score], last: int, *, by_programs: bool) -> int:
+    """Return the best checkpoint of a run, given the scores of all members together."""
+    if last not in totals:
+        return last
+    losses = {height: each["loss"] for height, each in totals.items() if height}
+    # A program's loss has no known scale.
+    candidates = losses.keys() - (() if by_programs else collapsed(losses))
+    pooled = {height: {"all": loss} for height, loss in losses.items()}
+    return best_of(pooled, candidates, tolerance([totals[last].count]), Pooling({}, inf)) or last
+
+
 class BestCheckpoint:
     """Maintains the link `best` in a node's directory."""
 
@@ -149,6 +163,9 @@ class BestCheckpoint:
         # The evaluated checkpoints on this node's disk, and on those of its peers.
         self.stored = frozenset[int]()
         self._elsewhere: dict[bytes, set[int]] = {}
+        # With secure aggregation, at the end of a run: all members' choice, and their mean losses.
+        self._agreed: int | None = None
+        self.summed: dict[int, float] = {}
 
     async def restore(self, database: Database) -> None:
         """Load what was stored before this start."""
@@ -170,6 +187,8 @@ class BestCheckpoint:
 
     def pooled(self, members: Collection[bytes]) -> dict[int, float]:
         """Return the mean loss at each height that all of `members` who evaluate have scored."""
+        if self.summed:
+            return self.summed
         scoring = {each.hex() for each in members} & set[str]().union(*self.losses.values())
         return {
             height: self._pooling.mean({member: each[member] for member in scoring})
@@ -212,6 +231,15 @@ class BestCheckpoint:
             weights |= {peer.hex(): Weight(each.data_size, each.basis) for each in reply.scores}
         await self._note(news, sizes, weights)
 
+    async def agree(self, height: int | None, summed: dict[int, float]) -> None:
+        """Use the checkpoint that all members of a secure run choose, or None while it goes on."""
+        if (height, summed) != (self._agreed, self.summed):
+            async with self._lock:
+                self._agreed = height
+                await asyncio.to_thread(self._choose, bool(summed))
+                # Only now may the other checkpoints be deleted.
+                self.summed = summed
+
     async def choose(self) -> None:
         """Point the link at the best checkpoint on disk."""
         async with self._lock:
@@ -239,14 +267,14 @@ class BestCheckpoint:
 
     def _best_of(self, candidates: Collection[int]) -> int | None:
         # Height 0 is the initial model, which is no checkpoint.
-        first, collapsed = max(1, self._restored_at()), self._collapsed()
+        first, unsound = max(1, self._restored_at()), self._collapsed()
         ignored = {each.hex() for each in self._ignored()}
         losses = {
             height: {member: loss for member, loss in each.items() if member not in ignored}
             for height, each in self.losses.items()
             if height >= first
         }
-        candidates = [each for each in candidates if each >= first and each not in collapsed]
+        candidates = [each for each in candidates if each >= first and each not in unsound]
         # Earlier losses were measured on other validation data.
         recent = {height: each for height, each in losses.items() if height > self._changed_after()}
         losses = recent if recent.keys() & candidates else losses
@@ -256,7 +284,7 @@ class BestCheckpoint:
             return self._before_shrinking
         return best_of(losses, candidates, near, self._pooling)
 
-    def _choose(self) -> None:
+    def _choose(self, is_summed: bool = False) -> None:
         self.stored = self._on_disk()
         best = self._best_of(self.stored)
         if not self._is_relearning():
@@ -264,6 +292,10 @@ class BestCheckpoint:
         if not self._measures_all() and best == max(self.stored, default=None):
             # While the loss keeps falling, use the newest checkpoint even if it has no score.
             best = None
+        # Without the members' losses, a node's own are the only sign of a corrupted sum.
+        is_sound = is_summed or self.summed or self._agreed not in self._collapsed()
+        if is_sound and self._agreed in checkpoint_directories(self._directory):
+            best = self._agreed
         if best == self.height:
             return
         name_best(self._directory, best)

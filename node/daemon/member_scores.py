@@ -45,7 +45,7 @@ class MemberScores:
 
     def add_own(self, key: ScoreKey, score: Score) -> None:
         """Record a score of this node."""
-        self._add(self._me, {key: replace(score, means=_bounded(score.means))})
+        self._add(self._me, {key: replace(score, means=bounded(score.means))})
 
     def add_reported(self, peer: bytes, messages: Iterable[inspect_pb2.Score]) -> None:
         """Record a peer's scores; raises PeerError and records none if one is invalid."""
@@ -115,7 +115,7 @@ class MemberScores:
 
     def _read(self, message: inspect_pb2.Score) -> Score:
         means = {each.name: each.value for each in message.metrics}
-        if "loss" not in means or means != _bounded(means):
+        if "loss" not in means or means != bounded(means):
             raise PeerError("bad-score", "a metric is missing, misnamed or out of range")
         if self._is_builtin and not 0 <= means.get("accuracy", 0) <= 1:
             raise PeerError("bad-score", "the accuracy is not between 0 and 1")
@@ -142,7 +142,7 @@ def metric_messages(metrics: Mapping[str, float]) -> list[inspect_pb2.Metric]:
     return [inspect_pb2.Metric(name=name, value=value) for name, value in metrics.items()]
 
 
-def _bounded(means: Mapping[str, float]) -> dict[str, float]:
+def bounded(means: Mapping[str, float]) -> dict[str, float]:
     """Return the metrics that may be reported. The comparison also drops NaN."""
     named = {"loss": means["loss"], **other_metrics(means)}
     return {name: value for name, value in named.items() if abs(value) <= VALUE_MAX}

@@ -4,7 +4,7 @@ During training, members score checkpoints on a small sample (evaluation.py) and
 scores. When the run ends, each member also scores the last checkpoint on all of its validation
 data, and then the best checkpoint if that is an earlier one. In a mesh with differential privacy or
 secure aggregation no score leaves its node in the clear, so each node shows only its own, or at the
-end their secure sum (score_sum.py).
+end their secure sum (secure_validation.py).
 """
 
 import asyncio
@@ -18,8 +18,6 @@ from typing import NamedTuple
 
 import structlog
 
-from shoal.aggregation.sums.groups import MEMBERS_MIN
-from shoal.aggregation.sums.messages import GROUP_MAX
 from shoal.aggregation.weighting.basis import comparable
 from shoal.node.common.cancellation import raise_if_cancelled
 from shoal.node.common.errors import PeerError, UnreachableError
@@ -29,7 +27,8 @@ from shoal.node.daemon.evaluation import Evaluation
 from shoal.node.daemon.member_scores import MemberScores, ScoreKey, metric_messages
 from shoal.node.daemon.node_state import NodeState
 from shoal.node.daemon.rounds.slow_members import has_stopped, is_done, named
-from shoal.node.daemon.score_sum import ScoreSum
+from shoal.node.daemon.score_sum import FINAL
+from shoal.node.daemon.secure_validation import SecureValidation
 from shoal.node.daemon.trainer import TrainerProcess, TrainingFailed
 from shoal.node.identity.identity import Identity
 from shoal.node.network.transfers import FetchFailed
@@ -65,8 +64,6 @@ STRAGGLER_S = 15.0
 # A user program gets these seconds to score the last checkpoint, plus this many times as long as
 # its last evaluation took.
 PROGRAM_WAIT_S, PROGRAM_SLOWER = 30.0, 4
-# A secure sum is overdue this long after the node's own score. A running node keeps trying.
-SUM_FOR_S = 55.0
 # The loss is falling fast if it dropped by this share during about the last quarter of the run.
 FAST_DROP, LAST_PART = 0.05, 0.25
 MEMBERS_SHOWN = 1024
@@ -166,9 +163,9 @@ class MeshValidation:
             questions=state.questions,
         )
         self.scores = MemberScores(state.node_id, state.genesis)
-        self.sum, privacy = ScoreSum(identity, remember), state.genesis.privacy
+        self.secure = SecureValidation(state, self, identity, remember)
         # Whether members exchange scores in the clear. A site's policy may still withhold its own.
-        self._shares = privacy is None
+        self._shares = state.genesis.privacy is None
         self._peers: dict[bytes, PeerProgress] = {}
         self._asked_at = self._news_at = self._ended_at = 0.0
         self._has_ended = False
@@ -176,10 +173,6 @@ class MeshValidation:
         # For each peer that does not evaluate: the current pause between requests, and its end.
         self._pauses: dict[bytes, tuple[float, float]] = {}
         self._summarised: tuple[object, ...] = ()
-
-    @property
-    def _sums(self) -> bool:
-        return "status.masked_score.masked" in self._state.disclosed
 
     def news(self) -> None:
         """Note that there is a new checkpoint or score, which peers will have scores for too."""
@@ -197,6 +190,7 @@ class MeshValidation:
         weight = state.weight if state.weight.size or not known.basis else known
         if height:
             self.scores.add_own(ScoreKey(height, False), replace(score, weight=weight))
+        await self.secure.sampled(height, score)
         await state.best.found(height, score["loss"], score.count, weight)
         self.news()
 
@@ -209,14 +203,15 @@ class MeshValidation:
         written = Watch(state.checkpoint_written)
         with suppress(TimeoutError):
             async with asyncio.timeout(PROGRAM_WAIT_S + PROGRAM_SLOWER * self.evaluation.last_s):
-                while not self._has_last():
+                while not self.has_last():
                     await written.wait(TICK_S)
                 height = model.height
                 await self.evaluation.now(trainer, height, self._directory(height))
                 if own := self.scores.own(ScoreKey(height, False)):
                     await self._keep_full(height, own)
 
-    def _has_last(self) -> bool:
+    def has_last(self) -> bool:
+        """Whether the run has ended, and its last checkpoint is on disk."""
         model = self._state.model
         return self._is_over() and not model.has_updates and self._directory(model.height).is_dir()
 
@@ -239,57 +234,40 @@ class MeshValidation:
                 await self._ask_peers(peers)
             elif needs_states and now >= self._asked_at + state.scaled(ASK_S):
                 self._asked_at = now
-                await self._replies(self._peers_that_may_train())
+                await self.replies(self._peers_that_may_train())
             if self._last_height():
                 await self._fetch_best()
             last = self._last_height()
-            self._summarise()
+            self.summarise()
             if last and (height := self._unscored(last)):
                 with suppress(TrainingFailed):
                     await self._score_fully(height, last)
-                self._summarise()
-            await self._advance_sum(last)
+                self.summarise()
             if self._is_ending(now):
                 await asyncio.sleep(state.scaled(TICK_S))
             else:
                 idle_s = ASK_S if self._is_recent(now) else IDLE_S
                 await watch.wait(state.scaled(idle_s), settle_s=TICK_S)
 
-    def _root(self, height: int) -> bytes:
-        known = self._state.checkpoints.get(height)
-        return known.root if known else b""
-
-    def _score_to_sum(self, last: int) -> Score | None:
-        """Return this node's final score while its secure sum is possible but still missing."""
-        if not (self._sums and (root := self._root(last))) or self.sum.total(root):
-            return None
-        is_possible = MEMBERS_MIN <= len(self._state.model.terms.members) <= GROUP_MAX
-        return self.scores.own(ScoreKey(last, True)) if is_possible else None
-
-    def _awaits_sum(self, last: int) -> bool:
-        is_timely = asyncio.get_running_loop().time() < self._news_at + SUM_FOR_S
-        return is_timely and self._score_to_sum(last) is not None
-
-    async def _advance_sum(self, last: int) -> None:
-        if own := self._score_to_sum(last):
-            root, members = self._root(last), self._state.model.terms.members
-            replies = await self._replies(self._state.links.connected)
-            await self.sum.advance(root, own, members, replies, asyncio.get_running_loop().time())
-            self._summarise()
-
     async def _fetch_best(self) -> None:
         """Download the best checkpoint if only other members still have it."""
         state = self._state
-        while better := state.best.better_elsewhere(state.links.connected):
-            height, holders = better
-            self._fetches[height] += 1
-            if self._fetches[height] > FETCHES_MAX:
-                return
-            try:
-                await self._fetch(height, holders)
-            except FetchFailed as error:
-                log.warning("checkpoint.fetch-failed", height=height, why=str(error))
-            await state.best.choose()
+        while (better := state.best.better_elsewhere(state.links.connected)) and (
+            await self.fetch(*better)
+        ):
+            pass
+
+    async def fetch(self, height: int, holders: list[bytes]) -> bool:
+        """Try to download a checkpoint; returns False once it has failed too often."""
+        self._fetches[height] += 1
+        if self._fetches[height] > FETCHES_MAX:
+            return False
+        try:
+            await self._fetch(height, holders)
+        except FetchFailed as error:
+            log.warning("checkpoint.fetch-failed", height=height, why=str(error))
+        await self._state.best.choose()
+        return True
 
     def _is_recent(self, now: float) -> bool:
         return now < self._news_at + ASK_FOR_S
@@ -344,14 +322,14 @@ class MeshValidation:
         is_training = state.facts.state == "training" and not state.awaits_program
         # A node that is still reading its data may find more of it, which resumes the run.
         may_resume = state.facts.state == "starting" and state.announces_size
-        return state.model.height if not (is_training or may_resume) and self._has_last() else 0
+        return state.model.height if not (is_training or may_resume) and self.has_last() else 0
 
     def _directory(self, height: int) -> Path:
         return self._state.settings.node.directory / "checkpoints" / str(height)
 
     def _wanted(self, last: int) -> list[int]:
         """Return the heights to score in full. The best one is known once all scored the last."""
-        best = self._state.best.height
+        best = self._state.best.height if self._shares else None
         return [last] if not best or best == last or self._awaited(last, last) else [last, best]
 
     def _unscored(self, last: int) -> int:
@@ -361,6 +339,11 @@ class MeshValidation:
             return 0
         missing = (h for h in self._wanted(last) if not self._has_full(state.node_id, h))
         return next((height for height in missing if self._directory(height).is_dir()), 0)
+
+    def is_scored(self) -> bool:
+        """Whether this node has all the full scores that it will have."""
+        last = self._last_height()
+        return bool(last) and self._state.has_stopped_training and not self._unscored(last)
 
     def _has_full(self, member: bytes, height: int) -> bool:
         return self.scores.has(member, ScoreKey(height, True))
@@ -382,7 +365,9 @@ class MeshValidation:
             return ""
         if self._unscored(last):
             return SCORING
-        if self._awaits_sum(last) or any(self._awaited(h, last) for h in self._wanted(last)):
+        if self._state.genesis.is_secure:
+            return self.secure.stage(last)
+        if any(self._awaited(h, last) for h in self._wanted(last)):
             return COLLECTING
         progress, state = self._progress(), self._state
         # A member that has reported its score and disconnected has stopped.
@@ -416,11 +401,12 @@ class MeshValidation:
 
     async def _ask_peers(self, peers: list[bytes]) -> None:
         state, version = self._state, self.scores.version
-        await state.best.add_reported(await self._replies(peers), state.model.height)
+        await state.best.add_reported(await self.replies(peers), state.model.height)
         if self.scores.version != version and self._last_height():
             await self._remember(STORED, self.scores.to_bytes())
 
-    async def _replies(self, peers: list[bytes]) -> dict[bytes, StatusReply]:
+    async def replies(self, peers: list[bytes]) -> dict[bytes, StatusReply]:
+        """Return the statuses of those peers that answer."""
         replies = await asyncio.gather(*map(self._ask, peers))
         return {peer: each for peer, each in zip(peers, replies, strict=True) if each}
 
@@ -463,12 +449,22 @@ class MeshValidation:
         dead = self._state.member.liveness.dead
         return sum(bool(shards.get(each)) and each.hex() not in scored for each in dead)
 
-    def _summarise(self) -> None:
+    def summarise(self) -> None:
+        """Update `state.validation`."""
         state, last = self._state, self._last_height()
         members, stage = state.member.replica.ledger.members, self._stage(last)
         newest, best = state.model.height, state.best.height or 0
-        absent, summed = self._absent(last), self.sum.total(self._root(last))
-        inputs = (self.scores.version, newest, best, stage, len(members), absent, bool(summed))
+        absent, summed = self._absent(last), self.secure.totals(last)
+        inputs: tuple[object, ...] = (
+            self.scores.version,
+            newest,
+            best,
+            stage,
+            len(members),
+            absent,
+            bool(summed),
+        )
+        inputs += (bool(state.best.summed),)
         if inputs == self._summarised:
             return
         self._summarised = inputs
@@ -482,14 +478,19 @@ class MeshValidation:
         groups = self.scores.by_checkpoint(state.member.replica.ledger.contributors)
         first = state.model.terms.restored.height
         groups = {key: each for key, each in groups.items() if key.height >= first}
-        if self._sums:
+        if self.secure.sums:
             is_over = stage in (COLLECTED, EXCHANGED)
             summary.secure_sum = SUMMED if summed else OVERDUE if is_over else PENDING
         # A later checkpoint may only have changed the members.
-        final = [h for h in state.checkpoints if last and self._root(h) == self._root(last)]
+        final = [h for h in state.checkpoints if last and state.root(h) == state.root(last)]
         of_best = inspect_pb2.Validation()
         if summed:
-            _describe(summary, ScoreKey(last, True), *summed)
+            count = len(self.secure.sum.message.group)
+            summary.by_data_size = bool(summed[FINAL].weight.basis)
+            if best not in (0, *final) and (score := summed.get(ScoreKey(best, False))):
+                of_best.CopyFrom(summary)
+                _describe(of_best, ScoreKey(best, False), score, count)
+            _describe(summary, ScoreKey(last, True), summed[FINAL], count)
         elif shown := shown_checkpoint(groups, newest=newest, final=final):
             key = shown_checkpoint(groups, newest=0, final=[best])
             if last and key and best not in (*final, shown.height):
@@ -500,7 +501,8 @@ class MeshValidation:
             start = state.run_span().start
             known = [it for it in state.checkpoints.items() if it[0] >= first]
             tokens = {height: each.tokens - start for height, each in known if each.tokens >= start}
-            summary.loss_drop = recent_drop(state.best.losses, tokens, last)
+            losses = {height: {"all": loss} for height, loss in state.best.summed.items()}
+            summary.loss_drop = recent_drop(losses if summed else state.best.losses, tokens, last)
         was_collected = state.validation.stage in (COLLECTED, EXCHANGED)
         state.validation, state.best_validation = summary, of_best if of_best.members else None
         state.validation_changed.notify()

@@ -156,7 +156,7 @@ class Node:
         self.holdings = open_holdings(settings, anchor_bytes=size, meters=self.meters)
         self.holdings.restorable = lambda: (
             [*self._restores.heights(), *self._screening.heights()],
-            [*self._restores.useful_heights()],
+            [*self._validation.secure.heights(), *self._restores.useful_heights()],
         )
         self._tokenizer = stored.tokenizer
         self.genesis = ServedGenesis(genesis, stored.tokenizer, anchor=first, meters=self.meters)
@@ -244,9 +244,6 @@ class Node:
 
     def _make_state(self, stored: Stored) -> NodeState:
         settings, me = self._settings, self._identity.node_id
-        is_private = stored.genesis.privacy is not None
-        workload, has_budget = stored.genesis.workload, bool(stored.genesis.budget)
-        may_differ = bool(workload.labels) or settings.train.program
 
         def stage() -> Stage:
             return self._model.terms.stage or Stage()
@@ -257,14 +254,14 @@ class Node:
             remember=self._database.put_meta,
             measures_all=lambda: self.state.run_tokens() > 0 and not settings.train.program,
             changed_after=lambda: stage().changed_after,
-            # A node's own losses favour a model that leans toward its own data, or that predates
-            # other members' data. Epsilon does not cover a choice that depends on them.
-            takes_newest=lambda: has_budget or (is_private and (may_differ or stage().start > 0)),
+            # A node's own losses would favour a model that leans toward its own data, and epsilon
+            # does not cover a choice that depends on them.
+            takes_newest=lambda: stored.genesis.privacy is not None,
             is_relearning=lambda: is_relearning(self._model.terms, self.state.run_tokens()),
             restored_at=lambda: self._model.terms.restored.height,
             ignored=self._excluded,
             collapsed=self._collapsed,
-            by_programs=workload.needs_program,
+            by_programs=stored.genesis.workload.needs_program,
         )
         return NodeState(
             settings=settings,
@@ -356,7 +353,7 @@ class Node:
             await self.state.best.choose()
         self.state.questions.restore(await self._database.get_meta(ANSWERS))
         self._validation.scores.restore(await self._database.get_meta(STORED))
-        self._validation.sum.restore(await self._database.get_meta(STORED_SUM))
+        self._validation.secure.sum.restore(await self._database.get_meta(STORED_SUM))
         self.state.facts.evaluations.update(self.state.best.own)
         height = self._model.height
         recent = await self._database.cuts(height - CHECKPOINTS_SHOWN + 1, height)
@@ -372,6 +369,7 @@ class Node:
                 self.state.checkpoint_written, self.state.ledger_changed, self.links.changed
             ),
             self._validation.run(),
+            self._validation.secure.run(),
             self._screening.run(),
             self._restores.run(),
             keep_model_card(self.state),
@@ -535,7 +533,7 @@ class Node:
         """Return the part of the status that this node discloses."""
         reply = status_reply(self.state, brief=brief)
         reply.scores.extend(self._validation.scores.own_messages())
-        reply.masked_score.CopyFrom(self._validation.sum.message)
+        reply.masked_score.CopyFrom(self._validation.secure.sum.message)
         return disclosed_status(reply, self.state.disclosed)
 
     def brief_status(self) -> StatusReply:

@@ -148,6 +148,11 @@ class NodeState:
         """The linked peers that this node gossips with, sorted. Their number is bounded."""
         return sorted(self.member.neighbours)
 
+    def root(self, height: int) -> bytes:
+        """Return the Merkle root of a recent checkpoint, or b""."""
+        known = self.checkpoints.get(height)
+        return known.root if known else b""
+
     def run_span(self) -> Span:
         """Return where the current stage of the run begins, and where the run ends."""
         return run_span(self.model, self.member.replica)

@@ -1,126 +1,295 @@
-"""The members' combined score of a run's last checkpoint under secure aggregation. No network I/O.
+"""The members' combined validation scores under secure aggregation. No network I/O.
 
-Members publish their totals only under masks (aggregation/sums/single_sum.py). Like other scores,
-the result is not verified and is only displayed.
+A run has one `Sum` of scores, at its end. Each member first offers the scores that it has, and then
+publishes those that a whole group has offered, under masks. It masks the score of any weights only
+once, so two sums of the same numbers never differ by a member. Unlike with updates, the keys are
+not secret-shared, so the sum is lost if a member never returns after its offer.
+
+Every member that knows the result passes it on. Like other scores, it is not verified.
 """
 
 import json
 import os
-from collections.abc import Awaitable, Callable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from dataclasses import replace
+from typing import NamedTuple
 
-from shoal.aggregation.sums.groups import Group
-from shoal.aggregation.sums.single_sum import (
-    NONCE_BYTES,
-    Summand,
-    is_large_enough,
-    masked,
-    unmasked,
-)
-from shoal.node.daemon.member_scores import TOKENS_MAX
+from shoal.aggregation.sums import fixed_point
+from shoal.aggregation.sums.groups import MEMBERS_MIN, Group, summands_min
+from shoal.aggregation.sums.messages import GROUP_MAX
+from shoal.aggregation.sums.sum import Sum
+from shoal.aggregation.weighting.basis import Weight
+from shoal.node.daemon.member_scores import TOKENS_MAX, ScoreKey, bounded, metric_messages
 from shoal.node.identity.identity import Identity
-from shoal.node.telemetry.status_client import StatusReply
 from shoal.proto import inspect_pb2
+from shoal.proto.inspect_pb2 import MaskedScore
+from shoal.recipe.run_plan import CHECKPOINTS, Span
 from shoal.training.scores import Score, from_totals, totals_of
 
-# The database key of this node's summand and of the sum.
+# The database key of everything that a restart must not change.
 STORED_SUM = "summed validation score"
-# After its own score, a node waits this long for slower members before it proposes a group without
-# them. That leaves time for the sum before `--until-done` stops it.
+# After its own offer, a node waits this long for slower members before it chooses a group without
+# them.
 PATIENCE_S = 45.0
+NONCE_BYTES = 32
+# The full score of the last checkpoint, whose height members may not agree on yet.
+FINAL = ScoreKey(0, True)
+# Among the names of an offer: how its scores can be weighted. A sum uses only one weighting, since
+# two would be two equations for the same scores.
+BY_COUNT, BY_SIZE = "by count", "by size"
+# Only a model that has diverged reaches this limit of fixed_point.py.
+NUMBER_MAX = 2.0**168
+
+
+class Candidate(NamedTuple):
+    """A checkpoint that may turn out to be the best, with this node's score on its sample."""
+
+    root: bytes
+    tokens: int
+    score: Score
 
 
 class ScoreSum:
-    """One node's part in the sum for the newest weights that it has scored in full.
+    """One node's part in the sum. The run's last weights are named by their Merkle root.
 
-    The weights are named by their Merkle root. A later checkpoint may have the same weights and one
-    member fewer, and a second sum would then reveal that member's score.
+    Its coroutines must not run concurrently.
     """
 
     def __init__(
         self, identity: Identity, remember: Callable[[str, bytes], Awaitable[None]]
     ) -> None:
         self._identity, self._me, self._remember = identity, identity.node_id, remember
-        # What other members see of this node's score.
-        self.message = inspect_pb2.MaskedScore()
-        self._total: tuple[Score, int] | None = None
-        self._peers: dict[bytes, Summand] = {}
-        self._began_s = 0.0
+        # What other members see. With a root but no nonce, it says that no offer will follow.
+        self.message = MaskedScore()
+        self.candidates: dict[int, Candidate] = {}
+        # The roots of all weights whose scores this node has masked.
+        self._masked: set[bytes] = set()
+        self._peers: dict[bytes, MaskedScore] = {}
+        self._offered_s: float | None = None
 
     def restore(self, stored: bytes | None) -> None:
         """Load what was stored before this start."""
-        if stored:
-            message, total = json.loads(stored)
-            self.message.ParseFromString(bytes.fromhex(message))
-            self._total = total and (Score.from_json(total[0]), total[1])
+        if not stored:
+            return
+        message, total, *more = json.loads(stored)
+        self.message.ParseFromString(bytes.fromhex(message))
+        candidates, masked = more or ([], [self.message.root.hex()] * bool(self.message.masked))
+        # The first format has only the message, and the last score with its number of members.
+        if total:
+            final = _total_message(FINAL, Score.from_json(total[0]))
+            self.message = MaskedScore(
+                root=self.message.root, group=[b""] * total[1], totals=[final]
+            )
+        elif not more:
+            self.message = MaskedScore()
+        self._masked = {*map(bytes.fromhex, masked)}
+        self.candidates = {
+            height: Candidate(bytes.fromhex(root), tokens, Score.from_json(score))
+            for height, root, tokens, score in candidates
+        }
 
-    def total(self, root: bytes) -> tuple[Score, int] | None:
-        """Return the combined score of these weights and its number of members, if known."""
-        return self._total if root == self.message.root else None
+    async def add_candidate(self, height: int, new: Candidate, span: Span, first: int) -> None:
+        """Keep the initial model, the first checkpoint in each part of the stage, and the newest.
+
+        Members thus keep the same few checkpoints. Those below the height `first` are outdated.
+        """
+        if new.root == self.message.root and self.message.nonce:
+            return
+        known, parts = self.candidates | {height: new}, dict[int, int]()
+        for each, (_, tokens, _) in sorted(known.items()):
+            if not each:
+                parts[-1] = 0
+            elif each >= first and tokens > span.start:
+                part = CHECKPOINTS * (tokens - span.start) // max(1, span.length)
+                parts.setdefault(min(part, CHECKPOINTS), each)
+        kept = (each for each in (*parts.values(), height) if known[each].root not in self._masked)
+        self.candidates = {each: known[each] for each in kept}
+        await self._publish(self.message)
+
+    def totals(self, root: bytes) -> dict[ScoreKey, Score]:
+        """Return the combined scores of the run that ended with these weights, if known."""
+        return _totals(self.message) if root == self.message.root else {}
+
+    def is_possible(self, root: bytes, members: Collection[bytes]) -> bool:
+        """Whether enough of the members may still take part."""
+        declined = {who for who, each in self._messages(root).items() if not each.nonce}
+        return summands_min(len(members)) <= len({*members} - declined) and (
+            len(members) <= GROUP_MAX
+        )
+
+    def progress(self, root: bytes) -> int:
+        """Return how many steps the members have taken."""
+        return sum(1 + bool(each.masked) for each in self._messages(root).values())
+
+    async def offer(self, root: bytes, final: Score | None, stored: Collection[int]) -> None:
+        """Offer the last checkpoint's score and those of the `stored` candidates, or none."""
+        own = self.message
+        if root == own.root and (own.nonce or own.totals or not final):
+            return
+        message = MaskedScore(root=root)
+        if final and root not in self._masked:
+            heights = [
+                height
+                for height, each in self.candidates.items()
+                if (height in stored or not height) and each.root not in self._masked
+            ]
+            scores = [final, *(self.candidates[each].score for each in heights)]
+            names = set.intersection(*({*totals_of(each)} for each in scores))
+            if all(each.count for each in scores):
+                names.add(BY_COUNT)
+            if final.weight.size and final.weight.basis:
+                names.add(f"{BY_SIZE} {final.weight.basis}")
+            message.MergeFrom(
+                MaskedScore(nonce=os.urandom(NONCE_BYTES), heights=heights, names=sorted(names))
+            )
+        if message != own:
+            self._offered_s = None
+            await self._publish(message)
 
     async def advance(
         self,
         root: bytes,
-        own: Score,
+        final: Score | None,
         members: Collection[bytes],
-        replies: Mapping[bytes, StatusReply],
+        replies: Mapping[bytes, MaskedScore],
         now_s: float,
     ) -> None:
-        """Take the steps that the current statuses of the reachable peers allow."""
-        if root != self.message.root:
-            self.message = inspect_pb2.MaskedScore(root=root, nonce=os.urandom(NONCE_BYTES))
-            self._total, self._peers, self._began_s = None, {}, now_s
-        replies = {peer: each for peer, each in replies.items() if peer in members}
-        # A peer that has stopped cannot join a group any more, but its masked score still counts.
-        self._peers = {peer: each for peer, each in self._peers.items() if each.masked} | {
-            peer: _summand(each.masked_score)
-            for peer, each in replies.items()
-            if each.masked_score.root == root and len(each.masked_score.nonce) == NONCE_BYTES
-        }
-        is_complete = all(peer in self._peers or not _will_score(r) for peer, r in replies.items())
-        group = self._group(members, is_complete or now_s >= self._began_s + PATIENCE_S)
-        if not group or not self._summands().keys() >= {*group}:
+        """Take the steps that the current messages of the reachable peers allow."""
+        if self.totals(root):
             return
-        totals = totals_of(own)
-        if self._me in group and not self.message.masked:
-            await self._mask(totals, group)
-        if sums := unmasked([self._summands()[each] for each in group], len(totals)):
-            score = from_totals(dict(zip(totals, sums, strict=True)))
-            if score and 0 <= score.generated <= score.count <= len(group) * TOKENS_MAX:
-                self._total = score, len(group)
-                await self._store(self.message)
+        replies = {peer: each for peer, each in replies.items() if peer in members}
+        # The offer of a peer that has stopped cannot join a group, but its masked scores count.
+        lasting = {peer: it for peer, it in self._peers.items() if it.masked or not it.nonce}
+        self._peers = lasting | replies
+        messages = self._messages(root)
+        for each in messages.values():
+            if _totals(each):
+                return await self._settle(root, each.group, each.totals)
+        offers = {who: each for who, each in messages.items() if len(each.nonce) == NONCE_BYTES}
+        groups = [tuple(each.group) for each in offers.values()]
+        if self._me in offers:
+            self._offered_s = now_s if self._offered_s is None else self._offered_s
+            is_due = replies.keys() <= messages.keys() or now_s >= self._offered_s + PATIENCE_S
+            # If several members could choose, they might mask their scores for different groups.
+            groups += [tuple(sorted(offers))] if is_due and self._me == min(offers) else []
+        group = next((each for each in groups if _hides_members(each, members)), ())
+        if not group or not offers.keys() >= {*group}:
+            return None
+        terms = _Terms.of(group, offers)
+        if final and self._me in group and not self.message.masked:
+            await self._mask(terms, final)
+        if totals := terms.unmasked(self._messages(root)):
+            await self._settle(root, group, totals)
+        return None
 
-    def _summands(self) -> dict[bytes, Summand]:
-        return self._peers | {self._me: _summand(self.message)}
+    def _messages(self, root: bytes) -> dict[bytes, MaskedScore]:
+        """Return the known messages about these weights, this node's first."""
+        known = {self._me: self.message} | self._peers
+        return {who: each for who, each in known.items() if each.root == root}
 
-    def _group(self, members: Collection[bytes], may_propose: bool) -> Group:
-        """Return the group that this node or else a peer has chosen, or a new one, or ()."""
-        groups = [_summand(self.message).group, *(each.group for each in self._peers.values())]
-        groups += [tuple(sorted(self._summands()))] if may_propose else []
-        known = (each for each in groups if {*each} <= {*members})
-        return next((each for each in known if is_large_enough(each, len(members))), ())
+    async def _mask(self, terms: "_Terms", final: Score) -> None:
+        if not self.candidates.keys() >= {*terms.heights}:
+            return
+        used = [self.candidates[each] for each in terms.heights]
+        numbers = terms.numbers([final, *(each.score for each in used)], final.weight)
+        words = (fixed_point.encode(numbers),)
+        (lane,) = terms.sum.summand(self._me, words, self._identity.shared_with)
+        assert isinstance(lane, bytes), "masks keep the type of a lane"
+        message = MaskedScore(group=terms.sum.members, masked=lane)
+        message.MergeFrom(self.message)
+        self._masked |= {message.root, *(each.root for each in used)}
+        await self._publish(message)
 
-    async def _mask(self, totals: Mapping[str, float], group: Group) -> None:
-        summand = masked(
-            [*totals.values()],
-            self._me,
-            {each: self._summands()[each].nonce for each in group},
-            context=self.message.root + json.dumps([*totals]).encode(),
-            shared_with=self._identity.shared_with,
-        )
-        message = inspect_pb2.MaskedScore(root=self.message.root, **summand._asdict())
-        # Stored first, so that a restart cannot put this score into a second group.
-        await self._store(message)
+    async def _settle(
+        self, root: bytes, group: Sequence[bytes], totals: Sequence[inspect_pb2.Score]
+    ) -> None:
+        message = MaskedScore(root=root, group=group, totals=totals)
+        if _totals(message):
+            await self._publish(message)
+
+    async def _publish(self, message: MaskedScore) -> None:
+        """Store first, so that a restart can neither void an offer nor mask a score again."""
+        candidates = [
+            (height, each.root.hex(), each.tokens, each.score.to_json())
+            for height, each in self.candidates.items()
+        ]
+        masked = [each.hex() for each in self._masked]
+        stored = json.dumps([message.SerializeToString().hex(), None, candidates, masked])
+        await self._remember(STORED_SUM, stored.encode())
         self.message = message
 
-    async def _store(self, message: inspect_pb2.MaskedScore) -> None:
-        total = self._total and (self._total[0].to_json(), self._total[1])
-        stored = json.dumps([message.SerializeToString().hex(), total])
-        await self._remember(STORED_SUM, stored.encode())
+
+class _Terms(NamedTuple):
+    """What all members of a group have offered."""
+
+    sum: Sum
+    heights: list[int]
+    names: list[str]
+    weighting: str
+
+    @classmethod
+    def of(cls, group: Group, offers: Mapping[bytes, MaskedScore]) -> "_Terms":
+        heights = sorted(set.intersection(*({*offers[each].heights} for each in group)))
+        names = sorted(set.intersection(*({*offers[each].names} for each in group)))
+        weightings = [each for each in names if each.startswith((BY_COUNT, BY_SIZE))]
+        nonces = [(each.hex(), offers[each].nonce.hex()) for each in group]
+        label = json.dumps(["scores", offers[group[0]].root.hex(), nonces, heights, names])
+        names = [each for each in names if each not in weightings]
+        return cls(Sum(label.encode(), group), heights, names, min(weightings, default=""))
+
+    def numbers(self, scores: Sequence[Score], weight: Weight) -> list[float]:
+        """Return a member's numbers. The sum of the first is 0 only if the masks cancel."""
+        if self.weighting != BY_COUNT:
+            size = weight.size if self.weighting else 1
+            scores = [replace(each, count=size, generated=0) for each in scores]
+        numbers = (totals[name] for totals in map(totals_of, scores) for name in self.names)
+        return [0, *(max(-NUMBER_MAX, min(each, NUMBER_MAX)) for each in numbers)]
+
+    def unmasked(self, messages: Mapping[bytes, MaskedScore]) -> list[inspect_pb2.Score]:
+        """Return the combined scores, or none if a summand is missing or invalid."""
+        keys, size = [FINAL, *(ScoreKey(each, False) for each in self.heights)], len(self.names)
+        sizes = {len(messages[each].masked) for each in self.sum.members}
+        if sizes != {fixed_point.DIGIT_BYTES * (1 + len(keys) * size)}:
+            return []
+        (lane,) = self.sum.total(lambda member: (messages[member].masked,))
+        check, *sums = map(float, fixed_point.decode(bytes(lane)))
+        totals = []
+        for number, key in enumerate(keys):
+            try:
+                score = from_totals(dict(zip(self.names, sums[number * size :], strict=False)))
+            except KeyError:
+                return []
+            if self.weighting != BY_COUNT:
+                score = Score(score.means, weight=Weight(0, int(bool(self.weighting))))
+            is_possible = 0 <= score.generated <= score.count <= GROUP_MAX * TOKENS_MAX
+            if check or "loss" not in score or not is_possible:
+                return []
+            totals.append(_total_message(key, score))
+        return totals
 
 
-def _summand(message: inspect_pb2.MaskedScore) -> Summand:
-    return Summand(message.nonce, tuple(message.group), message.masked)
+def _hides_members(group: Group, members: Collection[bytes]) -> bool:
+    """Whether this group's sum hides a member as well as a sum of updates does."""
+    return len({*group} & {*members}) == len(group) >= summands_min(len(members))
 
 
-def _will_score(reply: StatusReply) -> bool:
-    return reply.training.state in ("training", "finished") and not reply.training.by_program
+def _total_message(key: ScoreKey, score: Score) -> inspect_pb2.Score:
+    return inspect_pb2.Score(
+        **key._asdict(),
+        count=score.count,
+        generated=score.generated,
+        metrics=metric_messages(bounded(score.means)),
+        basis=score.weight.basis,
+    )
+
+
+def _totals(message: MaskedScore) -> dict[ScoreKey, Score]:
+    """Return the result in a member's message, or nothing if it is not valid."""
+    totals = {}
+    for each in message.totals:
+        means = {metric.name: metric.value for metric in each.metrics}
+        if "loss" not in means or means != bounded(means):
+            return {}
+        score = Score(means, each.count, generated=each.generated, weight=Weight(0, each.basis))
+        totals[ScoreKey(each.height, each.full)] = score
+    return totals if FINAL in totals and len(message.group) >= MEMBERS_MIN else {}

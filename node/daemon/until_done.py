@@ -17,6 +17,7 @@ from shoal.node.telemetry.run_context import VALIDATION
 from shoal.node.telemetry.validation_text import (
     COLLECTING,
     EXCHANGED,
+    PENDING,
     SCORING,
     advice_to_continue,
     member_rows,
@@ -103,6 +104,8 @@ def is_settled(reply: StatusReply, height: int) -> bool:
         not has_ended(reply)
         or reply.gossip.pending_deltas
         or reply.validation.stage in ("", SCORING)
+        # The wait for a secure sum has its own limits.
+        or reply.validation.secure_sum == PENDING
     ):
         return False
     behind = any(p.state == "connected" and p.committed_height < height for p in reply.peers)

@@ -112,6 +112,8 @@ DISCLOSURES = (
             "status.run": "tokens length done rounds seconds_left checkpoint_seconds epochs "
             "stage_start",
             "status.validation": "stage mesh_members absent_members",
+            # Alone, it tells the others not to wait for this node's scores.
+            "status.masked_score": "root",
             "header": "steps tokens",
         },
     ),
@@ -212,11 +214,13 @@ DISCLOSURES = (
         (SHARE_METRICS,),
     ),
     Disclosure(
-        "masked final metrics",
-        "only their sums can be read",
+        "masked metrics",
+        "of about ten checkpoints; only their names and sums can be read",
         Mode.SECURE,
         {
-            "status.masked_score": "root nonce group masked",
+            "status.masked_score": "nonce heights names group masked",
+            "status.masked_score.totals": "height full count generated basis",
+            "status.masked_score.totals.metrics": _METRIC,
             "card.validation": _VALIDATION,
             "card.validation.metrics": _METRIC,
         },

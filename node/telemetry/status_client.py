@@ -69,6 +69,9 @@ STATUSES = Screen(
         # The most labels of a classifier.
         "Score.labels": 4096,
         "MaskedScore.group": 16,
+        "MaskedScore.heights": 16,
+        "MaskedScore.names": 64,
+        "MaskedScore.totals": 16,
         "Validation.metrics": 19,
         "Validation.by_member": 1024,
         "MemberMetrics.metrics": 19,

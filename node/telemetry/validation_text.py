@@ -15,7 +15,7 @@ PENDING, SUMMED, OVERDUE = "pending", "summed", "overdue"
 WHY_PRIVATE = {
     PENDING: "the members' metrics are combined at the end of the run",
     OVERDUE: "combining the metrics privately needs a mesh of 3 to 16 members, of which more than "
-    "two thirds have finished the final evaluation and are still running",
+    "two thirds have validation data, have scored the last checkpoint and are still running",
 }
 # The upper limit of the mesh parameter `epochs`.
 EPOCHS_MAX = 1000
@@ -130,7 +130,7 @@ def advice_to_continue(reply: StatusReply, directory: object = "DIR") -> str:
             "offline, so the model may not have learned their data, or may have forgotten it."
         )
     elif validation.loss_drop > 0 and all(each.is_undone for each in reply.harms):
-        whose = "This node's" if validation.is_private or validation.secure_sum else "The"
+        whose = "This node's" if validation.is_private else "The"
         why = (
             f"{whose} validation loss was still falling fast at the end of the run (by "
             f"{validation.loss_drop:.0%} in its last part), so more training will probably help."

@@ -14,7 +14,7 @@ from shoal.node.common.free_ports import free_ports
 from shoal.node.daemon.until_done import run_summary
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.audit import audit_all
-from shoal.node.storage.checkpoint_dirs import newest_checkpoint
+from shoal.node.storage.checkpoint_dirs import best_height, newest_checkpoint
 from shoal.node.verify.verify import verify_checkpoint
 from tests.support.processes import Process, command, invite, run_node, status, wait_until
 
@@ -200,9 +200,33 @@ def test_mixed_weights_are_refused_and_the_last_scores_are_weighted(lab, secure)
     assert results == [pytest.approx(0.75 * np.average(means, weights=sizes))] * 3
     lab.until(lambda it: it.validation.stage in ("collected", "exchanged"))
     reply, losses = lab.status(), (results[0] - means) ** 2
-    assert reply.validation.height == reply.checkpoints[-1].height and not reply.best_height
-    expected = losses[0] if secure else np.average(losses, weights=sizes)
+    assert reply.validation.height == reply.checkpoints[-1].height
+    assert reply.best_height == (reply.validation.height if secure else 0)
+    expected = np.average(losses, weights=sizes)
     assert reply.validation.metrics[0].value == pytest.approx(expected)
     text = " ".join(run_summary(reply, lab.nodes[0]))
-    assert ("this node only" if secure else "3 of 3 members, weighted by") in text
+    assert "3 of 3 members, weighted by" in text
     assert "diverging" not in text and "no better" not in text
+
+
+def test_a_secure_run_has_one_best_checkpoint_even_for_a_program_that_does_not_measure(lab):
+    lab.create(4, {"w": np.zeros(1)}, strategy="fedavg", rounds=4, secure_aggregation=True)
+    lab.start()
+
+    def program(site):
+        # The weight is 1, 2, 3 and 4 after the rounds. Together, the sites prefer 2.
+        lowest = (1, 1, 4, None)[site]
+        measure = lowest and (lambda weights: 1 + (float(weights["w"][0]) - lowest) ** 2)
+        with shoal.join_training(lab.nodes[site], measure=measure, dataset_size=10) as mesh:
+            while not mesh.done:
+                add(mesh, 1)
+
+    with ThreadPoolExecutor(4) as pool:
+        [*pool.map(program, range(4))]
+    for site, node in enumerate(lab.nodes):
+        lab.until(lambda it: it.validation.stage in ("collected", "exchanged"), site)
+        reply = lab.status(site)
+        assert (reply.validation.members, reply.validation.metrics[0].value) == (3, 7)
+        assert reply.best_validation.metrics[0].value == 3
+        assert load_file(node / "best" / "model.safetensors")["w"] == 2
+    assert len({*map(best_height, lab.nodes)}) == 1

@@ -11,10 +11,12 @@ from shoal.aggregation.rules.senders import MaskedSender
 from shoal.cli.main import main
 from shoal.node.common.errors import PeerError
 from shoal.node.common.free_ports import free_ports
+from shoal.node.daemon import score_sum
 from shoal.node.daemon.model_card import CARD
 from shoal.node.daemon.trainer import Evaluated
 from shoal.node.storage.audit import audit_checkpoint
 from shoal.node.storage.certified_checkpoint import read_anchor
+from shoal.node.storage.checkpoint_dirs import best_height
 from shoal.node.storage.genesis import load_genesis, parse_document
 from shoal.node.telemetry.validation_text import validation_state
 from shoal.node.verify.verify import verify_checkpoint
@@ -23,16 +25,17 @@ from tests.support.mesh import MadeUpTraining, running, until, until_rebuilt
 from tests.training.tasks.tiny import examples, pretrained
 
 SECURE = ("--set", "privacy.mode=none", "--set", "privacy.secure_aggregation=true")
+DONE = ("collected", "exchanged")
 
 
-def create(place, *options):
+def create(place, *options, nodes=3):
     examples(place / "data", "text-classification")
     words = (
-        "init", place / "mesh", "--nodes", 3, "--port", free_ports(3)[0], "--epochs", 16,
+        "init", place / "mesh", "--nodes", nodes, "--port", free_ports(nodes)[0], "--epochs", 16,
         "--model", pretrained(place / "base", "bert"), "--data", place / "data", *options,
     )  # fmt: skip
     assert main([*map(str, words)]) == 0
-    return [place / "mesh" / f"node{index}" for index in range(3)]
+    return [place / "mesh" / f"node{index}" for index in range(nodes)]
 
 
 @pytest.mark.parametrize("options", [(), SECURE], ids=["clear", "secure"])
@@ -101,18 +104,52 @@ def test_with_secure_aggregation_the_final_metrics_cover_all_members(tmp_path, m
     async def run(directories):
         async with running(directories, rounds=0) as nodes:
             states = [each.node.state for each in nodes]
-            await until(lambda: all(each.validation.stage == "collected" for each in states), nodes)
+            await until(lambda: all(each.validation.stage in DONE for each in states), nodes)
             return [(each.node.status(), each.node.status_for_others()) for each in nodes]
 
     # The second run restarts one node, which must know the result without the others.
     for own, shared in asyncio.run(run(directories)) + asyncio.run(run(directories[:1])):
         text = validation_state(own)
         assert not (shared.validation.metrics or shared.scores or own.validation.by_member)
-        assert bool(shared.masked_score.masked) == sums == ("this node only" not in text)
+        assert bool(shared.masked_score.totals) == sums == ("this node only" not in text)
         assert (
             text.startswith("accuracy 0.8,") and "100 validation examples from 3" in text
         ) == sums
     assert ("| accuracy | 0.8 |" in (directories[1] / CARD).read_text()) == sums
+    assert {*map(best_height, directories)} == {own.checkpoints[-1].height}
+
+
+def test_all_members_of_a_secure_run_have_the_same_best_checkpoint(tmp_path, monkeypatch):
+    # Each member's own loss is lowest at another height, and the mean of three at height 5. The
+    # fourth never finishes its full evaluation.
+    lowest, unused = {}, [3, 4, 8, 99]
+
+    async def evaluate(self, tag, weights, *, full=False):
+        lowest[self] = lowest.get(self) or unused.pop()
+        if full and lowest[self] == 99:
+            await asyncio.Event().wait()
+        return Evaluated(Score({"loss": 99 + (int(tag.split()[0]) - lowest[self]) ** 2}, 500), 0.0)
+
+    monkeypatch.setattr(MadeUpTraining, "evaluate", evaluate)
+    monkeypatch.setattr(score_sum, "PATIENCE_S", 1.0)
+    directories = create(tmp_path, *SECURE, "--epochs", 10, nodes=4)
+
+    async def run():
+        options = {"retention__keep_whole": 2}
+        async with running(directories, rounds=0, **options) as nodes:
+            await until(lambda: all(each.node.state.best_validation for each in nodes), nodes)
+            return [each.node.status() for each in nodes]
+
+    replies = asyncio.run(run())
+    (best,) = {best_height(each) for each in directories}
+    last = replies[0].checkpoints[-1].height
+    losses = {it.height: it.mesh_loss for it in replies[0].checkpoints if it.mesh_loss}
+    assert losses == {h: pytest.approx(99 + (h - 5) ** 2 + 14 / 3) for h in losses}
+    assert losses[best] == min(losses.values()) < losses[last]
+    for each in replies:
+        assert each.validation.metrics == replies[0].validation.metrics
+        assert (each.best_validation.height, each.best_validation.members) == (best, 3)
+        assert each.best_validation.metrics[0].value == losses[best]
 
 
 def test_the_final_evaluation_waits_until_the_last_sum_is_unmasked(tmp_path, monkeypatch):
@@ -132,7 +169,7 @@ def test_the_final_evaluation_waits_until_the_last_sum_is_unmasked(tmp_path, mon
             with pytest.raises(TimeoutError):
                 await until(lambda: any(each.validation.stage for each in states), nodes, seconds=3)
             monkeypatch.setattr(MaskedSender, "owes_keys", owes_keys)
-            await until(lambda: all(each.validation.stage == "collected" for each in states), nodes)
+            await until(lambda: all(each.validation.stage in DONE for each in states), nodes)
             assert {each.validation.height for each in states} == {masked + 1}
 
     asyncio.run(run())

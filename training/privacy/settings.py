@@ -58,7 +58,7 @@ class Privacy:
     weighted: bool = False
     """weight members by dataset size under secure aggregation; fixed-length runs default to true"""
     sum_metrics: bool = False
-    """securely sum the final validation metrics; weighted fixed-length runs default to true"""
+    """securely sum the validation metrics; weighted fixed-length runs default to true"""
     full_batch: bool = False
     """use all records in each step, in lockstep with the other members; on for linear probes"""
 
@@ -94,7 +94,7 @@ class Privacy:
         sums = "members see only sums of three or more updates" if self.secure_aggregation else ""
         if not self.has_budget:
             further = ["dataset sizes"] * self.weighted
-            further += ["final validation metrics"] * self.sum_metrics
+            further += ["validation metrics"] * self.sum_metrics
             return f"{sums}, and of their {' and '.join(further)}" if further else sums
         batch = "on all records" if self.full_batch else f"of {self.lot} records each"
         budget = (

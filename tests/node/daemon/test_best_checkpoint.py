@@ -7,8 +7,16 @@ import numpy as np
 import pytest
 
 from shoal.aggregation.weighting.basis import Basis, Weight
-from shoal.node.daemon.best_checkpoint import NEAR, BestCheckpoint, Pooling, best_of, tolerance
+from shoal.node.daemon.best_checkpoint import (
+    NEAR,
+    BestCheckpoint,
+    Pooling,
+    best_of,
+    best_of_totals,
+    tolerance,
+)
 from shoal.node.storage.checkpoint_dirs import best_height
+from shoal.training.scores import Score
 
 A, B, C = "a", "b", "c"
 
@@ -72,6 +80,24 @@ def test_a_claim_of_much_data_does_not_decide_alone():
     weights = {who: Weight(10**15 if who == A else 10, Basis.DATASET) for who in "abcdefg"}
     losses = {1: dict.fromkeys(weights, 2.0), 2: dict.fromkeys(weights, 1.1) | {A: 1e9}}
     assert best_of(losses, losses, NEAR, Pooling(weights)) == 2
+
+
+@pytest.mark.parametrize(
+    ("losses", "count", "by_programs", "best"),
+    [
+        ({}, 500, False, 9),
+        ({0: 0.1, 3: 1.0, 9: 1.2}, 500, False, 3),
+        ({3: 1.0, 9: 1.05}, 500, False, 9),
+        ({3: 1.0, 9: 1.05}, 0, True, 3),
+        # A small sample counts only if the loss has collapsed.
+        ({3: 1.0, 9: 1.5}, 50, False, 9),
+        ({3: 1.0, 9: 5.0}, 50, False, 3),
+        ({3: 1.0, 5: 2.0}, 500, False, 9),
+    ],
+)
+def test_a_secure_run_chooses_by_the_summed_losses(losses, count, by_programs, best):
+    totals = {height: Score({"loss": loss}, count) for height, loss in losses.items()}
+    assert best_of_totals(totals, 9, by_programs=by_programs) == best
 
 
 def test_deleting_a_checkpoint_does_not_change_the_order_of_the_others() -> None:

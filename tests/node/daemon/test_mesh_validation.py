@@ -205,7 +205,7 @@ def test_a_channel_that_closes_during_a_call_does_not_end_the_exchange(monkeypat
         mesh_validation, "ask_status", AsyncMock(side_effect=asyncio.CancelledError)
     )
     validation = mesh_validation.MeshValidation(*[MagicMock()] * 5)
-    assert asyncio.run(validation._replies([A, B])) == {}
+    assert asyncio.run(validation.replies([A, B])) == {}
 
 
 def test_the_score_of_an_old_best_checkpoint_is_kept_after_newer_ones():
@@ -226,7 +226,7 @@ def test_the_text_says_which_figures_cover_only_this_node():
         return StatusReply(validation={"loss_drop": 0.1, **fields}, run={"done": True, "epochs": 3})
 
     assert advice_to_continue(status()).startswith("The validation loss")
-    assert advice_to_continue(status(secure_sum="summed")).startswith("This node's validation loss")
+    assert advice_to_continue(status(is_private=True)).startswith("This node's validation loss")
     for stage, why in (("pending", "at the end of the run"), ("overdue", "are still running")):
         scope = validation_scope(status(is_private=True, secure_sum=stage))
         assert "this node only" in scope and why in scope
