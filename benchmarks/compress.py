@@ -28,7 +28,7 @@ import psutil
 import torch
 
 from benchmarks.sizes import shoal
-from shoal.node.storage.checkpoint_dirs import GGUF_WEIGHTS
+from shoal.node.storage.checkpoint_heights import GGUF_WEIGHTS
 from shoal.node.verify.compressed import FACTS
 from shoal.serving.export.compress_parent import open_parent
 from shoal.serving.llama_process import LlamaProcess

@@ -9,8 +9,8 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
-from shoal.node.storage.checkpoint_dirs import checkpoint_directories
-from shoal.node.storage.checkpoints import MODEL_WEIGHTS
+from shoal.node.storage.checkpoint_heights import checkpoint_directories
+from shoal.training.models.config import MODEL_WEIGHTS
 
 # Deltas after the last full cut get their own checkpoint after four quiet rounds, so the run is
 # over when no new checkpoint has appeared for this long.

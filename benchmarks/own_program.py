@@ -37,7 +37,7 @@ from benchmarks.network import Star, enter
 from benchmarks.own_programs.work import BATCH, MEMBERS, SEQUENCE, text_name
 from benchmarks.systems import MESH_PORT, RIVALS, SystemFailed, launch, start_flower
 from shoal.node.settings.hub import local_model
-from shoal.node.storage.checkpoint_dirs import checkpoint_directories
+from shoal.node.storage.checkpoint_heights import checkpoint_directories
 
 MODEL = "hub:distilbert/distilgpt2"
 HERE = Path(__file__).parent / "own_programs"

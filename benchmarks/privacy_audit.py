@@ -33,7 +33,8 @@ from shoal.compression.codec import decode, max_frame_bytes
 from shoal.gossip.delta import BLOB_OVERHEAD_BYTES, Delta
 from shoal.gossip.schema import ModelSchema
 from shoal.node.settings.node_settings import load_settings
-from shoal.node.storage.checkpoint_dirs import checkpoint_directories, newest_checkpoint
+from shoal.node.storage.checkpoint_dirs import newest_checkpoint
+from shoal.node.storage.checkpoint_heights import checkpoint_directories
 from shoal.node.storage.checkpoints import read_list
 from shoal.node.storage.genesis import load_genesis
 from shoal.serving.open_model import open_model

@@ -29,7 +29,8 @@ from shoal.node.common.free_ports import free_ports
 from shoal.node.creation.create import create_mesh
 from shoal.node.creation.request import MeshRequest
 from shoal.node.settings.presets import Preset
-from shoal.node.storage.checkpoint_dirs import checkpoint_directories, newest_checkpoint
+from shoal.node.storage.checkpoint_dirs import newest_checkpoint
+from shoal.node.storage.checkpoint_heights import checkpoint_directories
 from shoal.serving.export.gguf_file import export
 from shoal.serving.llama_process import LlamaProcess
 from shoal.training.lm.tokenizer import load_tokenizer

@@ -6,7 +6,6 @@ The model's tensors go into a GGUF file one by one, and llama.cpp maps that file
 from collections.abc import Sequence
 from pathlib import Path
 
-from shoal.node.storage.checkpoints import ADAPTER_CONFIG
 from shoal.node.storage.genesis import parse_document
 from shoal.node.verify.verify import Proof
 from shoal.serving.checkpoint_watcher import Opened, chat_format
@@ -23,6 +22,7 @@ from shoal.serving.text_format import TextFormat
 from shoal.training.lm.sandboxed_template import sandboxed_template
 from shoal.training.lm.tokenizer import load_tokenizer
 from shoal.training.lora import require_base
+from shoal.training.models.config import ADAPTER_CONFIG
 
 
 class FileOpener:

@@ -11,8 +11,8 @@ import torch
 from shoal.analysis.result_file import is_result
 from shoal.node.common.errors import PeerError, UserError
 from shoal.node.storage.base_model import adapters_of, own_base, own_settings
-from shoal.node.storage.checkpoint_dirs import GGUF_WEIGHTS, reading
-from shoal.node.storage.checkpoints import MODEL_WEIGHTS
+from shoal.node.storage.checkpoint_dirs import reading
+from shoal.node.storage.checkpoint_heights import GGUF_WEIGHTS
 from shoal.node.storage.genesis import parse_document
 from shoal.node.storage.proofs import require_intact
 from shoal.node.storage.results import open_fit
@@ -23,7 +23,7 @@ from shoal.training.lm.generation_settings import GENERATION_CONFIG
 from shoal.training.lm.model import LanguageModel
 from shoal.training.lm.tokenizer import Tokenizer, load_tokenizer
 from shoal.training.lora import require_base
-from shoal.training.models.config import LOCAL
+from shoal.training.models.config import LOCAL, MODEL_WEIGHTS
 from shoal.training.models.flat_model import shared_tensors
 from shoal.training.models.weights_file import load_weights
 from shoal.training.settings import WorkloadSettings

@@ -8,7 +8,7 @@ import structlog
 import torch
 
 from shoal.node.common.errors import UserError
-from shoal.node.storage.checkpoint_dirs import GGUF_WEIGHTS
+from shoal.node.storage.checkpoint_heights import GGUF_WEIGHTS
 from shoal.node.verify.verify import Proof
 from shoal.serving.checkpoint_watcher import Opened, chat_format
 from shoal.serving.export.average import mean

@@ -307,21 +307,20 @@ def test_functions_of_mesh_creation_are_short(path: Path) -> None:
             assert node.end_lineno - node.lineno < 60, f"{node.name} is longer than 60 lines"
 
 
-@for_each(sources("training"))
-def test_every_file_of_training_is_in_its_readme(path: Path) -> None:
-    assert f"`{path.name}`" in (ROOT / "training" / "README.md").read_text(), "is not listed"
+@for_each([ROOT / "ARCHITECTURE.md", *sorted(ROOT.glob("*/README.md"))])
+def test_a_map_of_the_code_names_only_files_that_exist(path: Path) -> None:
+    existing = [f"/{relative(each)}" for each in EVERYTHING]
+    named = re.findall(r"`([\w/]+\.py)`", path.read_text())
+    dead = [name for name in named if not any(it.endswith(f"/{name}") for it in existing)]
+    assert not dead, f"names {', '.join(dead)}"
 
 
-def test_every_subpackage_of_the_node_is_in_its_readme() -> None:
-    packages = {path.name for path in (ROOT / "node").iterdir() if path.is_dir()} - {"__pycache__"}
-    assert packages == {STORED}.union(*NODE_FLOORS)
-    page = (ROOT / "node" / "README.md").read_text()
-    said = {part.partition("/`\n")[0]: part for part in page.split("\n## `")}
-    for path in sources("node"):
-        if path.name != "__init__.py":
-            package = path.relative_to(ROOT / "node").parts[0]
-            where = said.get(package, page)
-            assert f"`{path.name}`" in where, f"node/README.md does not name {relative(path)}"
+def test_the_readme_of_the_node_has_its_subpackages_in_their_order() -> None:
+    packages = {path.parent.name for path in ROOT.glob("node/*/*.py")}
+    listed = re.findall(r"^## `(\w+)/`$", (ROOT / "node" / "README.md").read_text(), re.MULTILINE)
+    assert {*listed} == packages == {STORED}.union(*NODE_FLOORS)
+    floors = [floor_of(NODE_FLOORS, f"shoal.node.{each}") for each in listed if each != STORED]
+    assert floors == sorted(floors)
 
 
 @for_each(sources("consensus"))

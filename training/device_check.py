@@ -20,7 +20,8 @@ from shoal.training.lora import base_files
 from shoal.training.models.config import MODEL_WEIGHTS
 from shoal.training.models.weights_file import write_weights
 from shoal.training.rounds import RoundOrder
-from shoal.training.session import SessionConfig, TrainingSession
+from shoal.training.session import TrainingSession
+from shoal.training.settings import SessionConfig
 
 Settings = dict[str, Any]
 STEPS = 8

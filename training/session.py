@@ -36,7 +36,7 @@ from shoal.training.privacy.spending_log import Account, SpendingLog
 from shoal.training.process import transformers_lock
 from shoal.training.rounds import RoundOrder, RoundReport
 from shoal.training.scores import Score, ScreeningLoss
-from shoal.training.settings import SessionConfig as SessionConfig
+from shoal.training.settings import SessionConfig
 from shoal.training.workload import Data, Workload
 from shoal.training.workloads import workload_of
 

@@ -43,7 +43,7 @@ from shoal.cli.demo.watch import (
 from shoal.node.common.addresses import INSPECT_PORT_ABOVE
 from shoal.node.common.errors import INTERNAL, OK, UserError
 from shoal.node.common.terminal import make_console
-from shoal.node.storage.checkpoint_dirs import checkpoint_directories
+from shoal.node.storage.checkpoint_heights import checkpoint_directories
 from shoal.node.telemetry.status_client import open_channel
 
 # Fits into three minutes on two slow cores, including the solo runs.

@@ -21,7 +21,8 @@ from shoal.node.creation.create import require_new, with_strategy_class, write_m
 from shoal.node.creation.measure import anchor_of, own_keys
 from shoal.node.creation.plan import Measurements, plan_mesh
 from shoal.node.creation.request import PORT, MeshRequest
-from shoal.node.creation.user_weights import Model, Saves, UserWeights, user_weights
+from shoal.node.creation.user_tensors import UserWeights
+from shoal.node.creation.user_weights import Model, Saves, user_weights
 from shoal.node.settings.presets import Preset
 from shoal.recipe.choose import Choices
 from shoal.recipe.recipe import DELTA_LOG, FEDAVG, Recipe

@@ -14,11 +14,9 @@ from safetensors.torch import load_file
 from shoal.node.common.errors import PeerError, UserError
 from shoal.node.creation.model_source import read_model_config
 from shoal.node.creation.user_adapters import UserAdapters, base_of, embeddings_of, user_adapters
-from shoal.node.creation.user_tensors import UserWeights as UserWeights
-from shoal.node.creation.user_tensors import of_arrays, of_tensors, without_local
+from shoal.node.creation.user_tensors import UserWeights, of_arrays, of_tensors, without_local
 from shoal.node.settings.hub import local_model
 from shoal.node.storage.base_model import no_checkpoint, own_base
-from shoal.node.storage.checkpoints import ADAPTER_CONFIG, ADAPTER_WEIGHTS
 from shoal.node.storage.genesis import Genesis, parse_document
 from shoal.node.storage.history import history_of, starting_model
 from shoal.node.storage.proofs import require_intact
@@ -31,7 +29,14 @@ from shoal.training.lm.plan import with_tokenizer
 from shoal.training.lm.tokenizer_files import has_tokenizer, model_files
 from shoal.training.lora import require_base
 from shoal.training.models.build import QUANTIZATION
-from shoal.training.models.config import BY_PROGRAMS, LOCAL, as_trained, name_in_files
+from shoal.training.models.config import (
+    ADAPTER_CONFIG,
+    ADAPTER_WEIGHTS,
+    BY_PROGRAMS,
+    LOCAL,
+    as_trained,
+    name_in_files,
+)
 from shoal.training.user.program_workload import class_of
 
 Model = torch.nn.Module | Mapping[str, Any] | str | Path

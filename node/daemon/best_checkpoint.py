@@ -19,7 +19,8 @@ import structlog
 from shoal.aggregation.weighting.basis import Weight, comparable
 from shoal.aggregation.weighting.weights import MemberShare, objective_weights
 from shoal.node.daemon.member_scores import VALUE_MAX
-from shoal.node.storage.checkpoint_dirs import best_height, checkpoint_directories, name_best
+from shoal.node.storage.checkpoint_dirs import best_height, name_best
+from shoal.node.storage.checkpoint_heights import checkpoint_directories
 from shoal.node.storage.database import Database
 from shoal.node.telemetry.learning_state import collapsed
 from shoal.node.telemetry.status_client import StatusReply

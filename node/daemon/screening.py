@@ -186,7 +186,7 @@ class Screening:
     def _suspects(self) -> set[bytes]:
         """The members with a harmful result that awaits a verdict, or with another's objection."""
         ledger = self._state.member.replica.ledger
-        accused = {each for each, _ in ledger.oversight.objections} if ledger.oversight else set()
+        accused = {each for each, _ in ledger.oversight.objections}
         harmful, costly = (
             {member for member, each in self._findings[test].items() if each.strikes >= HARMFUL}
             for test in (HARM, LOSS)
@@ -313,7 +313,7 @@ class Screening:
 
     def _report(self, member: bytes, report: Report) -> None:
         record = self._state.member.replica.ledger.oversight
-        known = record.reports.get((member, self._state.node_id)) if record else None
+        known = record.reports.get((member, self._state.node_id))
         before = self._reports.setdefault(member, known or Report())
         if abs(report.cost - before.cost) > COST_CHANGE * before.cost:
             self._reports[member] = report
@@ -337,14 +337,14 @@ class Screening:
     def _expel(self) -> None:
         ledger = self._state.member.replica.ledger
         members = {n for n, it in self.strikes().items() if it >= EXPULSION_STRIKES}
-        if record := ledger.oversight:
-            # A suspended member stays until its updates are undone, which its expulsion would stop.
-            members -= record.suspended.keys()
-            members |= {
-                member
-                for member, each in record.suspended.items()
-                if each.objections and each.restores < record.restore.number
-            }
+        record = ledger.oversight
+        # A suspended member stays until its updates are undone, which its expulsion would stop.
+        members -= record.suspended.keys()
+        members |= {
+            member
+            for member, each in record.suspended.items()
+            if each.objections and each.restores < record.restore.number
+        }
         changes = {objection(member, ledger.height) for member in members & ledger.members.keys()}
         for change in changes:
             if change not in self._expelling:
@@ -354,8 +354,7 @@ class Screening:
 
     def _suspend(self) -> None:
         state = self._state
-        if (record := state.member.replica.ledger.oversight) is None:
-            return
+        record = state.member.replica.ledger.oversight
         # A member that the validators have admitted again starts without strikes.
         if admitted := {*self._suspended} - record.suspended.keys():
             self._largest = {n: it for n, it in self._largest.items() if n not in admitted}

@@ -17,7 +17,6 @@ from shoal.node.jobs.datasets import add_dataset, new_dataset, read_datasets, re
 from shoal.node.jobs.description import described, listing
 from shoal.node.jobs.draft import DRAFT
 from shoal.node.jobs.job import Job
-from shoal.node.jobs.places import ID_FILE
 from shoal.node.jobs.propose import (
     Asking,
     asking,
@@ -32,6 +31,7 @@ from shoal.node.jobs.standing import Standing
 from shoal.node.jobs.state import FAULTS
 from shoal.node.membership.join import MissingOptionsError
 from shoal.node.settings.hub import base_setting
+from shoal.node.storage.enclosing_node import ID_FILE
 from shoal.node.telemetry.job_view import has_ended
 
 if TYPE_CHECKING:

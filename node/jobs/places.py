@@ -4,16 +4,13 @@ Two members may choose one name at the same time, and `jobs.db` may be lost or r
 in it therefore follow the directories, and not the order in which the records arrive.
 """
 
-import json
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
 from shoal.node.common.atomic_files import locked, write_durably
-from shoal.node.jobs.records import id_of
-from shoal.node.storage.enclosing_node import ID_FILE as ID_FILE
-from shoal.node.storage.enclosing_node import JOBS as JOBS
-from shoal.node.verify.agreement import CERTIFICATE
+from shoal.node.storage.enclosing_node import ID_FILE, JOBS
+from shoal.node.stored.unmarked_directories import unmarked_job
 
 
 def full_name(name: str, job_id: str) -> str:
@@ -33,12 +30,7 @@ def owner(place: Path) -> str | None:
     """Return the id of the job whose files a directory holds, or None if nothing says so."""
     with suppress(OSError, ValueError):
         return bytes.fromhex((place / ID_FILE).read_text("ascii")).hex() or None
-    # Earlier releases left no mark, but their results begin with the signed proposal.
-    for file, key in ((CERTIFICATE, None), ("genesis/genesis.json", "job")):
-        with suppress(OSError, ValueError, LookupError, TypeError):
-            content = json.loads((place / file).read_bytes())
-            return id_of((content[key] if key else content)[0]["text"])
-    return None
+    return unmarked_job(place)
 
 
 def name_for(node: Path, name: str, job_id: str, is_used: Callable[[str], bool]) -> str:

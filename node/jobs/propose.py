@@ -28,7 +28,7 @@ from shoal.node.jobs.draft import (
     read_draft,
 )
 from shoal.node.jobs.job import Job
-from shoal.node.jobs.places import JOBS, claim
+from shoal.node.jobs.places import claim
 from shoal.node.jobs.records import SITES_MAX, Propose
 from shoal.node.jobs.site import DataCheck, Site, keep_data_check
 from shoal.node.jobs.store import Store
@@ -39,6 +39,7 @@ from shoal.node.settings.hub import PREFIX
 from shoal.node.settings.node_settings import CONFIG_NAME
 from shoal.node.settings.presets import flatten
 from shoal.node.settings.toml_file import read_toml
+from shoal.node.storage.enclosing_node import JOBS
 from shoal.node.storage.genesis import load_document
 
 # With a stated minimum, how long the remaining sites may still answer.

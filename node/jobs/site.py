@@ -13,10 +13,10 @@ from shoal.node.common.errors import PeerError, UserError
 from shoal.node.identity.identity import Identity
 from shoal.node.jobs.datasets import Dataset, read_datasets
 from shoal.node.jobs.job import Job
-from shoal.node.jobs.places import JOBS
 from shoal.node.jobs.records import Body, Record, signed_record
 from shoal.node.jobs.store import Store, transaction
 from shoal.node.settings.node_settings import Settings, load_settings
+from shoal.node.storage.enclosing_node import JOBS
 from shoal.node.storage.genesis import load_document
 
 DATA_CHECK_FILE = "site.json"

@@ -13,8 +13,9 @@ from typing import NamedTuple
 
 from shoal.node.common.errors import DamagedError, PeerError, UserError
 from shoal.node.jobs.job import INCOMPLETE, Job
-from shoal.node.jobs.places import JOBS, name_for
+from shoal.node.jobs.places import name_for
 from shoal.node.jobs.records import Body, Propose, Record, Start, Stop, parse_record
+from shoal.node.storage.enclosing_node import JOBS
 
 FILE_NAME = "jobs.db"
 FORMAT = 1

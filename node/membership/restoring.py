@@ -15,7 +15,8 @@ from shoal.node.membership.governance import (
     submit,
 )
 from shoal.node.membership.membership import approval
-from shoal.node.storage.checkpoint_dirs import checkpoint_directories, complete_checkpoint
+from shoal.node.storage.checkpoint_dirs import complete_checkpoint
+from shoal.node.storage.checkpoint_heights import checkpoint_directories
 from shoal.node.storage.genesis import load_document
 from shoal.node.telemetry.harm_text import checkpoint_name
 from shoal.node.telemetry.status_client import StatusReply

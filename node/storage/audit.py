@@ -33,7 +33,7 @@ from shoal.node.common.progress import report_progress
 from shoal.node.identity.identity import verify
 from shoal.node.settings.parameters_in_force import follow
 from shoal.node.storage.certified_checkpoint import DIGEST_BYTES, cut_of, terms_of
-from shoal.node.storage.checkpoint_dirs import checkpoint_directories
+from shoal.node.storage.checkpoint_heights import checkpoint_directories
 from shoal.node.storage.checkpoints import read_blobs, read_checkpoint, read_list
 from shoal.node.storage.cut_deltas import read_delta_log
 from shoal.node.storage.genesis import Genesis, anchor_from_bytes, parse_document

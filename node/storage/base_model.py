@@ -4,9 +4,9 @@ from pathlib import Path
 
 from shoal.node.common.errors import DamagedError, PeerError
 from shoal.node.settings.node_settings import CONFIG_NAME, Settings, load_settings
-from shoal.node.storage.checkpoints import ADAPTER_CONFIG, ADAPTER_WEIGHTS
 from shoal.node.storage.genesis import parse_document
 from shoal.training.lora import Lora
+from shoal.training.models.config import ADAPTER_CONFIG, ADAPTER_WEIGHTS
 
 
 def no_checkpoint(directory: Path, error: Exception) -> DamagedError:

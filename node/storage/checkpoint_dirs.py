@@ -16,9 +16,7 @@ from pathlib import Path
 
 from shoal.node.common.atomic_files import locked
 from shoal.node.common.errors import UserError
-from shoal.node.storage.checkpoint_heights import GGUF_WEIGHTS as GGUF_WEIGHTS
-from shoal.node.storage.checkpoint_heights import checkpoint_directories as checkpoint_directories
-from shoal.node.storage.checkpoint_heights import has_weights
+from shoal.node.storage.checkpoint_heights import checkpoint_directories, has_weights
 from shoal.node.storage.enclosing_node import GENESIS, enclosing_node
 
 BEST, UNPACKED = "best", "unpacked"

@@ -60,9 +60,7 @@ from shoal.node.storage.weight_files import (
     weight_files,
 )
 from shoal.training.lora import INDEX
-from shoal.training.models.config import ADAPTER_CONFIG as ADAPTER_CONFIG
-from shoal.training.models.config import ADAPTER_WEIGHTS as ADAPTER_WEIGHTS
-from shoal.training.models.config import MODEL_WEIGHTS as MODEL_WEIGHTS
+from shoal.training.models.config import ADAPTER_CONFIG, ADAPTER_WEIGHTS, MODEL_WEIGHTS
 
 # The files of a checkpoint directory besides those of the tokenizer, which may not use these names.
 OWN_NAMES = frozenset(
@@ -84,8 +82,6 @@ OWN_NAMES = frozenset(
         ADAPTER_CONFIG,
         "config.json",
         "checkpoint.json",
-        # From the previous format; a directory with this file is refused.
-        "anchor.bin",
     }
 )
 # A file's key, which is equal if the content is, and its inode, size and time of modification.
@@ -239,13 +235,8 @@ def read_integers(directory: Path, schema: ModelSchema) -> memoryview:
 def read_checkpoint(directory: Path, height: int, schema: ModelSchema) -> CheckpointFiles:
     """Return the files of a checkpoint directory, checked only for their sizes.
 
-    Raises DamagedError if some are missing, too long, or in the format of an older Shoal.
+    Raises DamagedError if some are missing or too long.
     """
-    if (directory / "anchor.bin").exists():
-        raise DamagedError(
-            f"the checkpoint {directory} is in the format of an older Shoal (anchor.bin); "
-            "`shoal run` fetches it again from other members"
-        )
     try:
         return CheckpointFiles(
             height=height,

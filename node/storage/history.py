@@ -1,7 +1,6 @@
 """Reads and writes the history of a model's directory (verify/origin.py). Raises UserError."""
 
 import json
-import re
 from dataclasses import asdict, replace
 from pathlib import Path
 
@@ -9,8 +8,8 @@ from shoal.node.common.errors import DamagedError, UserError
 from shoal.node.storage.checkpoint_dirs import chosen_checkpoint, complete_checkpoint
 from shoal.node.storage.enclosing_node import GENESIS
 from shoal.node.storage.genesis import load_document
+from shoal.node.stored.unmarked_directories import unmarked_export
 from shoal.node.verify.agreement import agreement_in
-from shoal.node.verify.compressed import FACTS, Compressed
 from shoal.node.verify.formats import parse_genesis, parse_operation
 from shoal.node.verify.origin import (
     AVERAGE,
@@ -24,10 +23,6 @@ from shoal.node.verify.origin import (
 )
 
 AVERAGE_FILE = "average.json"
-# Exports of earlier releases name their checkpoint only in the model card.
-_CARD = re.compile(
-    rb"^# Checkpoint (\d{1,18}) of mesh .*?^- Mesh id: `([0-9a-f]{64})`", re.M | re.S
-)
 
 
 def starting_model(path: Path) -> Path:
@@ -49,7 +44,7 @@ def history_of(model: Path) -> Origin:
             return parse_origin(json.loads((directory / HISTORY_FILE).read_bytes()))
         if (directory / "genesis.json").is_file():
             return _of_mesh(directory)
-        return _of_older_export(directory)
+        return unmarked_export(directory)
     except (OSError, ValueError, LookupError, TypeError, RecursionError) as error:
         raise DamagedError(f"the history of {directory} cannot be read: {error}") from None
 
@@ -82,11 +77,3 @@ def _of_mesh(directory: Path) -> Origin:
         newest = json.loads((directory / AVERAGE_FILE).read_bytes())["parts"][-1]
         parent = replace(parent, form=AVERAGE, height=int(newest["height"]))
     return (parent, *genesis.origin)
-
-
-def _of_older_export(directory: Path) -> Origin:
-    if (directory / FACTS).is_file() and (parent := Compressed.read(directory).parent):
-        return (Ancestor(**parent, form=COMPRESSED),)
-    card = directory / "README.md"
-    found = _CARD.search(card.read_bytes()) if card.is_file() else None
-    return (Ancestor(mesh=found[2].decode(), height=int(found[1])),) if found else ()

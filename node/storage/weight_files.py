@@ -132,6 +132,9 @@ class StoredAnchor:
             end = self._add(directory / name, first, schema.tensors[numbers.start : numbers.stop])
             if (directory / name).stat().st_size != end:
                 raise GossipError("bad-weights", f"{name} has the wrong size for this model")
+        if (directory / "chunks").is_dir():
+            # Such a checkpoint has no remainder, and its integers are read from the chunks.
+            return
         path = directory / REMAINDER
         end = self._add(path, 0, schema.tensors[len(schema.saved.tensors) :])
         count, extra = divmod(

@@ -455,7 +455,7 @@ def check_nothing_else(directory: Path, genesis: Genesis, cut: Sequence[bytes] =
         others.add(INDEX)
     if genesis.adapters is None:
         others.add("adapter_config.json")
-    known = {*OURS, *genesis.tokenizer, *map(_linked, cut)} - {"anchor.bin"} - others
+    known = {*OURS, *genesis.tokenizer, *map(_linked, cut)} - others
     folders = {name.partition("/")[0] for name in genesis.tokenizer if "/" in name}
     inner = {f"{folder}/{name}" for folder in folders for name in os.listdir(directory / folder)}
     extra = sorted({*os.listdir(directory), *inner} - known - folders)

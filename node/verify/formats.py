@@ -59,7 +59,6 @@ OURS = (
     "adapter_model.safetensors",
     "adapter_config.json",
     "config.json",
-    "anchor.bin",
     INDEX,
     TRAINED,
     FROZEN,

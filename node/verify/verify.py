@@ -310,11 +310,6 @@ def _require_a_checkpoint(directory: Path) -> None:
             f"{directory} is not a directory; pass one of a node's checkpoints/HEIGHT directories"
         )
     names = set(os.listdir(directory))
-    if "anchor.bin" in names and "manifest.bin" not in names:
-        raise UserError(
-            f"{directory} is in the format of an older Shoal (anchor.bin), which lacks the "
-            "data needed for verification; use a checkpoint from a newer node"
-        )
     if not names & {"certificate.bin", "operation.bin", "manifest.bin"}:
         raise UserError(
             f"{directory} contains no checkpoint; pass one of a node's checkpoints/HEIGHT "

@@ -21,12 +21,12 @@ from safetensors.torch import save_file
 from shoal.node.common.errors import UserError
 from shoal.node.common.progress import ProgressCallback
 from shoal.node.storage.checkpoint_dirs import current_checkpoints
-from shoal.node.storage.checkpoints import ADAPTER_CONFIG
 from shoal.node.storage.genesis import Genesis, parse_document
 from shoal.node.storage.history import AVERAGE_FILE as AVERAGE
 from shoal.node.storage.proofs import prove
 from shoal.node.verify.verify import Proof
 from shoal.training.models.checkpoint_values import shards_of
+from shoal.training.models.config import ADAPTER_CONFIG
 
 # Names that configurations use for the type of the weights.
 DTYPES = ("dtype", "torch_dtype")

@@ -7,13 +7,13 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from shoal.node.storage.checkpoint_dirs import GGUF_WEIGHTS
-from shoal.node.storage.checkpoints import MODEL_WEIGHTS
+from shoal.node.storage.checkpoint_heights import GGUF_WEIGHTS
 from shoal.serving.export.gguf_file import source_of
 from shoal.serving.export.gguf_writer import write_gguf
 from shoal.serving.generate import text_model
 from shoal.training.lm.model import LanguageModel
 from shoal.training.lm.tokenizer import Tokenizer
+from shoal.training.models.config import MODEL_WEIGHTS
 from shoal.training.models.weights_file import write_weights
 
 if TYPE_CHECKING:

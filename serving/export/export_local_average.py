@@ -7,11 +7,11 @@ from pathlib import Path
 from safetensors import SafetensorError, safe_open
 
 from shoal.node.common.errors import DamagedError, UserError
-from shoal.node.storage.checkpoint_dirs import checkpoint_directories
-from shoal.node.storage.checkpoints import ADAPTER_WEIGHTS, MODEL_WEIGHTS
+from shoal.node.storage.checkpoint_heights import checkpoint_directories
 from shoal.node.storage.local_average import OWN, ROUND, ROUNDS
 from shoal.node.storage.proofs import require_intact
 from shoal.serving.export.average import appearing_whole, copy_what_is_no_weights, require_new
+from shoal.training.models.config import ADAPTER_WEIGHTS, MODEL_WEIGHTS
 
 FACTS = "own.json"
 

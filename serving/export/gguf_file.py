@@ -18,7 +18,6 @@ from typing import Any
 
 from shoal.node.common.errors import DamagedError, UserError
 from shoal.node.common.progress import report_progress
-from shoal.node.storage.checkpoints import ADAPTER_CONFIG, ADAPTER_WEIGHTS
 from shoal.node.storage.proofs import prove
 from shoal.node.verify.verify import Proof
 from shoal.serving.checkpoint_watcher import chat_format
@@ -41,6 +40,7 @@ from shoal.training.lm.chat_template import open_template
 from shoal.training.lm.model import LanguageModel
 from shoal.training.lm.tokenizer import Tokenizer
 from shoal.training.models.adapters import merged_parameters
+from shoal.training.models.config import ADAPTER_CONFIG, ADAPTER_WEIGHTS
 
 SAMPLES = (
     "Hello, world! It's 10:45, and we'll pay 1234567.89 €.",

@@ -10,12 +10,12 @@ from safetensors.torch import save_file
 
 from shoal.node.common.errors import UserError
 from shoal.node.common.progress import report_progress
-from shoal.node.storage.checkpoints import MODEL_WEIGHTS
 from shoal.node.storage.history import history_of, write_history
 from shoal.node.storage.proofs import prove
 from shoal.node.verify.verify import Proof
 from shoal.serving.open_model import open_checkpoint
 from shoal.training.models.adapters import merged_parameters
+from shoal.training.models.config import MODEL_WEIGHTS
 
 
 def write_whole(

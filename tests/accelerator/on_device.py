@@ -32,7 +32,8 @@ from shoal.training.errors import FallbackWarning
 from shoal.training.models.config import MODEL_WEIGHTS
 from shoal.training.optim import loss_scaling
 from shoal.training.rounds import RoundOrder
-from shoal.training.session import SessionConfig, TrainingSession
+from shoal.training.session import TrainingSession
+from shoal.training.settings import SessionConfig
 from shoal.training.user.installed_tasks import task_config
 from tests.node.serving_fixtures import ENDLESS, certify
 from tests.serving.test_compact_base import write_rounded

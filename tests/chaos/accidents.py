@@ -18,7 +18,7 @@ from pathlib import Path
 from shoal.node.common.errors import BAD_INPUT, DAMAGED
 from shoal.node.common.refusal import last_refusal
 from shoal.node.settings.node_settings import CONFIG_NAME, load_settings
-from shoal.node.storage.checkpoint_dirs import checkpoint_directories
+from shoal.node.storage.checkpoint_heights import checkpoint_directories
 from tests.chaos.cluster import SETTINGS, Cluster, node_id_of, place_of
 from tests.chaos.observer import Observer
 

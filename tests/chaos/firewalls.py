@@ -15,7 +15,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from shoal.cli.demo.processes import clean_environment
-from shoal.node.storage.checkpoint_dirs import checkpoint_directories
+from shoal.node.storage.checkpoint_heights import checkpoint_directories
 from tests.chaos.netns import PORT, Spaces, made_spaces, node_host
 from tests.support.mesh import TEXT
 

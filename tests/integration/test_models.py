@@ -16,7 +16,8 @@ import shoal
 from shoal.cli.main import main
 from shoal.node.common.free_ports import free_ports
 from shoal.node.settings.node_settings import load_settings
-from shoal.node.storage.checkpoint_dirs import checkpoint_directories, newest_checkpoint
+from shoal.node.storage.checkpoint_dirs import newest_checkpoint
+from shoal.node.storage.checkpoint_heights import checkpoint_directories
 from shoal.node.storage.genesis import load_genesis
 from shoal.node.verify.verify import verify_checkpoint
 from shoal.serving.open_model import open_model

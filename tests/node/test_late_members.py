@@ -10,7 +10,7 @@ from shoal.node.common.errors import UserError
 from shoal.node.common.free_ports import free_ports
 from shoal.node.daemon.until_done import is_settled
 from shoal.node.storage.audit import audit_all, audit_checkpoint
-from shoal.node.storage.checkpoint_dirs import checkpoint_directories
+from shoal.node.storage.checkpoint_heights import checkpoint_directories
 from shoal.node.storage.genesis import load_document
 from shoal.node.telemetry.validation_text import advice_to_continue
 from shoal.node.verify.verify import verify_checkpoint

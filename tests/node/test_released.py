@@ -1,31 +1,46 @@
-"""The public names of the releases still work, and what commit 4d1828b stored still opens."""
+"""The two promises: a program that follows the user docs keeps working, and stored data opens.
 
+tests/data/released/README.md describes the files. test_released_meshes.py recomputes stored meshes.
+"""
+
+import ast
 import asyncio
 import dataclasses
-import importlib
 import inspect
 import json
 import pkgutil
-import re
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import MagicMock
 
 import pytest
 import torch
 import typer
+from starlette.routing import Match
 from transformers import AutoModelForCausalLM
 
 import shoal
 from shoal.aggregation.rules.mesh_parameters import MeshParameters
-from shoal.cli.main import app
+from shoal.cli.main import app, main
+from shoal.consensus.ledger.changes import Change, ChangeKind
 from shoal.node.identity.identity import Identity
 from shoal.node.identity.key_backup import import_key
+from shoal.node.membership.governance import submit
 from shoal.node.membership.invitations import parse_line
+from shoal.node.membership.membership import approval
+from shoal.node.replication.damage import find_newest
+from shoal.node.settings.access import Access
 from shoal.node.settings.node_settings import setting_names
+from shoal.node.storage.genesis import load_document
+from shoal.node.telemetry.prometheus import families
 from shoal.node.telemetry.run_store import read_run, runs_of
 from shoal.node.verify import verify_checkpoint
+from shoal.proto import inspect_pb2, text_pb2
+from shoal.recipe.recipe import Recipe
+from shoal.serving import api, predictions
 from shoal.training.privacy.settings import Privacy
+from tests.node.fake_node import example_reply
 from tests.support.mesh import any_address, running, until
 
 ROOT = Path(__file__).parents[2]
@@ -33,6 +48,9 @@ RELEASED = ROOT / "tests" / "data" / "released"
 NAMES = json.loads((RELEASED / "names.json").read_text())
 MESH_ID = "4605a888277b053141b3d2cabfcf3cd8e873dbdd09db781f01cb76f7f5b3bb74"
 HEIGHT = 4
+
+
+# --- documented programs --------------------------------------------------------------------------
 
 
 def commands(command: typer.core.TyperCommand, *path: str) -> Iterator[tuple[str, set[str]]]:
@@ -50,51 +68,67 @@ def test_every_command_and_flag_is_there():
         assert set(flags) <= now[name], name
 
 
-def test_every_setting_and_mesh_parameter_is_there():
+def test_every_setting_is_there():
     assert set(NAMES["settings"]) <= set(setting_names())
-    assert set(NAMES["mesh_parameters"]) <= {
-        each.name for each in dataclasses.fields(MeshParameters)
-    }
+    tables = {"mesh": MeshParameters, "privacy": Privacy, "access": Access, "recipe": Recipe}
+    now = {f"{name}.{each.name}" for name in tables for each in dataclasses.fields(tables[name])}
+    assert set(NAMES["genesis_settings"]) <= now
 
 
-def test_every_privacy_setting_is_there():
-    fields = {each.name for each in dataclasses.fields(Privacy)}
-    assert set(NAMES["privacy"]) - {"aggregation"} <= fields
-
-
-def test_every_grpc_method_and_message_field_is_there():
-    files = [
-        importlib.import_module(f"shoal.proto.{path.stem}") for path in ROOT.glob("proto/*_pb2.py")
-    ]
-    services, messages = {}, {}
-    for file in files:
-        services |= {each.full_name: each for each in file.DESCRIPTOR.services_by_name.values()}
-        messages |= {
-            each.full_name: each for each in file.DESCRIPTOR.message_types_by_name.values()
-        }
+def test_the_services_for_users_keep_their_methods_and_field_numbers():
+    pool = inspect_pb2.DESCRIPTOR.pool
+    assert text_pb2.DESCRIPTOR.pool is pool
     for name, methods in NAMES["grpc"].items():
-        assert set(methods) <= {each.name for each in services[name].methods}, name
+        assert set(methods) <= {*pool.FindServiceByName(name).methods_by_name}, name
     for name, numbers in NAMES["messages"].items():
-        now = {each.name: each.number for each in messages[name].fields}
+        now = {each.name: each.number for each in pool.FindMessageTypeByName(name).fields}
         assert numbers.items() <= now.items(), name
 
 
-def test_every_route_metric_and_log_event_is_there():
-    packages = [each for each in (ROOT / "src" / "shoal").iterdir() if each.is_symlink()]
-    text = "".join(path.read_text() for each in packages for path in each.rglob("*.py"))
-    quoted = set(re.findall(r'"([^"\n]+)"', text))
-    for kind in ("http", "metrics", "log_events"):
-        assert not set(NAMES[kind]) - quoted, kind
+def test_a_node_exposes_every_metric():
+    reply = example_reply()
+    reply.privacy.epsilon_limit = 8.0
+    exposed = {name for each in families(reply) for name in (each.name, f"{each.name}_total")}
+    assert set(NAMES["metrics"]) <= exposed
 
 
-def test_the_package_exports_its_released_names():
+@pytest.mark.parametrize(
+    ("task", "method", "path"),
+    [
+        *(("", "GET", path) for path in ("/health", "/v1/models", "/v1/models/name")),
+        *(("", "POST", f"/v1/{it}") for it in ("completions", "chat/completions", "responses")),
+        ("text-classification", "GET", "/health"),
+        ("text-classification", "POST", "/predict"),
+        ("feature-extraction", "POST", "/v1/embeddings"),
+        ("automatic-speech-recognition", "POST", "/v1/audio/transcriptions"),
+    ],
+)
+def test_a_server_routes_every_documented_request(task, method, path):
+    server = api.make_app(MagicMock())
+    if task:
+        model = MagicMock(task=task)
+        server = predictions.make_app(
+            lambda: model, asyncio.to_thread, key="", hosts=(), requests_max=1
+        )
+    request = {"type": "http", "method": method, "path": path}
+    assert Match.FULL in [each.matches(request)[0] for each in server.routes]
+
+
+def test_every_documented_event_is_logged():
+    trees = (ast.parse(path.read_text()) for path in (ROOT / "node").rglob("*.py"))
+    logged = {
+        node.args[0].value
+        for tree in trees
+        for node in ast.walk(tree)
+        if isinstance(node, ast.Call) and ast.unparse(node.func).startswith("log.")
+        if node.args and isinstance(node.args[0], ast.Constant)
+    }
+    assert set(NAMES["log_events"]) <= logged
+
+
+def test_the_package_exports_its_documented_names():
     released = {name.removeprefix("shoal.") for name in NAMES["python"] if name.count(".") == 1}
     assert released <= set(shoal.__all__)
-
-
-@pytest.mark.parametrize("name", NAMES["modules"])
-def test_former_module_paths_import(name):
-    importlib.import_module(name)
 
 
 @pytest.mark.parametrize("name", NAMES["python"])
@@ -109,6 +143,9 @@ def test_documented_imports_accept_their_released_arguments(name):
     assert list(signature.parameters)[: len(positional)] == positional
     # This also fails if a new argument has no default.
     signature.bind(*positional, **keywords)
+
+
+# --- stored data ----------------------------------------------------------------------------------
 
 
 @pytest.fixture
@@ -137,10 +174,47 @@ def test_keys_invitations_and_runs_open(stored):
     assert read_run(run).began.mesh_id == MESH_ID
 
 
-def test_a_node_goes_on_from_its_directory(stored):
+def test_a_node_goes_on_from_its_directory_and_can_restore_a_checkpoint(stored):
     async def go_on():
-        async with running([stored / "node"], rounds=20, node__listen=any_address()) as nodes:
-            assert nodes[0].height == HEIGHT
-            await until(lambda: HEIGHT + 1 in nodes[0].rebuilt(), nodes)
+        async with running([stored / "node"], rounds=60, node__listen=any_address()) as nodes:
+            (node,) = nodes
+            assert node.height == HEIGHT
+            await until(lambda: HEIGHT + 1 in node.rebuilt(), nodes)
+            identity = Identity.load(stored / "node" / "identity.key")
+            change = Change(ChangeKind.RESTORE, term=1, height=HEIGHT + 1)
+            vote = approval(identity, bytes.fromhex(MESH_ID), 0, change)
+            await submit(node.settings.node.listen, identity, vote)
+            await until(lambda: node.node.status().restore.height in node.rebuilt(), nodes)
+            assert node.node.status().restore.source == HEIGHT + 1
 
     asyncio.run(go_on())
+    assert main(["audit", str(stored / "node")]) == 0
+
+
+@pytest.fixture
+def sites(tmp_path) -> Path:
+    subprocess.run(["tar", "-xJf", RELEASED / "sites.tar.xz", "-C", tmp_path], check=True)
+    return tmp_path
+
+
+@pytest.mark.parametrize(("mesh", "height"), [("secure", 5), ("program", 4)])
+def test_exact_rounds_verify_audit_and_load(sites, mesh, height):
+    node = sites / mesh / "node0"
+    genesis, tokenizer = load_document(node / "genesis")
+    assert genesis.is_secure == (mesh == "secure")
+    checkpoint = node / "checkpoints" / str(height)
+    assert verify_checkpoint(checkpoint, genesis.mesh_id).record.height == height
+    assert main(["audit", str(checkpoint)]) == 0
+    found = find_newest(node, genesis, tokenizer)
+    assert not found.damaged and found.newest[1].height == height
+
+
+def test_a_site_opens_its_datasets_jobs_and_results(sites, capsys):
+    site = str(sites / "consortium" / "node0")
+    for job in ("risk", "table", "curve", "short"):
+        assert main(["verify", site, "--job", job]) == 0
+        capsys.readouterr()
+        assert main(["job", "show", site, job, "--json"]) == 0
+        assert json.loads(capsys.readouterr().out)["state"] == "finished"
+    assert main(["dataset", "list", site]) == 0
+    assert {"patients", "numbers"} <= {*capsys.readouterr().out.split()}

@@ -6,7 +6,8 @@ from pathlib import Path
 import pytest
 
 from shoal.node.daemon.trainer import Evaluated
-from shoal.node.storage.checkpoint_dirs import best_height, checkpoint_directories
+from shoal.node.storage.checkpoint_dirs import best_height
+from shoal.node.storage.checkpoint_heights import checkpoint_directories
 from shoal.recipe.run_plan import CHECKPOINTS
 from shoal.training.scores import Score
 from tests.node.settings.test_mesh_parameters_story import joined

@@ -5,7 +5,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, overload
 
 from shoal.training.client.arrays import ArrayTraining, MeasureArrays
-from shoal.training.client.arrays import Diverged as Diverged
 from shoal.training.client.local import Local
 
 if TYPE_CHECKING:

@@ -15,8 +15,8 @@ from shoal.node.daemon.evaluation import Evaluation
 from shoal.node.daemon.questions import Questions
 from shoal.node.daemon.round_facts import RoundFacts
 from shoal.node.daemon.trainer import Evaluated
-from shoal.node.storage.checkpoints import MODEL_WEIGHTS
 from shoal.training.models.checkpoint_values import read_checkpoint
+from shoal.training.models.config import MODEL_WEIGHTS
 from shoal.training.scores import LabelCounts, Score
 from tests.node.certified import write_model
 

@@ -19,7 +19,7 @@ from shoal.node.membership.governance import approve_parameters, mesh_parameters
 from shoal.node.membership.membership import approval
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.audit import audit_all
-from shoal.node.storage.checkpoint_dirs import checkpoint_directories
+from shoal.node.storage.checkpoint_heights import checkpoint_directories
 from shoal.node.storage.genesis import load_genesis
 from shoal.node.verify.content import check_deltas
 from shoal.node.verify.formats import parse_genesis

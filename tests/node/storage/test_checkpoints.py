@@ -170,10 +170,6 @@ def _spoil_the_manifest(directory: Path) -> None:
     path.write_bytes(path.read_bytes()[:-1] + b"?")
 
 
-def _make_it_old(directory: Path) -> None:
-    (directory / "anchor.bin").touch()
-
-
 @pytest.mark.parametrize(
     ("spoil", "words"),
     [
@@ -183,7 +179,6 @@ def _make_it_old(directory: Path) -> None:
         (_promise_a_terabyte, "bad-list"),
         (_swell_the_settled_state, "too-large"),
         (_spoil_the_manifest, "bad-manifest"),
-        (_make_it_old, "format of an older Shoal"),
     ],
 )
 def test_a_spoilt_directory_is_one_line_that_says_what_to_do(

@@ -15,7 +15,8 @@ from shoal.node.replication.chunk_store import ChunkDirectory, assemble
 from shoal.node.storage import certified_checkpoint
 from shoal.node.storage.audit import audit_all
 from shoal.node.storage.certified_checkpoint import read_anchor
-from shoal.node.storage.checkpoint_dirs import checkpoint_directories, complete_checkpoint
+from shoal.node.storage.checkpoint_dirs import complete_checkpoint
+from shoal.node.storage.checkpoint_heights import checkpoint_directories
 from shoal.node.storage.genesis import load_genesis
 from shoal.node.storage.weight_files import FROZEN, INDEX, TRAINED
 from shoal.node.verify.formats import Refused

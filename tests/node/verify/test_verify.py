@@ -301,10 +301,6 @@ def test_what_cannot_be_checked_is_the_callers_to_put_right(tmp_path: Path) -> N
         verify_checkpoint(tmp_path / "nowhere")
     with pytest.raises(UserError, match="contains no checkpoint"):
         verify_checkpoint(tmp_path)
-    (tmp_path / "anchor.bin").touch()
-    (tmp_path / "certificate.bin").touch()
-    with pytest.raises(UserError, match="older Shoal"):
-        verify_checkpoint(tmp_path)
 
 
 def test_a_genesis_that_is_malformed_is_refused_before_it_is_used(directory: Path) -> None:
