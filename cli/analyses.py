@@ -10,7 +10,6 @@ import typer
 
 from shoal.cli.jobs import (
     DatasetOption,
-    Directory,
     MinSites,
     Report,
     Sites,
@@ -20,7 +19,7 @@ from shoal.cli.jobs import (
     split_names,
     state_line,
 )
-from shoal.cli.options import AsJson
+from shoal.cli.options import AsJson, Directory
 from shoal.node.common.errors import UserError
 from shoal.node.common.progress import progress_bar, report_progress
 
@@ -75,8 +74,9 @@ class Family(StrEnum):
 
 
 def _analyse(
-    directory: Path, kind: str, report: Path | None, as_json: bool, sites: str, **options: Any
+    kind: str, directory: Path, report: Path | None, as_json: bool, sites: str, **options: Any
 ) -> None:
+    """Run an analysis with a command's arguments, which `Jobs` takes under the same names."""
     # Checked first, since other operators may take days to accept.
     needed = ["scipy"] * (kind != "stats") + ["matplotlib"] * bool(report)
     if missing := [each for each in needed if find_spec(each) is None]:
@@ -124,24 +124,7 @@ def stats(
 
     Example: shoal stats runs/study/node0 --dataset patients --by sex --report table1.html
     """
-    _analyse(
-        directory,
-        "stats",
-        report,
-        as_json,
-        dataset=dataset,
-        by=by,
-        columns=split_names(columns),
-        dictionary=dictionary,
-        where=where,
-        derive=derive,
-        epsilon=epsilon,
-        job=job,
-        sites=sites,
-        min_sites=min_sites,
-        wait=wait,
-        secure_aggregation=secure_aggregation,
-    )
+    _analyse("stats", **locals() | {"columns": split_names(columns)})
 
 
 def fit(
@@ -194,9 +177,13 @@ def fit(
     robust: Annotated[
         bool, typer.Option("--robust", help="Use robust standard errors, clustered by person.")
     ] = False,
-    horizon: Annotated[
+    horizons: Annotated[
         list[float] | None,
-        typer.Option(metavar="TIME", help="Let a Cox model predict the risk by then. Repeatable."),
+        typer.Option(
+            "--horizon",
+            metavar="TIME",
+            help="Let a Cox model predict the risk by then. Repeatable.",
+        ),
     ] = None,
     time_step: TimeStep = 0.0,
     dictionary: Dictionary = None,
@@ -214,33 +201,7 @@ def fit(
 
     Example: shoal fit runs/study/node0 --dataset patients "died ~ age + sex" --family binomial
     """
-    _analyse(
-        directory,
-        "fit",
-        report,
-        as_json,
-        dataset=dataset,
-        formula=formula,
-        family=family.value if family else "",
-        ridge=ridge,
-        site_term=site_term,
-        common_baseline=common_baseline,
-        additive=additive,
-        validation=validation,
-        weights=weights,
-        propensity=propensity,
-        robust=robust,
-        horizons=horizon,
-        time_step=time_step,
-        dictionary=dictionary,
-        where=where,
-        derive=derive,
-        job=job,
-        sites=sites,
-        min_sites=min_sites,
-        wait=wait,
-        secure_aggregation=secure_aggregation,
-    )
+    _analyse("fit", **locals() | {"family": family.value if family else ""})
 
 
 def survival(
@@ -266,27 +227,4 @@ def survival(
 
     Example: shoal survival runs/study/node0 --dataset patients "Surv(days, died) ~ arm"
     """
-    _analyse(
-        directory,
-        "survival",
-        report,
-        as_json,
-        dataset=dataset,
-        formula=formula,
-        time_step=time_step,
-        dictionary=dictionary,
-        where=where,
-        derive=derive,
-        epsilon=epsilon,
-        job=job,
-        sites=sites,
-        min_sites=min_sites,
-        wait=wait,
-        secure_aggregation=secure_aggregation,
-    )
-
-
-def register(app: typer.Typer) -> None:
-    """Add these commands to the command line."""
-    for command in (stats, fit, survival):
-        app.command()(command)
+    _analyse("survival", **locals())

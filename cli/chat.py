@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from shoal.cli.help import has_torch
-from shoal.cli.options import Device
+from shoal.cli.options import AdaptersBase, Device
 from shoal.node.common.errors import UserError
 from shoal.node.common.progress import progress_bar
 
@@ -24,10 +24,7 @@ NEW, QUIT = "/new", "/quit"
 
 def chat(
     directory: Annotated[Path, typer.Argument(help="A node directory or a checkpoint.")] = Path(),
-    base: Annotated[
-        Path | None,
-        typer.Option(help="Base model directory for a checkpoint of LoRA adapters."),
-    ] = None,
+    base: AdaptersBase = None,
     temperature: Annotated[
         float | None,
         typer.Option(
@@ -64,8 +61,7 @@ def chat(
 
         configure_logging(level="warning", output_format="auto", node="chat")
         opener = _opener(directory, base, threads, device or "auto")
-        served = CheckpointWatcher(directory, trust=None, open_text=opener, clock=time.time).look()
-    assert served is not None, "the first call always loads a checkpoint"
+        served = CheckpointWatcher(directory, trust=None, open_text=opener, clock=time.time).first()
     thread = OneThread("generation")
     scheduler = Scheduler(
         ServerContext(
@@ -84,8 +80,7 @@ def chat(
     try:
         _chat_loop(Conversation(scheduler, sampling))
     finally:
-        if served.engine is not None:
-            served.engine.retire()
+        served.retire()
         thread.close()
 
 
@@ -140,8 +135,3 @@ async def _answer(conversation: "Conversation", question: str) -> None:
         async for piece in pieces:
             print(piece, end="", flush=True)
     print(flush=True)
-
-
-def register(app: typer.Typer) -> None:
-    """Add this command to the command line."""
-    app.command()(chat)

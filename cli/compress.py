@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from shoal.cli.options import AsJson, Device, answer
+from shoal.cli.options import AsJson, Device, MergedBase, Trust, answer, trusted
 from shoal.node.common.errors import UserError
 from shoal.node.common.progress import progress_bar
 from shoal.node.common.terminal import size
@@ -63,18 +63,9 @@ def compress(
         ),
     ] = None,
     seed: Annotated[int, typer.Option(min=0, help="Random seed for the order of the data.")] = 0,
-    base: Annotated[
-        Path | None,
-        typer.Option(help="Base model directory. LoRA adapters are merged into this model."),
-    ] = None,
+    base: MergedBase = None,
     device: Device = None,
-    trust: Annotated[
-        str | None,
-        typer.Option(
-            metavar="MESH",
-            help="Accept only this mesh, given as a mesh id in hex or a genesis.json file.",
-        ),
-    ] = None,
+    trust: Trust = None,
     as_json: AsJson = False,
 ) -> None:
     """Compress a model and measure the effect on its loss.
@@ -93,7 +84,6 @@ def compress(
     # Read before torch is loaded, which takes seconds.
     target_size = None if to is None else parse_size(to)
     with progress_bar("loading"):
-        from shoal.node.verify.verify import trusted_mesh
         from shoal.serving.export.compress import CompressOptions
         from shoal.serving.export.compress import compress as make
 
@@ -110,7 +100,7 @@ def compress(
             ),
             data=data,
             base=base,
-            trust=trusted_mesh(trust) if trust is not None else None,
+            trust=trusted(trust),
             device=device or "auto",
             seed=seed,
         )
@@ -138,8 +128,3 @@ def parse_size(text: str) -> Callable[[int], float]:
     if found[2] == "x":
         return lambda parent: parent / number
     return lambda parent: number * UNITS[found[2]]
-
-
-def register(app: typer.Typer) -> None:
-    """Add this command to the command line."""
-    app.command()(compress)

@@ -71,8 +71,3 @@ def _has_model(directory: Path) -> bool:
     with suppress(UserError):
         return not load_document(directory / "genesis")[0].has_no_model
     return True
-
-
-def register(app: typer.Typer) -> None:
-    """Add the command to the command line."""
-    app.command()(dashboard)

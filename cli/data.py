@@ -78,8 +78,3 @@ def _coloured(example: "list[tuple[str, bool]]") -> "Text":
         text = text[:SHOWN_CHARACTERS]
         text.append(f"\n... {left:,} more characters", style="dim")
     return text
-
-
-def register(app: typer.Typer) -> None:
-    """Add this command to the command line."""
-    app.command()(data)

@@ -33,11 +33,6 @@ _MAPPING_HEAD = """\
 """
 
 
-def register(app: typer.Typer) -> None:
-    """Add the commands."""
-    app.add_typer(commands, name="dictionary")
-
-
 @commands.command()
 def draft(
     table: Table,

@@ -7,7 +7,7 @@ from typing import Annotated
 import typer
 
 from shoal.analysis.result_file import is_result
-from shoal.cli.options import AsJson, Device, answer
+from shoal.cli.options import AdaptersBase, AsJson, Device, answer
 from shoal.node.common.errors import UserError
 from shoal.node.common.progress import progress_bar
 
@@ -27,9 +27,7 @@ def evaluate(
             metavar="FILE", help="The test data, in any format that `shoal init` accepts."
         ),
     ],
-    base: Annotated[
-        Path | None, typer.Option(help="Base model directory for a checkpoint of LoRA adapters.")
-    ] = None,
+    base: AdaptersBase = None,
     task: Annotated[
         str | None,
         typer.Option(
@@ -94,8 +92,3 @@ def _evaluate_fit(path: Path, data: str, *, as_json: bool) -> None:
     facts = {"model": str(path), "data": data, **found.to_json()}
     facts |= {"rows_skipped": sum(skipped.values()), "skipped": skipped}
     answer(facts, [*map(printable, lines)], as_json=as_json)
-
-
-def register(app: typer.Typer) -> None:
-    """Add this command to the command line."""
-    app.command()(evaluate)

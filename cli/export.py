@@ -7,7 +7,7 @@ from typing import Annotated
 import typer
 
 from shoal.analysis.result_file import is_result
-from shoal.cli.options import AsJson, answer
+from shoal.cli.options import AsJson, MergedBase, Trust, answer, trusted
 from shoal.node.common.errors import UserError
 from shoal.node.common.progress import progress_bar
 from shoal.node.common.terminal import size
@@ -42,10 +42,7 @@ def export(
         typer.Option(metavar="FILE", help="Write the model of `shoal fit` as an ONNX file."),
     ] = None,
     quantize: Annotated[Precision, typer.Option(help="Precision of the weights.")] = Precision.F32,
-    base: Annotated[
-        Path | None,
-        typer.Option(help="Base model directory. LoRA adapters are merged into this model."),
-    ] = None,
+    base: MergedBase = None,
     adapters_alone: Annotated[
         bool,
         typer.Option(
@@ -54,13 +51,7 @@ def export(
             "base model.",
         ),
     ] = False,
-    trust: Annotated[
-        str | None,
-        typer.Option(
-            metavar="MESH",
-            help="Accept only this mesh, given as a mesh id in hex or a genesis.json file.",
-        ),
-    ] = None,
+    trust: Trust = None,
     as_json: AsJson = False,
 ) -> None:
     """Export a checkpoint as a GGUF file or a transformers model, or a regression as ONNX.
@@ -91,10 +82,9 @@ def export(
     with progress_bar("loading"):
         from shoal.node.storage.base_model import own_base
         from shoal.node.storage.checkpoint_dirs import reading
-        from shoal.node.verify.verify import trusted_mesh
         from shoal.serving.export import gguf_file
 
-        mesh_id = trusted_mesh(trust) if trust is not None else None
+        mesh_id = trusted(trust)
         with reading(directory) as checkpoint:
             found = gguf_file.export(
                 checkpoint,
@@ -135,10 +125,9 @@ def _export_whole(
         from shoal.node.daemon.model_card import CARD, for_merged_model
         from shoal.node.storage.base_model import own_base
         from shoal.node.storage.checkpoint_dirs import reading
-        from shoal.node.verify.verify import trusted_mesh
         from shoal.serving.export.whole_model import write_whole
 
-        mesh_id = trusted_mesh(trust) if trust is not None else None
+        mesh_id = trusted(trust)
         with reading(directory) as checkpoint:
             proof = write_whole(checkpoint, whole, base=own_base(directory, base), trust=mesh_id)
     # The node's model card, if it describes this checkpoint.
@@ -148,8 +137,3 @@ def _export_whole(
     height, mesh = proof.record.height, proof.mesh_id.hex()
     facts = {"directory": str(whole), "height": height, "mesh_id": mesh}
     answer(facts, [f"{whole}: checkpoint {height} of mesh {mesh}"], as_json=as_json)
-
-
-def register(app: typer.Typer) -> None:
-    """Add this command to the command line."""
-    app.command()(export)

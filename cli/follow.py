@@ -9,7 +9,7 @@ import typer
 
 from shoal.cli.export import Precision
 from shoal.cli.options import JoinPort, ProxyUrl, TrustId
-from shoal.cli.serve import read_key
+from shoal.cli.serve import ApiKeyFile, Listen, Requests, Threads, read_key
 from shoal.node.common.addresses import DEFAULT_SERVE
 from shoal.node.common.errors import OK
 from shoal.node.common.progress import progress_bar
@@ -35,26 +35,14 @@ def follow(
         bool,
         typer.Option("--serve/--no-serve", help="Serve the model over an OpenAI-compatible API."),
     ] = True,
-    listen: Annotated[
-        str, typer.Option(help="The host:port on which to serve HTTP.")
-    ] = DEFAULT_SERVE,
-    api_key_file: Annotated[
-        Path | None,
-        typer.Option(help="A file whose first line is the API key that clients must send."),
-    ] = None,
+    listen: Listen = DEFAULT_SERVE,
+    api_key_file: ApiKeyFile = None,
     base: Annotated[
         Path | None, typer.Option(help="Base model directory, if the mesh trains LoRA adapters.")
     ] = None,
     quantize: Annotated[Precision, typer.Option(help="Precision of the weights.")] = Precision.F32,
-    threads: Annotated[int, typer.Option(min=1, max=1024, help="Number of CPU threads.")] = 1,
-    requests: Annotated[
-        int,
-        typer.Option(
-            min=1,
-            max=1024,
-            help="Maximum number of concurrent requests. Further requests are queued.",
-        ),
-    ] = 4,
+    threads: Threads = 1,
+    requests: Requests = 4,
 ) -> None:
     """Keep a local copy of a mesh's newest model and serve it.
 
@@ -129,8 +117,3 @@ def follow(
 
     asyncio.run(work())
     raise typer.Exit(OK)
-
-
-def register(app: typer.Typer) -> None:
-    """Add this command to the command line."""
-    app.command()(follow)

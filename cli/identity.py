@@ -5,7 +5,7 @@ from typing import Annotated
 
 import typer
 
-from shoal.cli.options import AsJson, answer
+from shoal.cli.options import AsJson, Directory, answer
 from shoal.node.common.errors import UserError
 
 identity = typer.Typer(
@@ -13,7 +13,6 @@ identity = typer.Typer(
     rich_markup_mode=None,
 )
 
-Directory = Annotated[Path, typer.Argument(help="The node directory.")]
 Passphrase = Annotated[
     Path | None,
     typer.Option(
@@ -95,8 +94,3 @@ def _passphrase(file: Path | None, *, confirm: bool) -> str:
     except (OSError, UnicodeDecodeError) as error:
         raise UserError(f"{file} cannot be read: {error}") from None
     return lines[0] if lines else ""
-
-
-def register(app: typer.Typer) -> None:
-    """Add these commands to the command line."""
-    app.add_typer(identity, name="identity")

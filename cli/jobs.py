@@ -9,7 +9,15 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from shoal.cli import init
-from shoal.cli.options import AsJson, Overrides, PresetFile, StrategyClass, answer, parse_overrides
+from shoal.cli.options import (
+    AsJson,
+    Directory,
+    Overrides,
+    PresetFile,
+    StrategyClass,
+    answer,
+    parse_overrides,
+)
 from shoal.node.common.errors import UserError
 from shoal.node.common.progress import progress_bar, report_progress
 from shoal.node.common.terminal import printable
@@ -23,7 +31,6 @@ job_commands = typer.Typer(
     help="Propose further models to a mesh, and decide on those of others.", rich_markup_mode=None
 )
 
-Directory = Annotated[Path, typer.Argument(help="The node directory.")]
 DatasetName = Annotated[str, typer.Argument(help="The name by which jobs ask for the dataset.")]
 JobName = Annotated[str, typer.Argument(help="The name of the job.")]
 DatasetOption = Annotated[
@@ -429,9 +436,3 @@ def remove(
     """
     facts = jobs_of(directory).remove(job, force=force)
     answer(facts, [f"removed the files of job {facts['name']}"], as_json=as_json)
-
-
-def register(app: typer.Typer) -> None:
-    """Add these commands to the command line."""
-    app.add_typer(dataset_commands, name="dataset")
-    app.add_typer(job_commands, name="job")

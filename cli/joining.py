@@ -54,7 +54,7 @@ def invite(
         typer.Option(
             help="A member trains, a validator also votes, and a follower only receives the model."
         ),
-    ] = (Role.MEMBER),
+    ] = Role.MEMBER,
     ttl: Annotated[
         str,
         typer.Option(
@@ -274,9 +274,3 @@ def _read_data(answer: str) -> str:
     except (TrainingError, UserError) as error:
         raise typer.BadParameter(str(error)) from None
     return source
-
-
-def register(app: typer.Typer) -> None:
-    """Add these commands to the command line."""
-    for command in (invite, join):
-        app.command()(command)

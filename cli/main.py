@@ -44,12 +44,7 @@ from shoal.cli.doctor import command as doctor
 from shoal.cli.exit_codes import exit_code_of
 from shoal.cli.help import Commands
 from shoal.cli.job_option import add_job_option
-from shoal.cli.options import (
-    AsJson,
-    Device,
-    Target,
-    answer,
-)
+from shoal.cli.options import AdaptersBase, AsJson, Device, Target, answer
 from shoal.cli.site_jobs import node_of_job, site_jobs
 from shoal.node.common import errors
 from shoal.node.common.addresses import DEFAULT_INSPECT
@@ -83,10 +78,6 @@ def options(
     ] = False,
 ) -> None:
     """Handle the options that come before a command."""
-
-
-app.command()(init.init)
-app.command()(run.run)
 
 
 @app.command()
@@ -195,10 +186,7 @@ def health(
 def generate(
     directory: Annotated[Path, typer.Argument(help="A node directory or a checkpoint.")],
     prompt: Annotated[str, typer.Option(help="The question to answer or the text to continue.")],
-    base: Annotated[
-        Path | None,
-        typer.Option(help="Base model directory for a checkpoint of LoRA adapters."),
-    ] = None,
+    base: AdaptersBase = None,
     tokens: Annotated[
         int | None,
         typer.Option(
@@ -253,13 +241,6 @@ def generate(
     answer({"checkpoint": str(checkpoint), "text": text}, [text], as_json=as_json)
 
 
-app.command()(proofs.verify)
-app.command()(proofs.audit)
-app.command()(proofs.average)
-app.command()(proofs.own)
-app.command()(demo.demo)
-
-
 @app.command(hidden=True)
 def version(as_json: AsJson = False) -> None:
     """Print the version.
@@ -269,25 +250,22 @@ def version(as_json: AsJson = False) -> None:
     answer({"version": shoal.__version__}, [f"shoal {shoal.__version__}"], as_json=as_json)
 
 
-joining.register(app)
-membership.register(app)
-identity.register(app)
-peers.register(app)
-dashboard.register(app)
-doctor.register(app)
-strategies.register(app)
-chat.register(app)
-serve.register(app)
-runs.register(app)
-data.register(app)
-evaluate.register(app)
-export.register(app)
-follow.register(app)
-compress.register(app)
-jobs.register(app)
-releases.register(jobs.dataset_commands)
-analyses.register(app)
-dictionary.register(app)
+for command in (
+    *(demo.demo, data.data, init.init, run.run, follow.follow, strategies.strategies),
+    *(joining.invite, joining.join, *membership.COMMANDS),
+    *(analyses.stats, analyses.fit, analyses.survival),
+    *(dashboard.dashboard, doctor.doctor, peers.peers, peers.explain),
+    *(evaluate.evaluate, chat.chat, serve.serve, export.export, compress.compress),
+    *(proofs.verify, proofs.audit, proofs.average, proofs.own),
+):
+    app.command()(command)
+jobs.dataset_commands.command()(releases.log)
+jobs.dataset_commands.command()(releases.forget)
+app.add_typer(identity.identity, name="identity")
+app.add_typer(runs.runs, name="runs")
+app.add_typer(jobs.dataset_commands, name="dataset")
+app.add_typer(jobs.job_commands, name="job")
+app.add_typer(dictionary.commands, name="dictionary")
 add_job_option(app)
 
 

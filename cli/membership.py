@@ -288,7 +288,4 @@ def _print_result(sentence: str, as_json: bool) -> None:
     answer({"answer": sentence}, [sentence], as_json=as_json)
 
 
-def register(app: typer.Typer) -> None:
-    """Add these commands to the command line."""
-    for command in (leave, admit, promote, demote, expel, restore, retrain, replace, parameters):
-        app.command()(command)
+COMMANDS = (leave, admit, promote, demote, expel, restore, retrain, replace, parameters)

@@ -48,6 +48,21 @@ Device = Annotated[
 ]
 
 
+Directory = Annotated[Path, typer.Argument(help="The node directory.")]
+Trust = Annotated[
+    str | None,
+    typer.Option(
+        metavar="MESH",
+        help="Accept only this mesh, given as a mesh id in hex or a genesis.json file.",
+    ),
+]
+AdaptersBase = Annotated[
+    Path | None, typer.Option(help="Base model directory for a checkpoint of LoRA adapters.")
+]
+MergedBase = Annotated[
+    Path | None,
+    typer.Option(help="Base model directory. LoRA adapters are merged into this model."),
+]
 JoinPort = Annotated[
     str | None,
     typer.Argument(
@@ -98,6 +113,13 @@ def parse_overrides(pairs: Sequence[str]) -> dict[str, object]:
             value = tomllib.loads(f"value = {text}")["value"]
         parsed[name.strip()] = value
     return parsed
+
+
+def trusted(trust: str | None) -> bytes | None:
+    """Return the mesh id that --trust requires, if any; raises UserError."""
+    from shoal.node.verify.verify import trusted_mesh
+
+    return None if trust is None else trusted_mesh(trust)
 
 
 def answer(facts: Mapping[str, object], lines: Sequence[str], *, as_json: bool) -> None:

@@ -68,9 +68,3 @@ def explain(
         print(json.dumps(as_plain(reply), indent=2, allow_nan=False))
     else:
         make_console().print(explain_view(reply))
-
-
-def register(app: typer.Typer) -> None:
-    """Add these commands to the command line."""
-    for command in (peers, explain):
-        app.command()(command)

@@ -9,7 +9,7 @@ from typing import Annotated
 import typer
 
 from shoal.analysis.result_file import RESULT_FILE, is_result
-from shoal.cli.options import AsJson, StrategyClass, answer
+from shoal.cli.options import AsJson, StrategyClass, Trust, answer, trusted
 from shoal.node.common.errors import DamagedError, UserError
 from shoal.node.common.progress import progress_bar, report_progress
 
@@ -21,13 +21,7 @@ def verify(
             help="A checkpoint, a node directory, a .gguf file, a compressed model or an analysis."
         ),
     ],
-    trust: Annotated[
-        str | None,
-        typer.Option(
-            metavar="MESH",
-            help="Accept only this mesh, given as a mesh id in hex or a genesis.json file.",
-        ),
-    ] = None,
+    trust: Trust = None,
     checkpoint: Annotated[
         Path | None,
         typer.Option(
@@ -55,9 +49,9 @@ def verify(
     """
     from shoal.node.storage.checkpoint_dirs import BEST, complete_checkpoint, reading
     from shoal.node.verify.compressed import FACTS
-    from shoal.node.verify.verify import trusted_mesh, verify_checkpoint
+    from shoal.node.verify.verify import verify_checkpoint
 
-    mesh_id = trusted_mesh(trust) if trust is not None else None
+    mesh_id = trusted(trust)
     if directory.suffix == ".gguf":
         _verify_file(directory, checkpoint, base, mesh_id, as_json=as_json)
         return
@@ -220,13 +214,7 @@ def average(
     last: Annotated[
         int, typer.Option(min=2, max=1000, help="Maximum number of checkpoints to average.")
     ] = 3,
-    trust: Annotated[
-        str | None,
-        typer.Option(
-            metavar="MESH",
-            help="Accept only this mesh, given as a mesh id in hex or a genesis.json file.",
-        ),
-    ] = None,
+    trust: Trust = None,
     as_json: AsJson = False,
 ) -> None:
     """Average the weights of the newest checkpoints.
@@ -238,9 +226,8 @@ def average(
 
     Example: shoal average runs/mesh/node0 runs/averaged
     """
-    from shoal.node.verify.verify import trusted_mesh
 
-    mesh_id = trusted_mesh(trust) if trust is not None else None
+    mesh_id = trusted(trust)
     with progress_bar("loading"):
         from shoal.serving.export.average import average, facts_of
 

@@ -5,8 +5,8 @@ from typing import Annotated, Any
 
 import typer
 
-from shoal.cli.jobs import Directory, JobName, jobs_of
-from shoal.cli.options import AsJson, answer
+from shoal.cli.jobs import JobName, jobs_of
+from shoal.cli.options import AsJson, Directory, answer
 from shoal.node.common.errors import UserError
 from shoal.node.common.terminal import printable
 
@@ -71,9 +71,3 @@ def forget(
         )
     entry = jobs.forget_release(job)
     answer(entry, [*_lines(entry)], as_json=as_json)
-
-
-def register(dataset_commands: typer.Typer) -> None:
-    """Add these commands to `shoal dataset`."""
-    dataset_commands.command()(log)
-    dataset_commands.command()(forget)

@@ -124,8 +124,3 @@ def _printed(records: Sequence[Mapping[str, Any]], *, as_json: bool, as_csv: boo
         writer.writeheader()
         writer.writerows(records)
     return as_json or as_csv
-
-
-def register(app: typer.Typer) -> None:
-    """Add these commands to the command line."""
-    app.add_typer(runs, name="runs")

@@ -11,13 +11,25 @@ import typer
 
 from shoal.analysis.result_file import is_result
 from shoal.cli.export import Precision
-from shoal.cli.options import Device
+from shoal.cli.options import AdaptersBase, Device, Trust, trusted
 from shoal.node.common.addresses import DEFAULT_SERVE, is_loopback
 from shoal.node.common.errors import OK, UserError
 from shoal.node.common.progress import progress_bar
 
 KEY_BYTES_MAX = 4096
 KEY_CHARACTERS_MIN = 16
+
+Listen = Annotated[str, typer.Option(help="The host:port on which to serve HTTP.")]
+ApiKeyFile = Annotated[
+    Path | None, typer.Option(help="A file whose first line is the API key that clients must send.")
+]
+Threads = Annotated[int, typer.Option(min=1, max=1024, help="Number of CPU threads.")]
+Requests = Annotated[
+    int,
+    typer.Option(
+        min=1, max=1024, help="Maximum number of concurrent requests. Further requests are queued."
+    ),
+]
 
 
 class Engine(StrEnum):
@@ -32,27 +44,13 @@ def serve(
     directory: Annotated[
         Path, typer.Argument(help="A node directory, a checkpoint, or the result of `shoal fit`.")
     ] = Path(),
-    listen: Annotated[
-        str, typer.Option(help="The host:port on which to serve HTTP.")
-    ] = DEFAULT_SERVE,
+    listen: Listen = DEFAULT_SERVE,
     grpc: Annotated[
         str, typer.Option(help="Also serve the gRPC service shoal.v1.Text on this host:port.")
     ] = "",
-    api_key_file: Annotated[
-        Path | None,
-        typer.Option(help="A file whose first line is the API key that clients must send."),
-    ] = None,
-    trust: Annotated[
-        str | None,
-        typer.Option(
-            metavar="MESH",
-            help="Accept only this mesh, given as a mesh id in hex or a genesis.json file.",
-        ),
-    ] = None,
-    base: Annotated[
-        Path | None,
-        typer.Option(help="Base model directory for a checkpoint of LoRA adapters."),
-    ] = None,
+    api_key_file: ApiKeyFile = None,
+    trust: Trust = None,
+    base: AdaptersBase = None,
     also: Annotated[
         list[str] | None,
         typer.Option(
@@ -69,15 +67,8 @@ def serve(
     newest: Annotated[
         bool, typer.Option("--newest", help="Serve the newest checkpoint instead of the best one.")
     ] = False,
-    threads: Annotated[int, typer.Option(min=1, max=1024, help="Number of CPU threads.")] = 1,
-    requests: Annotated[
-        int,
-        typer.Option(
-            min=1,
-            max=1024,
-            help="Maximum number of concurrent requests. Further requests are queued.",
-        ),
-    ] = 16,
+    threads: Threads = 1,
+    requests: Requests = 16,
     engine: Annotated[
         Engine,
         typer.Option(
@@ -101,7 +92,6 @@ def serve(
     Example: shoal serve runs/mesh/node0
     """
     from shoal.node.storage.checkpoint_dirs import newest_checkpoint
-    from shoal.node.verify.verify import trusted_mesh
     from shoal.training.process import limit_threads
 
     if quantize and engine is Engine.TORCH:
@@ -116,7 +106,7 @@ def serve(
         raise typer.Exit(OK)
     if grpc:
         read_key(api_key_file, grpc, "--grpc")
-    mesh_id = trusted_mesh(trust) if trust is not None else None
+    mesh_id = trusted(trust)
     if newest_checkpoint(directory) == directory and average > 1:
         raise UserError(
             f"{directory} is a single checkpoint, but --average {average} needs a node directory"
@@ -229,8 +219,3 @@ def read_key(path: Path | None, listen: str, option: str = "--listen") -> str:
             "characters; create one with `openssl rand -hex 32`"
         )
     return key
-
-
-def register(app: typer.Typer) -> None:
-    """Add this command to the command line."""
-    app.command()(serve)

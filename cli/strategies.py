@@ -8,11 +8,6 @@ from shoal.cli.options import AsJson, answer, parse_overrides
 from shoal.node.common.errors import UserError
 
 
-def register(app: typer.Typer) -> None:
-    """Add the command."""
-    app.command()(strategies)
-
-
 def strategies(
     name: Annotated[
         str | None, typer.Argument(metavar="[MODULE:CLASS]", help="A strategy to check.")

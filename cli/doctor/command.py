@@ -92,8 +92,3 @@ def _broken(error: ImportError) -> Finding:
     from shoal.cli.doctor.machine_checks import INSTALL
 
     return problem("libraries", f"{error.name or 'a library'} cannot be imported: {error}", INSTALL)
-
-
-def register(app: typer.Typer) -> None:
-    """Add this command to the command line."""
-    app.command()(doctor)
