@@ -2,13 +2,11 @@
 
 from collections.abc import Sequence
 
-from rich import box
 from rich.console import Group, RenderableType
-from rich.table import Table
 from rich.text import Text
 
 from shoal.node.common.addresses import without_job_addresses
-from shoal.node.common.terminal import printable
+from shoal.node.common.terminal import new_table, printable
 from shoal.node.telemetry.status_client import ExplainReply, PeerReply
 
 _STYLES = {"alive": "green", "suspect": "yellow", "dead": "bold red"}
@@ -16,7 +14,7 @@ _STYLES = {"alive": "green", "suspect": "yellow", "dead": "bold red"}
 
 def life_table(peers: Sequence[PeerReply]) -> RenderableType:
     """Return a table of each member's liveness, followed by the reasons for any suspicion."""
-    table = Table(box=box.SIMPLE_HEAD, show_edge=False, pad_edge=False)
+    table = new_table()
     for name in ("node", "state"):
         table.add_column(name)
     for name in ("last message", "probe timeout", "silent", "dead after"):
@@ -49,7 +47,7 @@ def life_table(peers: Sequence[PeerReply]) -> RenderableType:
 def explain_view(reply: ExplainReply) -> RenderableType:
     """Show whose deltas a checkpoint waited for and for how long, and which it left out."""
     parts: list[RenderableType] = [Text(printable(line)) for line in _timeline(reply)]
-    table = Table(box=box.SIMPLE_HEAD, show_edge=False, pad_edge=False)
+    table = new_table()
     for name in ("node", "role"):
         table.add_column(name)
     for name in ("ready after", "in the cut", "rounds", "left out"):

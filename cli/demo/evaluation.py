@@ -108,16 +108,8 @@ def _common_settings(genesis: "Genesis", checkpoint: Path, sources: list[str]) -
 
 
 def _of_node(settings: Settings) -> dict[str, Any]:
-    train = settings.train
-    return {
-        "data": train.data,
-        "device": train.device,
-        "threads": train.threads,
-        "nice": train.nice,
-        "seed": train.seed,
-        "batch": train.batch,
-        "sequence": train.sequence,
-    }
+    names = {"data", "device", "threads", "nice", "seed", "batch", "sequence"}
+    return settings.train.model_dump(include=names)
 
 
 async def _run_all(

@@ -8,11 +8,9 @@ import asyncio
 import subprocess
 import sys
 import time
-from contextlib import suppress
 from pathlib import Path
-from typing import IO
 
-from shoal.cli.demo.processes import LOG_NAME, clean_environment
+from shoal.cli.demo.processes import LOG_NAME, clean_environment, spawn
 from shoal.node.common.errors import UserError
 
 NAME = "newcomer"
@@ -30,30 +28,15 @@ async def join_one_more(contact: Path, directory: Path) -> float:
     there is none. Stops the new node.
     """
     line = await asyncio.to_thread(_invitation, contact)
-    log = await asyncio.to_thread(_make_log, directory)
-    command = [sys.executable, "-m", "shoal.node", "join", "--token", line]
-    command += ["--dir", str(directory), "--data", "builtin:0/5", "--set", "train.max_rounds=1"]
-    with log:
-        began = time.monotonic()
-        process = await asyncio.create_subprocess_exec(
-            *command,
-            stdin=subprocess.DEVNULL,
-            stdout=log,
-            stderr=subprocess.STDOUT,
-            env=clean_environment(),
-            start_new_session=True,
-        )
+    await asyncio.to_thread(directory.mkdir)
+    options = "--dir", str(directory), "--data", "builtin:0/5", "--set", "train.max_rounds=1"
+    began = time.monotonic()
+    process = spawn(directory, "join", "--token", line, *options)
     try:
         return await _first_delta(process, directory / LOG_NAME, began)
     finally:
-        with suppress(ProcessLookupError):
-            process.terminate()
-        await process.wait()
-
-
-def _make_log(directory: Path) -> IO[bytes]:
-    directory.mkdir()
-    return (directory / LOG_NAME).open("wb")
+        process.terminate()
+        await asyncio.to_thread(process.wait)
 
 
 def _invitation(contact: Path) -> str:
@@ -69,9 +52,9 @@ def _invitation(contact: Path) -> str:
     return result.stdout.strip()
 
 
-async def _first_delta(process: asyncio.subprocess.Process, log: Path, began: float) -> float:
+async def _first_delta(process: subprocess.Popen[bytes], log: Path, began: float) -> float:
     while time.monotonic() - began < JOIN_SECONDS:
-        ended = process.returncode is not None
+        ended = process.poll() is not None
         output = await asyncio.to_thread(log.read_text, errors="replace")
         if FIRST_DELTA in output:
             return time.monotonic() - began

@@ -11,6 +11,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -42,21 +43,24 @@ class NodeProcess:
 
 
 def start_node(directory: Path, *, address: str, max_rounds: int) -> NodeProcess:
-    """Start a node in its own session; its output goes to directory/node.log."""
+    """Start a node, and note its process id in its directory."""
     directory = directory.resolve()
-    command = [sys.executable, "-m", "shoal.node", "run", str(directory)]
-    command += ["--set", f"train.max_rounds={max_rounds}"]
+    process = spawn(directory, "run", str(directory), "--set", f"train.max_rounds={max_rounds}")
+    (directory / PID_NAME).write_text(f"{process.pid}\n")
+    return NodeProcess(directory=directory, address=address, process=process)
+
+
+def spawn(directory: Path, *arguments: str) -> subprocess.Popen[bytes]:
+    """Run `shoal` in its own session; its output goes to directory/node.log."""
     with (directory / LOG_NAME).open("ab") as log:
-        process = subprocess.Popen(
-            command,
+        return subprocess.Popen(
+            [sys.executable, "-m", "shoal.node", *arguments],
             stdin=subprocess.DEVNULL,
             stdout=log,
             stderr=subprocess.STDOUT,
             env=clean_environment(),
             start_new_session=True,
         )
-    (directory / PID_NAME).write_text(f"{process.pid}\n")
-    return NodeProcess(directory=directory, address=address, process=process)
 
 
 def stop_nodes(directories: Iterable[Path]) -> int:
@@ -137,7 +141,5 @@ def _remove(path: Path) -> None:
 
 def _signal(process: psutil.Process, number: signal.Signals) -> None:
     # psutil checks that the pid has not been reused since.
-    try:
+    with suppress(psutil.NoSuchProcess):
         process.send_signal(number)
-    except psutil.NoSuchProcess:
-        return

@@ -6,19 +6,18 @@ nothing but the report, so anyone with report.json can repeat the checks.
 
 import json
 import math
-import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from rich import box
 from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from shoal.node.common.terminal import printable, size
-from shoal.node.telemetry.status_client import CheckpointReply, StatusReply
+from shoal.node.common.atomic_files import write_durably
+from shoal.node.common.terminal import new_table, printable, size
+from shoal.node.telemetry.status_client import CheckpointReply, StatusReply, newest_height
 
 CHECKPOINTS_REQUIRED = 3
 
@@ -57,7 +56,7 @@ class Outcome:
 def build_report(outcome: Outcome) -> dict[str, Any]:
     """Build the content of report.json."""
     replies = outcome.replies
-    newest = max(replies, key=_height, default=None)
+    newest = max(replies, key=newest_height, default=None)
     losses = outcome.losses
     return {
         "nodes": len(replies),
@@ -95,13 +94,19 @@ def build_report(outcome: Outcome) -> dict[str, Any]:
     }
 
 
-def anchors_equal(replies: Sequence[StatusReply], anchor_files: Sequence[str]) -> bool:
-    """Whether all nodes have the same model: one root per height, the last height rebuilt
-    everywhere, and identical anchor files."""
+def roots_by_height(replies: Sequence[StatusReply]) -> dict[int, set[str]]:
+    """The roots that the nodes report for each height."""
     roots: dict[int, set[str]] = {}
     for reply in replies:
         for each in reply.checkpoints:
             roots.setdefault(each.height, set()).add(each.root)
+    return roots
+
+
+def anchors_equal(replies: Sequence[StatusReply], anchor_files: Sequence[str]) -> bool:
+    """Whether all nodes have the same model: one root per height, the last height rebuilt
+    everywhere, and identical anchor files."""
+    roots = roots_by_height(replies)
     if not roots or any(len(different) != 1 for different in roots.values()):
         return False
     last = max(roots)
@@ -141,9 +146,7 @@ def failures(report: Mapping[str, Any]) -> list[str]:
 
 def write_report(path: Path, report: Mapping[str, Any]) -> None:
     """Write the file atomically."""
-    unfinished = path.with_suffix(".part")
-    unfinished.write_text(json.dumps(report, indent=2, allow_nan=False) + "\n", encoding="utf-8")
-    os.replace(unfinished, path)
+    write_durably(path, (json.dumps(report, indent=2, allow_nan=False) + "\n").encode())
 
 
 def report_view(report: Mapping[str, Any]) -> RenderableType:
@@ -193,23 +196,18 @@ def _phases(report: Mapping[str, Any]) -> str:
 
 
 def _checkpoints(report: Mapping[str, Any]) -> RenderableType:
-    table = _table(f"certified checkpoints (quorum {report['quorum']})")
-    for name in ("height", "round", "signatures", "view"):
+    table = new_table(f"certified checkpoints (quorum {report['quorum']})")
+    numbers = ("height", "round", "signatures", "view")
+    for name in numbers:
         table.add_column(name, justify="right")
     table.add_column("root")
     for each in report["checkpoints"]:
-        table.add_row(
-            str(each["height"]),
-            str(each["round"]),
-            str(each["signatures"]),
-            str(each["view"]),
-            each["root"][:32],
-        )
+        table.add_row(*(str(each[name]) for name in numbers), each["root"][:32])
     return table
 
 
 def _losses(report: Mapping[str, Any]) -> RenderableType:
-    table = _table("loss on the held-out text of all shards, nats per byte")
+    table = new_table("loss on the held-out text of all shards, nats per byte")
     table.add_column("trained on")
     table.add_column("loss", justify="right")
     loss = report["loss"]
@@ -222,37 +220,13 @@ def _losses(report: Mapping[str, Any]) -> RenderableType:
     return table
 
 
-def _table(title: str) -> Table:
-    return Table(
-        title=title,
-        title_justify="left",
-        title_style="bold",
-        min_width=len(title),
-        box=box.SIMPLE_HEAD,
-        show_edge=False,
-        pad_edge=False,
-    )
-
-
 def _loss(value: float | None) -> str:
     return "unknown" if value is None else f"{value:.4f}"
 
 
 def _checkpoint(each: CheckpointReply) -> dict[str, Any]:
-    return {
-        "height": each.height,
-        "round": each.round,
-        "root": each.root,
-        "signatures": each.signatures,
-        "view": each.view,
-        "deltas": each.deltas,
-        "tokens": each.tokens,
-        "record": each.record,
-    }
-
-
-def _height(reply: StatusReply) -> int:
-    return max((each.height for each in reply.checkpoints), default=0)
+    names = ("height", "round", "root", "signatures", "view", "deltas", "tokens", "record")
+    return {name: getattr(each, name) for name in names}
 
 
 def _rounded(seconds: float | None) -> float | None:

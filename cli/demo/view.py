@@ -3,13 +3,12 @@
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from rich import box
 from rich.console import Group, RenderableType
-from rich.table import Table
 from rich.text import Text
 
-from shoal.node.common.terminal import duration, loss, printable, size
-from shoal.node.telemetry.status_client import StatusReply
+from shoal.cli.demo.report import roots_by_height
+from shoal.node.common.terminal import duration, loss, new_table, printable, size
+from shoal.node.telemetry.status_client import StatusReply, newest_height
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,7 +22,7 @@ class Row:
 
 def progress_view(rows: Sequence[Row], *, rounds: int, elapsed_s: float) -> RenderableType:
     """One row per node, and a line about the mesh."""
-    table = Table(box=box.SIMPLE_HEAD, show_edge=False, pad_edge=False)
+    table = new_table()
     table.add_column("node")
     for name in ("round", "loss", "neighbours", "sent", "received", "checkpoint", "signatures"):
         table.add_column(name, justify="right")
@@ -42,12 +41,12 @@ def progress_line(rows: Sequence[Row], *, rounds: int, elapsed_s: float) -> str:
         "dead" if row.death else str(row.reply.training.round) if row.reply else "-" for row in rows
     )
     losses = " ".join(loss(reply.training.loss) for reply in replies)
-    newest = max(replies, key=_height)
+    newest = max(replies, key=newest_height)
     signatures = newest.checkpoints[-1].signatures if newest.checkpoints else 0
     sent = size(sum(sum(reply.sent_bytes.values()) for reply in replies))
     return (
         f"{elapsed_s:4.0f} s  rounds {made} of {rounds}  loss {losses}  "
-        f"checkpoint {_height(newest)} ({signatures} signatures)  sent {sent}"
+        f"checkpoint {newest_height(newest)} ({signatures} signatures)  sent {sent}"
     )
 
 
@@ -56,7 +55,7 @@ def mesh_facts(rows: Sequence[Row], *, elapsed_s: float) -> str:
     replies = [row.reply for row in rows if row.reply is not None]
     if not replies:
         return f"{duration(elapsed_s)}, starting {len(rows)} processes"
-    newest = max(replies, key=_height)
+    newest = max(replies, key=newest_height)
     consensus = newest.consensus
     bits = [reply.gossip.bits_per_kept_value for reply in replies if reply.training.round]
     facts = [
@@ -76,10 +75,7 @@ def mesh_facts(rows: Sequence[Row], *, elapsed_s: float) -> str:
 
 def _agreement(replies: Sequence[StatusReply]) -> str:
     """Whether the nodes' roots agree at every height that two of them have."""
-    roots: dict[int, set[str]] = {}
-    for reply in replies:
-        for each in reply.checkpoints:
-            roots.setdefault(each.height, set()).add(each.root)
+    roots = roots_by_height(replies)
     different = sorted(height for height, seen in roots.items() if len(seen) > 1)
     if different:
         return f"ROOTS DIFFER at checkpoint {different[0]}"
@@ -115,7 +111,3 @@ def _state(row: Row) -> Text:
     if state.startswith("failed"):
         return Text(printable(state), style="bold red")
     return Text(printable(state), style="green" if state == "finished" else "")
-
-
-def _height(reply: StatusReply) -> int:
-    return reply.checkpoints[-1].height if reply.checkpoints else 0

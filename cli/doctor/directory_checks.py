@@ -87,13 +87,9 @@ def judge_key(facts: KeyFacts) -> Finding:
 def judge_backup(directory: Path, node_id: bytes) -> Finding:
     """Whether a backup of the key is recorded."""
     if found := backup_warnings(directory, node_id):
-        return warning("key-backup", *_split_advice(found[0]))
+        what, _, fix = found[0].partition("; ")
+        return warning("key-backup", what, fix)
     return fine("key-backup", "this key has a backup")
-
-
-def _split_advice(line: str) -> tuple[str, str]:
-    what, _, fix = line.partition("; ")
-    return what, fix
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,13 +6,13 @@ None of them changes anything.
 """
 
 import asyncio
-import importlib.metadata
 import os
 import sys
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from importlib.metadata import version
 from pathlib import Path
 
 from shoal import __version__
@@ -321,9 +321,6 @@ def machine_findings() -> list[Finding]:
     import apsw
     from google.protobuf.internal import api_implementation
 
-    def version(name: str) -> str:
-        return importlib.metadata.version(name)
-
     return [
         machine_checks.judge_python(sys.version_info[:3]),
         machine_checks.judge_libraries(machine_checks.installed_libraries()),
@@ -363,11 +360,9 @@ async def _here(
 def _no_status(target: Target, local: network_facts.Here) -> str:
     if target.unknown:
         return target.unknown
-    return (
-        "this node is not running"
-        if local.running is False
-        else ("the node's status is unavailable")
-    )
+    if local.running is False:
+        return "this node is not running"
+    return "the node's status is unavailable"
 
 
 def _node(target: Target, local: network_facts.Here) -> Finding:

@@ -5,7 +5,7 @@ never changed, and an incompatible change raises SCHEMA.
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from enum import StrEnum
 from typing import Any
 
@@ -139,13 +139,5 @@ class Report:
             "seconds": round(self.seconds, 3),
             "exit_code": self.exit_code(strict=strict),
             "counts": {str(each): len(self.of(each)) for each in Verdict},
-            "findings": [
-                {
-                    "check": each.check,
-                    "verdict": str(each.verdict),
-                    "what": each.what,
-                    "fix": each.fix,
-                }
-                for each in ordered
-            ],
+            "findings": [asdict(each) | {"verdict": str(each.verdict)} for each in ordered],
         }

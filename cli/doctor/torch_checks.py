@@ -57,7 +57,13 @@ def torch_facts(timeout_s: float) -> TorchFacts:
         return TorchFacts(slow=True, nvidia=nvidia, driver=driver)
     # torch may print warnings before the result.
     last = done.stdout.splitlines()[-1:]
-    return _read(b"".join(last), done.returncode, nvidia, driver)
+    try:
+        return facts_of(json.loads(b"".join(last)), nvidia=nvidia, driver=driver)
+    except (ValueError, KeyError, TypeError):
+        code = done.returncode
+        died = f"signal {signal.Signals(-code).name}" if code < 0 else f"exit code {code}"
+        error = f"the process that imported it exited with {died}"
+        return TorchFacts(error=error, nvidia=nvidia, driver=driver)
 
 
 def facts_of(answer: dict[str, Any], *, nvidia: bool, driver: str) -> TorchFacts:
@@ -71,16 +77,6 @@ def facts_of(answer: dict[str, Any], *, nvidia: bool, driver: str) -> TorchFacts
         nvidia=nvidia,
         driver=driver,
     )
-
-
-def _read(line: bytes, code: int, nvidia: bool, driver: str) -> TorchFacts:
-    try:
-        return facts_of(json.loads(line), nvidia=nvidia, driver=driver)
-    except (ValueError, KeyError, TypeError):
-        died = f"signal {signal.Signals(-code).name}" if code < 0 else f"exit code {code}"
-        return TorchFacts(
-            error=f"the process that imported it exited with {died}", nvidia=nvidia, driver=driver
-        )
 
 
 def nvidia_device() -> bool:

@@ -2,12 +2,12 @@
 
 from collections.abc import Sequence
 
-from rich import box
 from rich.console import Console, Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
 from shoal.cli.doctor.findings import Finding, Report, Verdict
+from shoal.node.common.terminal import new_table
 
 _CHECKS_WIDTH = 30
 _STYLES = {Verdict.PROBLEM: "bold red", Verdict.WARNING: "yellow"}
@@ -60,7 +60,7 @@ def _headline(report: Report) -> Text:
 
 
 def _table(report: Report) -> RenderableType:
-    table = Table(box=box.SIMPLE_HEAD, show_edge=False, pad_edge=False)
+    table = new_table()
     table.add_column("fine", no_wrap=True, style="green")
     table.add_column("", overflow="fold")
     for finding in report.of(Verdict.FINE):
@@ -68,7 +68,7 @@ def _table(report: Report) -> RenderableType:
     skipped = report.of(Verdict.NOT_CHECKED)
     if not skipped:
         return table
-    rest = Table(box=box.SIMPLE_HEAD, show_edge=False, pad_edge=False)
+    rest = new_table()
     rest.add_column("not checked", overflow="fold", style="dim", max_width=_CHECKS_WIDTH)
     rest.add_column("", overflow="fold", style="dim")
     # Checks with the same reason share a row.

@@ -35,11 +35,8 @@ def progress_listener(listener: ProgressCallback) -> Iterator[None]:
 
 
 @contextmanager
-def progress_bar(what: str, *, still: bool = False) -> Iterator[None]:
-    """Display progress reported inside the block, starting with `what`, if stderr is a terminal.
-
-    still: start no thread, so the display only changes when progress is reported.
-    """
+def progress_bar(what: str) -> Iterator[None]:
+    """Display progress reported inside the block, starting with `what`, if stderr is a terminal."""
     # Imported here: every command imports this module, but few display progress.
     from rich.console import Console
 
@@ -56,9 +53,7 @@ def progress_bar(what: str, *, still: bool = False) -> Iterator[None]:
         TextColumn("{task.fields[share]}"),
         TimeElapsedColumn(),
     )
-    with Progress(
-        *columns, console=console, transient=True, auto_refresh=not still, refresh_per_second=4
-    ) as progress:
+    with Progress(*columns, console=console, transient=True, refresh_per_second=4) as progress:
         task = progress.add_task(what, total=None, share="")
 
         def show(what: str, done: int, of: int) -> None:

@@ -9,9 +9,9 @@ from rich.text import Text
 PLAIN_WIDTH = 120
 
 
-def make_console(*, stderr: bool = False) -> Console:
+def make_console() -> Console:
     """A console that uses a wide layout if the output is not a terminal."""
-    console = Console(stderr=stderr, highlight=False, soft_wrap=False)
+    console = Console(highlight=False, soft_wrap=False)
     if not console.is_terminal:
         console.width = PLAIN_WIDTH
     return console
@@ -59,7 +59,7 @@ def loss(value: float) -> str:
     return f"{value:.3f}" if value else "-"
 
 
-def new_table(title: str) -> Table:
+def new_table(title: str = "") -> Table:
     """A table in the common style."""
     return Table(
         title=title,

@@ -6,11 +6,11 @@ its own lock; this takes 26 us, and consensus waits for it three times per opera
 """
 
 import asyncio
-import contextlib
 import queue
 import threading
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 from typing import Any, TypeVar
 
 T = TypeVar("T")
@@ -22,27 +22,8 @@ async def aside(work: Callable[[], T], timeout_s: float | None) -> T:
 
     timeout_s: None for no limit.
     """
-    loop = asyncio.get_running_loop()
-    future: asyncio.Future[T] = loop.create_future()
-
-    def settle(result: T | None, error: BaseException | None) -> None:
-        if future.done():
-            return
-        if error is not None:
-            future.set_exception(error)
-        else:
-            future.set_result(result)  # type: ignore[arg-type]
-
-    def run() -> None:
-        result, failure = None, None
-        try:
-            result = work()
-        except BaseException as error:  # Raised in the waiting task.
-            failure = error
-        with suppress(RuntimeError):
-            loop.call_soon_threadsafe(settle, result, failure)
-
-    threading.Thread(target=run, daemon=True, name="aside").start()
+    future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+    threading.Thread(target=_run, args=(work, future), daemon=True, name="aside").start()
     async with asyncio.timeout(timeout_s):
         return await future
 
@@ -79,20 +60,20 @@ class OneThread:
 
     def _work(self) -> None:
         while (job := self._jobs.get()) is not None:
-            work, future = job
-            try:
-                result = work()
-            except BaseException as error:  # raised in the waiting task
-                self._settle(future, future.set_exception, error)
-            else:
-                self._settle(future, future.set_result, result)
+            _run(*job)
 
-    @staticmethod
-    def _settle(future: "asyncio.Future[Any]", how: Callable[[Any], None], what: Any) -> None:
-        def settle() -> None:
-            if not future.done():
-                how(what)
 
-        # If the loop is closed, nothing waits for the result.
-        with contextlib.suppress(RuntimeError):
-            future.get_loop().call_soon_threadsafe(settle)
+def _run(work: Callable[[], T], future: "asyncio.Future[T]") -> None:
+    """Do the work in this thread, and pass its outcome to the future's event loop."""
+
+    def settle(how: Callable[[Any], None], what: object) -> None:
+        if not future.done():
+            how(what)
+
+    try:
+        outcome = partial(settle, future.set_result, work())
+    except BaseException as error:  # Raised in the waiting task.
+        outcome = partial(settle, future.set_exception, error)
+    # If the loop is closed, nothing waits for the result.
+    with suppress(RuntimeError):
+        future.get_loop().call_soon_threadsafe(outcome)

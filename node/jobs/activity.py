@@ -9,7 +9,7 @@ from enum import StrEnum
 from typing import NamedTuple
 
 from shoal.node.network.job_service import Report
-from shoal.node.telemetry.status_client import StatusReply
+from shoal.node.telemetry.status_client import StatusReply, newest_height
 from shoal.node.telemetry.validation_text import SCORING
 from shoal.recipe.recipe import DELTA_LOG
 
@@ -125,7 +125,7 @@ def position_of(status: StatusReply) -> Position:
     own, share = (training.round, training.round_steps), run.tokens / max(1, run.length)
     if (total := status.mesh_parameters.rounds) and training.strategy != DELTA_LOG:
         return Position(training.mesh_rounds, total, min(1.0, training.mesh_rounds / total), own)
-    return Position(max((each.height for each in status.checkpoints), default=0), 0, share, own)
+    return Position(newest_height(status), 0, share, own)
 
 
 def condition_of(status: StatusReply, *, has_command: bool) -> tuple[Condition, str]:

@@ -15,9 +15,8 @@ from typing import TypeVar
 from shoal.consensus.ledger.changes import Change, ChangeKind
 from shoal.consensus.ledger.invitations import Invitation, InvitedRole
 from shoal.node.common.errors import UnreachableError, UserError
-from shoal.node.membership.governance import member_named, offer, own_node, refuse
+from shoal.node.membership.governance import member_named, own_node, refuse
 from shoal.node.membership.issue_invitation import invite_from
-from shoal.node.membership.membership import approval
 from shoal.node.storage.genesis import load_document
 from shoal.node.storage.recovery_advice import new_mesh
 from shoal.node.telemetry.status_client import StatusReply
@@ -106,7 +105,8 @@ async def _successor(directory: Path, lost: str, report: Report) -> tuple[str, .
     is_strict, chosen = bool(genesis.access and genesis.access.require_approval), ""
     tell = cache(report)
     while True:
-        identity, mesh_id, address, status = await _with_retries(lambda: own_node(directory))
+        node = await _with_retries(partial(own_node, directory))
+        status = node.status
         if willing := voters(status).willing:
             return willing[:1]
         tell("waiting for a new node to join")
@@ -122,8 +122,7 @@ async def _successor(directory: Path, lost: str, report: Report) -> tuple[str, .
                 continue
             tell(f"voting to admit {who}; {status.consensus.quorum} validators must do so")
             change = Change(ChangeKind.ADMIT, bytes.fromhex(chosen))
-            operation = approval(identity, mesh_id, status.consensus.epoch, change)
-            await _with_retries(partial(offer, address, identity, operation))
+            await _with_retries(partial(node.vote, change))
         await asyncio.sleep(LOOK_S)
 
 
@@ -131,11 +130,10 @@ async def _execute(directory: Path, changes: list[Change], command: str, report:
     """Approve changes until they are decided. `command` is what other validators must run."""
     reported = False
     while True:
-        identity, mesh_id, address, status = await _with_retries(lambda: own_node(directory))
-        consensus, open_changes = status.consensus, []
+        node = await _with_retries(partial(own_node, directory))
+        consensus, open_changes = node.status.consensus, []
         for change in changes:
-            operation = approval(identity, mesh_id, consensus.epoch, change)
-            reason = await _with_retries(partial(offer, address, identity, operation))
+            reason = await _with_retries(partial(node.vote, change))
             if reason == _DECIDED[change.kind]:
                 continue
             if reason not in ("", "wrong-epoch"):

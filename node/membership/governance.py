@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import fields, replace
 from pathlib import Path
-from typing import NoReturn
+from typing import NamedTuple, NoReturn
 
 import grpc
 
@@ -58,12 +58,6 @@ async def offer(address: str, identity: Identity, operation: bytes) -> str:
     return "" if reply.accepted else str(reply.reason)
 
 
-async def submit(address: str, identity: Identity, operation: bytes) -> None:
-    """Like `offer`, but raises UserError."""
-    if reason := await offer(address, identity, operation):
-        refuse(reason)
-
-
 def refuse(reason: str) -> NoReturn:
     """Raise UserError that explains the mesh's reason for refusal."""
     raise UserError(f"the mesh refused the request: {_REASONS.get(reason, reason)}")
@@ -96,8 +90,27 @@ _REASONS = {
 }
 
 
-async def own_node(directory: Path) -> tuple[Identity, bytes, str, StatusReply]:
-    """Return the key, mesh ID, address and status of a directory's node; raises UserError."""
+class OwnNode(NamedTuple):
+    """The operator's running node, with its status at one moment."""
+
+    identity: Identity
+    mesh_id: bytes
+    address: str
+    status: StatusReply
+
+    async def vote(self, change: Change) -> str:
+        """Approve a change in the status's epoch; returns "" or the reason for refusal."""
+        operation = approval(self.identity, self.mesh_id, self.status.consensus.epoch, change)
+        return await offer(self.address, self.identity, operation)
+
+    async def approve(self, change: Change) -> None:
+        """Like `vote`, but raises UserError."""
+        if reason := await self.vote(change):
+            refuse(reason)
+
+
+async def own_node(directory: Path) -> OwnNode:
+    """Return the node of a directory; raises UserError."""
     settings = load_settings(directory, {})
     identity = Identity.load(directory / "identity.key")
     genesis, _, _ = load_genesis(directory / "genesis")
@@ -107,7 +120,7 @@ async def own_node(directory: Path) -> tuple[Identity, bytes, str, StatusReply]:
         raise UserError(
             f"a different node is running at {address}; start this one with: shoal run {directory}"
         )
-    return identity, genesis.mesh_id, address, status
+    return OwnNode(identity, genesis.mesh_id, address, status)
 
 
 def require_validators(status: StatusReply, *, force: bool) -> None:
@@ -150,7 +163,8 @@ def leave(
         unsigned = Leave(member=identity.node_id, time_ms=now_ms())
         signature = identity.sign(unsigned.signed_bytes(mesh_id))
         operation = operation_bytes(replace(unsigned, signature=signature))
-        await submit(address, identity, operation)
+        if reason := await offer(address, identity, operation):
+            refuse(reason)
         return "leaving; the node stops by itself once the others no longer need it"
 
     return asyncio.run(work())
@@ -199,13 +213,11 @@ def approve(directory: Path, kind: ChangeKind, member: str, *, force: bool = Fal
     """Sign a change with this validator's key and submit it; raises UserError."""
 
     async def work() -> str:
-        identity, mesh_id, address, status = await own_node(directory)
+        status = (node := await own_node(directory)).status
         adds = kind in (ChangeKind.PROMOTE, ChangeKind.ADMIT)
         require_validators(status, force=force or adds)
         named = _newcomer_named if kind is ChangeKind.ADMIT else member_named
-        change = Change(kind, named(member, status))
-        operation = approval(identity, mesh_id, status.consensus.epoch, change)
-        await submit(address, identity, operation)
+        await node.approve(Change(kind, named(member, status)))
         return approved_text(status)
 
     return asyncio.run(work())
@@ -223,11 +235,7 @@ def applicants(directory: Path) -> list[dict[str, str]]:
 def mesh_parameters(directory: Path) -> MeshAnswer:
     """Return the current mesh parameters from the running node; raises UserError."""
 
-    async def work() -> MeshAnswer:
-        _, _, _, status = await own_node(directory)
-        return _mesh_answer(status)
-
-    return asyncio.run(work())
+    return _mesh_answer(asyncio.run(own_node(directory)).status)
 
 
 def approve_parameters(directory: Path, settings: Mapping[str, str]) -> str:
@@ -238,7 +246,7 @@ def approve_parameters(directory: Path, settings: Mapping[str, str]) -> str:
     """
 
     async def work() -> str:
-        identity, mesh_id, address, status = await own_node(directory)
+        status = (node := await own_node(directory)).status
         answer = _mesh_answer(status)
         after = changed(answer.in_force, settings)
         if after.evict_harmful and status.HasField("privacy"):
@@ -257,8 +265,7 @@ def approve_parameters(directory: Path, settings: Mapping[str, str]) -> str:
         what = ", ".join(f"{k} {v}" for k, v in changes.items())
         if after == answer.decided:
             return f"already decided: {what}; this takes effect in the next validator epoch"
-        operation = approval(identity, mesh_id, answer.epoch, change_to(after))
-        await submit(address, identity, operation)
+        await node.approve(change_to(after))
         validators = status.consensus.validators
         return (
             f"approved in validator epoch {answer.epoch}: {what}; this takes effect in the next "

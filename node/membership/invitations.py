@@ -7,7 +7,6 @@ bearer token: anyone who has it can use it.
 
 import base64
 import binascii
-import os
 import re
 import time
 from dataclasses import replace
@@ -20,7 +19,7 @@ from shoal.consensus.ledger.invitations import (
     InvitedRole,
     parse_invitation,
 )
-from shoal.node.common.atomic_files import settle, sync
+from shoal.node.common.atomic_files import write_durably
 from shoal.node.common.errors import NotAdmittedError, UserError
 from shoal.node.identity.identity import Identity, short, verify
 
@@ -138,16 +137,7 @@ def describe(invitation: Invitation) -> str:
 
 def keep_invitation(directory: Path, invitation: Invitation) -> None:
     """Store the invitation until the node is a member, readable by its owner only."""
-    path = directory / INVITATION_NAME
-    temporary = path.with_name(path.name + ".new")
-    descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
-    with os.fdopen(descriptor, "w", encoding="ascii") as file:
-        # A file left by an interrupted attempt keeps its old mode.
-        os.fchmod(file.fileno(), 0o600)
-        file.write(as_line(invitation) + "\n")
-        file.flush()
-        sync(file.fileno())
-    settle(temporary, path)
+    write_durably(directory / INVITATION_NAME, f"{as_line(invitation)}\n".encode(), private=True)
 
 
 def kept_invitation(directory: Path) -> Invitation | None:

@@ -8,26 +8,24 @@ from pathlib import Path
 from shoal.consensus.ledger.changes import NOBODY, Change, ChangeKind
 from shoal.node.common.errors import UserError
 from shoal.node.membership.governance import (
+    OwnNode,
     approved_text,
     member_named,
     own_node,
     require_validators,
-    submit,
 )
-from shoal.node.membership.membership import approval
 from shoal.node.storage.checkpoint_dirs import complete_checkpoint
 from shoal.node.storage.checkpoint_heights import checkpoint_directories
 from shoal.node.storage.genesis import load_document
 from shoal.node.telemetry.harm_text import checkpoint_name
-from shoal.node.telemetry.status_client import StatusReply
+from shoal.node.telemetry.status_client import StatusReply, newest_height
 
 
 def restore(directory: Path, height: int) -> str:
     """Vote to continue from this checkpoint; raises UserError."""
 
     async def work() -> str:
-        *_, status = await own_node(directory)
-        return await _vote(directory, status, height, NOBODY)
+        return await _vote(directory, await own_node(directory), height, NOBODY)
 
     return asyncio.run(work())
 
@@ -41,7 +39,7 @@ def retrain(directory: Path, member: str) -> str:
         )
 
     async def work() -> str:
-        *_, status = await own_node(directory)
+        status = (node := await own_node(directory)).status
         names = [(status.node, status.node_id), *((it.name, it.node_id) for it in status.peers)]
         ids = {node_id for name, node_id in names if name == member}
         # A member chooses its own name, which could imitate an id.
@@ -52,7 +50,7 @@ def retrain(directory: Path, member: str) -> str:
         clean = dict(status.restore.clean_heights).get(chosen.hex())
         if clean is None:
             raise UserError(f"the model has no update of {member}")
-        return await _vote(directory, status, clean, chosen, ChangeKind.SET_ASIDE)
+        return await _vote(directory, node, clean, chosen, ChangeKind.SET_ASIDE)
 
     return asyncio.run(work())
 
@@ -61,14 +59,13 @@ def expel(directory: Path, member: str, *, force: bool, restores: bool) -> str:
     """Vote to expel a member, and with `restores` to drop its updates; raises UserError."""
 
     async def work() -> str:
-        identity, mesh_id, address, status = await own_node(directory)
+        status = (node := await own_node(directory)).status
         require_validators(status, force=force)
         expelled = member_named(member, status)
         clean = dict(status.restore.clean_heights).get(expelled.hex())
         if restores and clean is not None:
-            return await _vote(directory, status, clean, expelled)
-        change = Change(ChangeKind.EXPEL, expelled)
-        await submit(address, identity, approval(identity, mesh_id, status.consensus.epoch, change))
+            return await _vote(directory, node, clean, expelled)
+        await node.approve(Change(ChangeKind.EXPEL, expelled))
         if clean is None:
             return approved_text(status)
         return (
@@ -82,20 +79,19 @@ def expel(directory: Path, member: str, *, force: bool, restores: bool) -> str:
 
 async def _vote(
     directory: Path,
-    status: StatusReply,
+    node: OwnNode,
     height: int,
     member: bytes,
     kind: ChangeKind = ChangeKind.RESTORE,
 ) -> str:
-    identity, mesh_id, address, _ = await own_node(directory)
-    newest, last = max((each.height for each in status.checkpoints), default=0), status.restore
+    status = node.status
+    newest, last = newest_height(status), status.restore
     if member == NOBODY and last.number and last.source == height and not last.height:
         return f"already decided: the mesh returns to {checkpoint_name(height)}"
     if height >= newest and member == NOBODY:
         raise UserError(f"the newest checkpoint is {newest}; choose an earlier one")
     _require_stored(directory, height, status)
-    change = Change(kind, member, term=last.number + 1, height=height)
-    await submit(address, identity, approval(identity, mesh_id, status.consensus.epoch, change))
+    await node.approve(Change(kind, member, term=last.number + 1, height=height))
     text = f"{approved_text(status)}. The mesh then returns to {checkpoint_name(height)}"
     if status.HasField("privacy"):
         return f"{text}. The privacy budget that members have spent stays spent"

@@ -24,7 +24,7 @@ from shoal.node.common.terminal import printable
 from shoal.node.network.status_service import ListJobs
 from shoal.node.telemetry.job_view import ENDED_SHOWN, Facts, current
 from shoal.node.telemetry.mesh_state import mesh_state
-from shoal.node.telemetry.status_client import StatusReply
+from shoal.node.telemetry.status_client import StatusReply, newest_height
 
 ANSWER_S = 5.0
 Kind = type[CounterMetricFamily] | type[GaugeMetricFamily]
@@ -35,10 +35,6 @@ GAUGE: Kind = GaugeMetricFamily
 def _held_out_loss(reply: StatusReply) -> float | None:
     known = [each.held_out_loss for each in reply.checkpoints if each.held_out_loss]
     return known[-1] if known else None
-
-
-def _height(reply: StatusReply) -> int:
-    return max((each.height for each in reply.checkpoints), default=0)
 
 
 def _links(reply: StatusReply) -> Mapping[str, float]:
@@ -92,7 +88,7 @@ NUMBERS: tuple[tuple[Kind, str, str, Callable[[StatusReply], float | None]], ...
         "Share of the time since the first round spent on training steps.",
         lambda r: r.training.computing_share,
     ),
-    (GAUGE, "shoal_checkpoint_height", "Newest certified height.", _height),
+    (GAUGE, "shoal_checkpoint_height", "Newest certified height.", newest_height),
     (
         GAUGE,
         "shoal_checkpoint_age_seconds",

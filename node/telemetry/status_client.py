@@ -6,8 +6,8 @@ Every call has a deadline, and each failure becomes a one-line error that says w
 import math
 import os
 import time
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -38,6 +38,7 @@ ExampleReply = inspect_pb2.Example
 ExplainReply = inspect_pb2.ExplainReply
 
 DEADLINE_S = 5.0
+WATCH_INTERVAL_MS = 1000
 STATUS_BYTES_MAX = 4 << 20
 # Replies may come from untrusted nodes. Reasons and kinds are a few dozen fixed words.
 STATUSES = Screen(
@@ -123,11 +124,11 @@ def open_channel(address: str, member: Path | None = None) -> grpc.aio.Channel:
 
 
 @asynccontextmanager
-async def _own_channel(address: str, deadline_s: float) -> AsyncIterator[grpc.aio.Channel]:
+async def _own_channel(address: str) -> AsyncIterator[grpc.aio.Channel]:
     """Open a channel to a node. For a directory, check that its own node answers."""
     async with open_channel(address) as channel:
-        if _is_directory(address):
-            await ask_status(channel, address, deadline_s=deadline_s)
+        if os.path.isdir(address):  # noqa: ASYNC240
+            await ask_status(channel, address)
         yield channel
 
 
@@ -155,7 +156,7 @@ def _stub(channel: grpc.aio.Channel) -> "InspectAsyncStub":
 
 def credentials(address: str, home: Path | None = None) -> tuple[tuple[str, str], ...]:
     """Return the metadata that shows a node its owner, if its directory is named and readable."""
-    token = read_token(home or Path(address)) if home or _is_directory(address) else ""
+    token = read_token(home or Path(address)) if home or os.path.isdir(address) else ""
     return ((TOKEN_METADATA, BEARER + token),) if token else ()
 
 
@@ -171,22 +172,13 @@ async def fetch_status(
         return await ask_status(channel, address, home=home, deadline_s=deadline_s)
 
 
-async def fetch_explanation(
-    address: str, number: int, *, deadline_s: float = DEADLINE_S
-) -> ExplainReply:
+async def fetch_explanation(address: str, number: int) -> ExplainReply:
     """Query the history of a round's checkpoint; raises UnreachableError."""
-    async with _own_channel(address, deadline_s) as channel:
+    async with _own_channel(address) as channel:
         request, metadata = inspect_pb2.ExplainRequest(round=number), credentials(address)
-        try:
-            return sound(
-                await _stub(channel).Explain(request, timeout=deadline_s, metadata=metadata)
-            )
-        except grpc.aio.AioRpcError as error:
-            raise explain_failure(address, error, deadline_s) from None
-        except PeerError as error:
-            raise UnreachableError(
-                f"{address} sent an invalid reply to `shoal explain`: {error}"
-            ) from None
+        with _explained(address, "reply to `shoal explain`"):
+            reply = await _stub(channel).Explain(request, timeout=DEADLINE_S, metadata=metadata)
+            return sound(reply)
 
 
 async def ask_status(
@@ -204,18 +196,10 @@ async def ask_status(
     """
     request = inspect_pb2.StatusRequest()
     metadata = credentials(address, home) + ((BRIEF_METADATA, "1"),) * brief
-    try:
+    with _explained(address, "status", deadline_s):
         reply = await _stub(channel).Status(request, timeout=deadline_s, metadata=metadata)
         _require_own(address, sound(reply))
         return reply
-    except grpc.aio.AioRpcError as error:
-        raise explain_failure(address, error, deadline_s) from None
-    except PeerError as error:
-        raise UnreachableError(f"{address} sent an invalid status: {error}") from None
-
-
-def _is_directory(address: str) -> bool:
-    return os.path.isdir(address)
 
 
 def _require_own(address: str, reply: StatusReply) -> None:
@@ -238,35 +222,42 @@ def _require_own(address: str, reply: StatusReply) -> None:
 
 
 async def watch_status(
-    address: str, *, member: Path | None = None, home: Path | None = None, interval_ms: int = 1000
+    address: str, *, member: Path | None = None, home: Path | None = None
 ) -> AsyncIterator[StatusReply]:
     """Stream the node's status; raises UnreachableError when the stream ends."""
     async with open_channel(address, member) as channel:
         # The stream itself has no deadline, so the first query is a separate call with one.
         yield await ask_status(channel, address, home=home)
-        request = inspect_pb2.WatchRequest(interval_ms=interval_ms)
-        try:
+        request = inspect_pb2.WatchRequest(interval_ms=WATCH_INTERVAL_MS)
+        with _explained(address, "status"):
             async for reply in _stub(channel).Watch(request, metadata=credentials(address, home)):
                 yield sound(reply)
-        except grpc.aio.AioRpcError as error:
-            raise explain_failure(address, error, DEADLINE_S) from None
-        except PeerError as error:
-            raise UnreachableError(f"{address} sent an invalid status: {error}") from None
     raise UnreachableError(f"the node at {address} is stopping")
 
 
-async def check_health(address: str, *, service: str, deadline_s: float = DEADLINE_S) -> str:
+async def check_health(address: str, *, service: str) -> str:
     """The node's state in its health service: SERVING, NOT_SERVING, UNKNOWN or SERVICE_UNKNOWN."""
-    async with _own_channel(address, deadline_s) as channel:
+    async with _own_channel(address) as channel:
         stub = health_pb2_grpc.HealthStub(channel)  # type: ignore[no-untyped-call]
         try:
             request = health_pb2.HealthCheckRequest(service=service)
-            reply = await stub.Check(request, timeout=deadline_s)
+            reply = await stub.Check(request, timeout=DEADLINE_S)
         except grpc.aio.AioRpcError as error:
             if error.code() is grpc.StatusCode.NOT_FOUND:
                 return "SERVICE_UNKNOWN"
-            raise explain_failure(address, error, deadline_s) from None
+            raise explain_failure(address, error, DEADLINE_S) from None
     return str(health_pb2.HealthCheckResponse.ServingStatus.Name(reply.status))
+
+
+@contextmanager
+def _explained(address: str, reply: str, deadline_s: float = DEADLINE_S) -> Iterator[None]:
+    """Raise UnreachableError for a failed call, or for an invalid `reply`."""
+    try:
+        yield
+    except grpc.aio.AioRpcError as error:
+        raise explain_failure(address, error, deadline_s) from None
+    except PeerError as error:
+        raise UnreachableError(f"{address} sent an invalid {reply}: {error}") from None
 
 
 def explain_failure(
@@ -290,6 +281,11 @@ def explain_failure(
         return UnreachableError(f"{address} answers, but it is not a Shoal node of this version")
     details = " ".join((error.details() or "no details").split())[:200]
     return UnreachableError(f"{address} refused: {code.name}: {details}")
+
+
+def newest_height(reply: StatusReply) -> int:
+    """Return the height of the newest checkpoint in a status, or 0."""
+    return max((each.height for each in reply.checkpoints), default=0)
 
 
 def as_plain(message: Message) -> dict[str, Any]:

@@ -163,7 +163,7 @@ def test_progress_is_for_terminals(
         report_progress("fetching", 3, 4)
     assert capsys.readouterr() == ("", "")
     monkeypatch.setenv("FORCE_COLOR", "1")
-    with progress_bar("loading", still=True):
+    with progress_bar("loading"):
         report_progress("fetching", 3, 4)
     captured = capsys.readouterr()
     assert captured.out == ""
