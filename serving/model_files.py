@@ -72,6 +72,7 @@ OWN_NAMES: Mapping[str, Mapping[str, str]] = {
 }
 # Modules whose matrices transformers holds as [inputs, outputs], not the other way round.
 TURNED: Mapping[str, tuple[str, ...]] = {"gpt2": ("c_attn", "c_proj", "c_fc")}
+NO_GGUF = "GGUF support is not installed; run pip install '.[serve]' in a clone of Shoal"
 HEADER_BYTES_MAX = 100 << 20
 TYPES: Mapping[str, np.dtype[Any]] = {
     "F32": np.dtype("<f4"),

@@ -17,7 +17,7 @@ from shoal.node.storage.genesis import parse_document
 from shoal.node.storage.proofs import require_intact
 from shoal.node.storage.results import open_fit
 from shoal.recipe.recipe import Recipe
-from shoal.serving.model_files import read_configuration
+from shoal.serving.model_files import NO_GGUF, read_configuration
 from shoal.training.compress import low_rank
 from shoal.training.lm.generation_settings import GENERATION_CONFIG
 from shoal.training.lm.model import LanguageModel
@@ -124,9 +124,7 @@ def _read_gguf(directory: Path) -> torch.nn.Module:
                 dtype=torch.float32,
             )
     except ImportError:
-        raise UserError(
-            "GGUF support is not installed; run pip install '.[serve]' in a clone of Shoal"
-        ) from None
+        raise UserError(NO_GGUF) from None
     assert isinstance(module, torch.nn.Module)
     return module
 

@@ -18,7 +18,7 @@ import structlog
 import uvicorn
 from starlette.types import ASGIApp
 
-from shoal.node.common.addresses import split_address
+from shoal.node.common.addresses import bracketed, split_address
 from shoal.node.common.errors import UserError
 from shoal.node.common.threads import OneThread
 from shoal.node.common.web_page import WithHeaders, page_files
@@ -121,7 +121,7 @@ def stop_on_signals() -> asyncio.Event:
 def url_of(listener: socket.socket) -> str:
     """The URL of a listening socket."""
     host, port = listener.getsockname()[:2]
-    return f"http://[{host}]:{port}/" if ":" in host else f"http://{host}:{port}/"
+    return f"http://{bracketed(host)}:{port}/"
 
 
 def bind(listen: str) -> socket.socket:
@@ -151,20 +151,15 @@ async def serve(
     listener: socket.socket,
     stop: asyncio.Event,
     *,
-    key: str = "",
-    requests_max: int = REQUESTS_MAX,
     grpc: str = "",
-    others: Mapping[str, Served] = NOTHING,
-    unchecked_s: Callable[[], float] | None = None,
+    **options: Any,
 ) -> None:
     """Serve until `stop` is set.
 
-    grpc: host:port of the gRPC API, "" for none; raises UserError if it is not available. others,
-    unchecked_s: as in ServerContext.
+    grpc: host:port of the gRPC API, "" for none; raises UserError if it is not available. options:
+    those of `Serving.scheduler`.
     """
-    with serving.scheduler(
-        key=key, requests_max=requests_max, others=others, unchecked_s=unchecked_s
-    ) as scheduler:
+    with serving.scheduler(**options) as scheduler:
         try:
             text = await start_text_server(scheduler, grpc) if grpc else None
         except UserError:
@@ -180,7 +175,7 @@ async def serve(
 
 
 async def answer(
-    app: ASGIApp, listener: socket.socket, stop: asyncio.Event, beside: Coroutine[Any, Any, None]
+    app: ASGIApp, listener: socket.socket, stop: asyncio.Event, beside: Coroutine[Any, Any, object]
 ) -> None:
     """Run an application until `stop` is set or one of its background tasks fails."""
     server = _Server(
@@ -217,11 +212,9 @@ async def run(
     serving: Serving,
     listen: str,
     *,
-    key: str,
-    requests_max: int,
     grpc: str = "",
     others: Mapping[str, Served] = NOTHING,
-    unchecked_s: Callable[[], float] | None = None,
+    **options: Any,
 ) -> None:
     """Serve until Ctrl-C or SIGTERM; raises UserError as `bind` does."""
     stop, listener = stop_on_signals(), bind(listen)
@@ -229,13 +222,4 @@ async def run(
     page = url_of(listener)
     extra = {"also": [*others]} if others else {}
     log.info("serve.listening", page=page, url=f"{page}v1", grpc=grpc or "off", **extra, **origin)
-    await serve(
-        serving,
-        listener,
-        stop,
-        key=key,
-        requests_max=requests_max,
-        grpc=grpc,
-        others=others,
-        unchecked_s=unchecked_s,
-    )
+    await serve(serving, listener, stop, grpc=grpc, others=others, **options)

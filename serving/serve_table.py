@@ -99,7 +99,4 @@ async def run(model: Model, listen: str, *, key: str, requests_max: int) -> None
     log.info("serve.listening", url=f"{url_of(listener)}predict", family=model.family)
     app = make_app(model, key=key, hosts=() if key else OWN_HOSTS, requests_max=requests_max)
 
-    async def idle() -> None:
-        await stop.wait()
-
-    await answer(app, listener, stop, idle())
+    await answer(app, listener, stop, stop.wait())

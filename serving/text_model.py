@@ -11,7 +11,7 @@ import torch
 from transformers.cache_utils import DynamicCache
 
 from shoal.serving.choice import Choice
-from shoal.serving.errors import RequestError
+from shoal.serving.errors import TOO_LONG, RequestError
 from shoal.serving.prefix_cache import PrefixCache
 from shoal.serving.reading import Reading, remembers_keys_and_values
 from shoal.serving.sampling import Sampling
@@ -66,7 +66,7 @@ class TextModel(TextFormat):
                 f"{len(prompt)} prompt tokens plus {sampling.tokens_max} new tokens exceed the "
                 f"model's context window of {self.context_tokens}; shorten the prompt or lower "
                 "max_tokens",
-                code="context_length_exceeded",
+                code=TOO_LONG,
             )
         return self._stream(list(prompt), sampling)
 

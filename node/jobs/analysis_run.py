@@ -13,6 +13,7 @@ from typing import Any
 
 from shoal.analysis.result_file import RESULT_FILE
 from shoal.node.common.atomic_files import locked, sync, write_durably
+from shoal.node.common.clock import time_text
 from shoal.node.common.errors import UserError
 from shoal.node.common.signals import Signal, Watch
 from shoal.node.jobs.activity import Condition, Position
@@ -22,7 +23,6 @@ from shoal.node.jobs.job import Job
 from shoal.node.jobs.parties import parties_of
 from shoal.node.jobs.processes import exit_text, first_of
 from shoal.node.jobs.records import REASON_MAX, End
-from shoal.node.jobs.releases import timestamp
 from shoal.node.jobs.site import DataCheck
 from shoal.node.jobs.standby import Standby
 from shoal.node.jobs.summands import SEED_FILE
@@ -74,7 +74,7 @@ async def run(board: Board, job: Job, checked: DataCheck, standby: Standby) -> s
             "job": job.id,
             "name": job.terms.name,
             "dataset": job.terms.dataset,
-            "time": timestamp(time.time()),
+            "time": time_text(time.time()),
         },
         "source": checked.dataset.source,
     }

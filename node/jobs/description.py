@@ -8,6 +8,7 @@ from shoal.analysis.disclosure import disclosures, protection
 from shoal.analysis.request import Limits
 from shoal.analysis.study import Study
 from shoal.consensus.quorum import faults, quorum
+from shoal.node.common.clock import time_text
 from shoal.node.common.errors import UserError
 from shoal.node.common.memory import gib, needed_bytes
 from shoal.node.common.terminal import printable
@@ -21,7 +22,6 @@ from shoal.node.jobs.records import Accept, Body, Decline, End, Propose, Record,
 from shoal.node.jobs.releases import overlapping
 from shoal.node.jobs.site import Site
 from shoal.node.jobs.standing import Standing
-from shoal.node.jobs.state import time_text
 from shoal.node.settings.disclosures import JOB_DISCLOSURES, Disclosed
 from shoal.node.settings.policy import limits_of
 from shoal.node.storage.genesis import Genesis, privacy_text

@@ -5,11 +5,12 @@ from collections.abc import Iterator
 from typing import Any
 
 from shoal.analysis.memory import Release
+from shoal.node.common.clock import time_text
 from shoal.node.common.errors import DamagedError, UserError
 from shoal.node.jobs.consent import request_of
 from shoal.node.jobs.datasets import names_of_data
 from shoal.node.jobs.job import Job
-from shoal.node.jobs.releases import shelf_of, timestamp
+from shoal.node.jobs.releases import shelf_of
 from shoal.node.jobs.site import Site
 from shoal.tables.errors import TableError
 
@@ -56,7 +57,7 @@ def forget(site: Site, job: str) -> Entry:
     # A running analysis reads the arrays of earlier ones, and writes its own entry again.
     if active := [each.name for each in analyses if each.is_active_at(site.id, ())]:
         raise UserError(f"job {active[0]} is running; wait for it, or stop it")
-    shelf_of(site.directory).forget(_releases(site)[job_id], timestamp(time.time()))
+    shelf_of(site.directory).forget(_releases(site)[job_id], time_text(time.time()))
     return next(each for each in entries(site) if each["id"] == job_id)
 
 
@@ -73,7 +74,7 @@ def _entry(site: Site, job: Job | None, release: Release | None) -> Entry:
         release = Release(
             job.id,
             dataset=job.terms.dataset,
-            time=timestamp(job.start.time_s),
+            time=time_text(job.start.time_s),
             analysis=_work(job),
             sites={each: it.name for each, it in job.participants.items()},
             is_secure=job.terms.is_secure,

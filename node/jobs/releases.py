@@ -1,6 +1,5 @@
 """A node's record of what its analyses have released, in the directory `releases`."""
 
-from datetime import UTC, datetime
 from pathlib import Path
 
 from shoal.analysis.memory import ROWS, Shelf
@@ -14,11 +13,6 @@ DIRECTORY = "releases"
 def shelf_of(node: Path) -> Shelf:
     """Return the record of a node directory. It covers all datasets, whatever their names."""
     return Shelf(node / DIRECTORY, write_durably, locked)
-
-
-def timestamp(seconds: float) -> str:
-    """Return a time as the record spells it, which sorts in order."""
-    return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%d %H:%M:%S} UTC"
 
 
 def overlapping(node: Path, job: str, request: Request) -> list[str]:

@@ -2,8 +2,8 @@
 
 import json
 import time
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple, Self
@@ -81,11 +81,9 @@ class Site:
         """Return a job's directory, which is a node directory once a model is trained in it."""
         return self.directory / JOBS / job.name
 
-    @contextmanager
-    def store(self, *, writes: bool = False) -> Iterator[Store]:
+    def store(self, *, writes: bool = False) -> AbstractContextManager[Store]:
         """Open the records for one transaction."""
-        with transaction(self.directory, writes=writes) as store:
-            yield store
+        return transaction(self.directory, writes=writes)
 
     def job(self, name: str) -> Job:
         """Return the job with this name or id; raises UserError."""

@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from typing import Any
 
+from shoal.node.common.clock import time_text
 from shoal.node.jobs.activity import Condition
 from shoal.node.jobs.job import Job
 from shoal.node.jobs.site import FAILURE_FILE, Attendance, Site, read_attendance, read_outcome
@@ -16,7 +17,6 @@ from shoal.node.jobs.state import (
     final_state,
     joined,
     live_state,
-    time_text,
 )
 from shoal.node.jobs.store import Progress
 from shoal.node.network.channels import own_blocking_channel

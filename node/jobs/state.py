@@ -5,10 +5,10 @@ returns, and the queue acts on it.
 """
 
 from collections.abc import Collection, Iterable, Mapping
-from datetime import UTC, datetime
 from typing import NamedTuple
 
 from shoal.consensus.quorum import quorum
+from shoal.node.common.clock import time_text
 from shoal.node.jobs.activity import BUSY, Condition
 from shoal.node.jobs.job import ACCEPTED, UNDECIDED, Job
 from shoal.node.jobs.records import Decline
@@ -87,11 +87,6 @@ class State(NamedTuple):
     cause: str = ""
     advice: str = ""
     share: float = 0.0
-
-
-def time_text(seconds: float) -> str:
-    """Format a time in the same way at every site."""
-    return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%d %H:%M:%S} UTC"
 
 
 def joined(*parts: str) -> str:

@@ -22,7 +22,7 @@ from starlette.responses import PlainTextResponse, Response, StreamingResponse
 from starlette.routing import BaseRoute, Mount, Route
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from shoal.node.common.addresses import is_loopback, split_address
+from shoal.node.common.addresses import bracketed, is_loopback, split_address
 from shoal.node.common.errors import UserError
 from shoal.node.common.owner import is_token, new_token
 from shoal.node.common.web_page import WithHeaders, page_files
@@ -132,7 +132,7 @@ async def serve(
     watching = asyncio.create_task(_poll(watch, jobs), name="watch")
     # It only ends with an error, which is raised below.
     watching.add_done_callback(lambda _: setattr(server, "should_exit", True))
-    ready(f"http://{f'[{host}]' if ':' in host else host}:{port}/?token={token}")
+    ready(f"http://{bracketed(host)}:{port}/?token={token}")
     try:
         await server.serve(sockets=[listener])
     finally:

@@ -17,6 +17,7 @@ import torch
 from shoal.node.common.errors import UserError
 from shoal.node.common.progress import report_progress
 from shoal.node.common.terminal import duration
+from shoal.node.creation.machine import reading_progress
 from shoal.node.settings.data_sources import token_cache
 from shoal.node.settings.hub import local_data
 from shoal.node.settings.node_settings import CONFIG_NAME, TrainSettings, load_settings
@@ -240,11 +241,10 @@ def _kept(sizes: Sizes, before: Sizes) -> str:
 def _read(source: str, parent: Parent, target: Path) -> Corpus:
     """Load a data source as a node would."""
 
-    def on_progress(done: int, of: int) -> None:
-        report_progress(f"reading {source}, MB", done // 10**6, of // 10**6)
-
     cache = token_cache(TrainSettings(), target.parent)
-    return load(local_data(source), parent.tokenizer, cache=cache, progress=on_progress)
+    return load(
+        local_data(source), parent.tokenizer, cache=cache, progress=reading_progress(source)
+    )
 
 
 def own_text(directory: Path, parent: Parent) -> str:

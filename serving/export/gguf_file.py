@@ -34,7 +34,7 @@ from shoal.serving.export.gguf_writer import (
 from shoal.serving.export.modelfile import write_modelfile
 from shoal.serving.generate import text_model
 from shoal.serving.llama_process import LlamaProcess
-from shoal.serving.model_files import by_usual_names
+from shoal.serving.model_files import NO_GGUF, by_usual_names
 from shoal.serving.open_model import open_model
 from shoal.training.lm.chat_template import open_template
 from shoal.training.lm.model import LanguageModel
@@ -186,9 +186,7 @@ def write_adapters(file: Path, proof: Proof) -> None:
     try:
         from gguf import GGUFType, GGUFWriter, Keys
     except ImportError:
-        raise UserError(
-            "GGUF support is not installed; run pip install '.[serve]' in a clone of Shoal"
-        ) from None
+        raise UserError(NO_GGUF) from None
     from safetensors.numpy import load_file
     from transformers import AutoConfig
 

@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 
 from shoal.node.common.errors import UserError
 from shoal.node.verify.verify import Proof
-from shoal.serving.model_files import TURNED
+from shoal.serving.model_files import NO_GGUF, TURNED
 from shoal.training.lm.chat_template import PLAIN_TEMPLATE, TOKENIZER_CONFIG
 from shoal.training.lm.tokenizer import TOKENIZER_FILE, Tokenizer
 
@@ -157,9 +157,7 @@ def write_gguf(
         from gguf import GGMLQuantizationType, GGUFWriter, LlamaFileType
         from gguf.quants import quantize
     except ImportError:
-        raise UserError(
-            "GGUF support is not installed; run pip install '.[serve]' in a clone of Shoal"
-        ) from None
+        raise UserError(NO_GGUF) from None
 
     config = source.config
     architecture = architecture_of(config)
