@@ -417,7 +417,7 @@ class TrainerProcess:
                 self._rounds.put_nowait(None)
             elif kind == "rebased":
                 self._rebased.set()
-            elif kind in ("evaluated", "answered", "batch-losses", "screened", "sparsified"):
+            elif kind in ("evaluated", "answered", "screened", "sparsified"):
                 future = self._answers.pop(event["tag"], None)
                 if future is not None and not future.done():
                     future.set_result(event)
