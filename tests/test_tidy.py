@@ -203,7 +203,7 @@ def test_imports_point_one_way(path: Path) -> None:
             assert relative(path) in PROTO_USERS, "may not see protobuf"
 
 
-MAIN_NOUNS = "Checkpoint Delta Job Member Node Recipe RoundOrder Site Sum Workload"
+MAIN_NOUNS = "Checkpoint Delta Job Member Node Recipe RoundOrder Site Strategy Sum Workload"
 
 
 def test_each_main_noun_names_one_class() -> None:

@@ -117,7 +117,7 @@ def test_the_sum_of_metrics_can_be_chosen_in_a_run_of_fixed_length(tmp_path):
         measured = replace(MEASURED, recipe=FINE_TUNING)
         return plan_mesh(MeshRequest(tmp_path, nodes=2, flags=flags), measured).privacy
 
-    assert "sum_metrics" not in privacy({"privacy.sum_metrics": False}).to_json()
+    assert not privacy({"privacy.sum_metrics": False}).sum_metrics
     assert privacy({"privacy.sum_metrics": True, "privacy.weighted": False}).sum_metrics
     with pytest.raises(UserError, match="needs a run of fixed length"):
         privacy({"privacy.sum_metrics": True, "train.max_rounds": 9})
