@@ -17,7 +17,7 @@ from shoal.node.daemon.member_scores import MemberScores, ScoreKey, bounded
 from shoal.node.daemon.node_state import NodeState
 from shoal.node.daemon.score_sum import PATIENCE_S, Candidate, ScoreSum
 from shoal.node.identity.identity import Identity
-from shoal.node.storage.checkpoint_dirs import checkpoint_directories
+from shoal.node.storage.checkpoint_heights import checkpoint_directories
 from shoal.node.telemetry.status_client import StatusReply
 from shoal.node.telemetry.validation_text import COLLECTED, COLLECTING, EXCHANGED, SCORING
 from shoal.training.privacy.settings import coarse
