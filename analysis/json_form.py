@@ -1,4 +1,7 @@
-"""Convert dataclasses to JSON values, and back with a strict check of every type."""
+"""Convert dataclasses to JSON values, and back with a strict check of every type.
+
+pydantic could do this, but loading it would delay the start of every analysis process by a third.
+"""
 
 import sys
 from collections.abc import Callable

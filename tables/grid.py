@@ -13,7 +13,7 @@ from shoal.tables.cells import Cells, Part, cells_of_objects, text_of
 from shoal.tables.errors import TableError
 from shoal.tables.header import SAMPLE_ROWS, HeaderFinder, Texts, filled
 from shoal.tables.mapping import SiteMapping
-from shoal.tables.spelling import ABSENT, TOTALS, is_number, name_key, read_number
+from shoal.tables.spelling import ABSENT, DASHES, TOTALS, is_number, name_key, read_number
 from shoal.tables.table import Integers, Mask
 
 # The number of last rows that are searched for totals.
@@ -151,7 +151,9 @@ def _refuse_remarks(name: str, sample: dict[int, Texts], reading: Reading) -> No
         raise fault_in(name, "the last row looks like totals or a note", detail, advice)
     _refuse_subtotals(name, sample)
     first, *others = sample.values()
-    if _is_second_header(first, others):
+    # A dash also stands for "no unit".
+    is_blank = [{*row} <= {"", *DASHES} for row in sample.values()]
+    if _is_second_header(first, others) or (is_blank[0] and not any(is_blank[1:])):
         detail = f': "{", ".join(filter(None, first)):.80}" on line {min(sample)}'
         advice = "list its line under `skip_lines` in the site's mapping, or " + _IF_DATA
         raise fault_in(name, "the first row looks like units or labels", detail, advice)

@@ -25,7 +25,8 @@ EXCERPT_CHARACTERS = 40
 UNICODE = ("utf-8", "utf-8-sig", *(f"utf-{n}{end}" for n in (16, 32) for end in ("", "-le", "-be")))
 # xopen uses ISA-L for gzip on the platforms that have it.
 _GZIP_ERRORS = (gzip.BadGzipFile, (xopen.isal_zlib or zlib).error)
-_CORRUPT = (EOFError, *_GZIP_ERRORS, lzma.LZMAError, xopen.zstd.ZstdError)
+_ZSTD_ERROR = xopen.zstd.ZstdError  # type: ignore[attr-defined]
+_CORRUPT = (EOFError, *_GZIP_ERRORS, lzma.LZMAError, _ZSTD_ERROR)
 
 
 @contextmanager

@@ -1,6 +1,7 @@
 """Open a TCP connection through an HTTP proxy, with CONNECT (RFC 9110, section 9.3.6).
 
 TLS probes use this. gRPC sends the same request for its channels itself (channels.py).
+python-socks is no substitute: it reads the reply once, so headers that arrive late end up in TLS.
 """
 
 import asyncio

@@ -132,8 +132,9 @@ def test_a_footer_is_neither_pooled_nor_dropped_unasked(tmp_path, last):
         assert len(table) == rows and len(table.notes) == 9 - rows
 
 
-def test_a_row_of_units_is_not_a_patient(tmp_path):
-    text = BODY.replace("\n", "\n,(years),\n", 1)
+@pytest.mark.parametrize("units", [",(years),", ",-,-"])
+def test_a_row_of_units_is_not_a_patient(tmp_path, units):
+    text = BODY.replace("\n", f"\n{units}\n", 1)
     with pytest.raises(TableError, match="units or labels"):
         read_table(source_of(tmp_path, text), ["died"])
     assert len(read_table(source_of(tmp_path, text, "skip_lines = [2]"), ["age"])) == 8

@@ -79,7 +79,7 @@ def page_text(blocks: Iterable[str]) -> Iterator[str]:
 
 
 class _TextExtractor(HTMLParser):
-    """Collects a page's text."""
+    """Collects a page's text as it streams by; a library's tree takes many times its size."""
 
     def __init__(self) -> None:
         super().__init__()
