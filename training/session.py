@@ -146,11 +146,6 @@ class TrainingSession:
         self._scored = {}
 
     @property
-    def lower_layers(self) -> str:
-        """A sentence on whether frozen lower layers are cached; "" if there is nothing to say."""
-        return str(self.status.get("lower_layers", ""))
-
-    @property
     def step_tokens(self) -> int:
         """Number of tokens, or of a task's examples, per step."""
         return self.trainer.sampler.step_tokens

@@ -8,7 +8,6 @@ from typing import Literal
 import structlog
 
 Format = Literal["auto", "json", "console"]
-LEVELS = ("debug", "info", "warning", "error")
 
 
 def configure_logging(*, level: str, output_format: Format, node: str) -> None:

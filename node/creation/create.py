@@ -2,6 +2,7 @@
 
 import json
 from dataclasses import replace
+from itertools import zip_longest
 from typing import NamedTuple
 
 from shoal.aggregation.strategies.built_in import BUILT_IN
@@ -31,6 +32,16 @@ class CreatedMesh(NamedTuple):
 
     plan: MeshPlan
     genesis: Genesis | None
+
+    @property
+    def nodes(self) -> list[dict[str, str | None]]:
+        """The nodes as JSON. After a dry run, their ids are null."""
+        members = self.genesis.initial_members if self.genesis else ()
+        ids = (each.node_id.hex() for each in members)
+        return [
+            {"name": path.name, "node_id": node_id, "directory": str(path), "address": address}
+            for (path, address, _, _), node_id in zip_longest(self.plan.nodes, ids)
+        ]
 
 
 def create_mesh(request: MeshRequest, *, dry_run: bool = False) -> CreatedMesh:

@@ -63,13 +63,7 @@ def create_without_model(request: MeshRequest, *, dry_run: bool = False) -> Crea
 def no_model_summary(created: CreatedMesh) -> tuple[dict[str, Any], list[str]]:
     """Return what `shoal init` prints, as JSON and as text."""
     plan, genesis = created
-    ids = (
-        [it.node_id.hex() for it in genesis.initial_members] if genesis else [""] * len(plan.nodes)
-    )
-    nodes = [
-        {"name": path.name, "node_id": node_id or None, "directory": str(path), "address": address}
-        for (path, address, _, _), node_id in zip(plan.nodes, ids, strict=True)
-    ]
+    nodes = created.nodes
     facts = {"mesh_id": genesis and genesis.mesh_id.hex(), "nodes": nodes}
     facts["access"], first = admission_text(plan.access), plan.nodes[0].directory
     lines = [

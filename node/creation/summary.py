@@ -1,6 +1,6 @@
 """What `shoal init` prints about a plan or a new mesh."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import asdict
 from functools import partial
 from typing import Any
@@ -14,11 +14,11 @@ from shoal.node.creation.link_budget import describe_dense, describe_exact, desc
 from shoal.node.creation.plan import MeshPlan
 from shoal.node.settings.node_settings import TrainSettings
 from shoal.node.settings.policy import access_text
+from shoal.node.settings.toml_file import assignments
 from shoal.node.storage.genesis import privacy_text
 from shoal.node.verify.origin import origin_lines
 from shoal.recipe.run_plan import run_plan
 from shoal.recipe.table import Row, rows_of, table_lines
-from shoal.tables.toml_text import toml_value
 from shoal.training.workloads import describe as describe_workload
 
 
@@ -26,11 +26,6 @@ def summary_facts(created: CreatedMesh) -> dict[str, Any]:
     """Return the summary as a JSON object. After a dry run, the ids are null."""
     plan, genesis = created
     measured, privacy = plan.measured, plan.privacy
-    ids = (
-        [it.node_id.hex() for it in genesis.initial_members]
-        if genesis
-        else [None] * len(plan.nodes)
-    )
     describe: Callable[[MeshParameters, int, int], str]
     describe = describe_dense if privacy and privacy.secure_aggregation else describe_sparse
     if plan.recipe.is_exact:
@@ -38,11 +33,10 @@ def summary_facts(created: CreatedMesh) -> dict[str, Any]:
         describe = partial(describe_exact, bits=bits)
     return {
         "mesh_id": genesis and genesis.mesh_id.hex(),
-        "nodes": [
-            {"name": path.name, "node_id": node_id, "directory": str(path), "address": address}
-            for (path, address, _, _), node_id in zip(plan.nodes, ids, strict=True)
-        ],
-        "budget": describe(plan.parameters, len(ids), measured.schema.trainable.layout.total),
+        "nodes": created.nodes,
+        "budget": describe(
+            plan.parameters, len(plan.nodes), measured.schema.trainable.layout.total
+        ),
         "data": measured.data,
         # For full fine-tuning this excludes the activations of a batch.
         "memory_bytes": needed_bytes(measured.schema.weights.layout.total)
@@ -63,7 +57,7 @@ def summary_facts(created: CreatedMesh) -> dict[str, Any]:
 def summary_lines(created: CreatedMesh) -> list[str]:
     """Return the summary as text, followed by the next commands."""
     facts, plan = summary_facts(created), created.plan
-    first, savings = plan.nodes[0], _assignments(plan.measured.train.savings)
+    first, savings = plan.nodes[0], assignments(plan.measured.train.savings)
     where = f"others reach {first.directory.name} at {first.address}; --host changes this address"
     if is_local := all(is_loopback(node.address) for node in plan.nodes):
         where = "on this machine only; to let other machines join, pass its address as --host"
@@ -88,7 +82,7 @@ def summary_lines(created: CreatedMesh) -> list[str]:
     if created.genesis is None:
         return [
             *lines,
-            f"train:  {_assignments(_train(plan))}",
+            f"train:  {assignments(_train(plan))}",
             "This was a dry run, so nothing was written.",
         ]
     return [
@@ -111,10 +105,6 @@ def _train(plan: MeshPlan) -> dict[str, Any]:
 def _rows(plan: MeshPlan) -> list[Row]:
     train = dict(TrainSettings()) | _train(plan)
     return rows_of(plan.recipe, plan.parameters, plan.parameters, train)
-
-
-def _assignments(values: Mapping[str, object]) -> str:
-    return ", ".join(f"{name} = {toml_value(value)}" for name, value in values.items())
 
 
 def _wait(plan: MeshPlan) -> str:

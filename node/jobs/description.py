@@ -24,9 +24,10 @@ from shoal.node.jobs.site import Site
 from shoal.node.jobs.standing import Standing
 from shoal.node.settings.disclosures import JOB_DISCLOSURES, Disclosed
 from shoal.node.settings.policy import limits_of
+from shoal.node.settings.toml_file import assignments
 from shoal.node.storage.genesis import Genesis, privacy_text
 from shoal.node.verify.origin import origin_lines
-from shoal.tables.toml_text import toml_line, toml_value
+from shoal.tables.toml_text import toml_line
 from shoal.training.task_name import CONFIG_KEY
 
 LISTED_MAX, LABELS_SHOWN = 1000, 12
@@ -116,7 +117,7 @@ def _analysis(site: Site, job: Job) -> Iterator[Line]:
     if not request.epsilon:
         if not job.start:
             yield "privacy", "fewer sites, or another site's limits, can only make that stricter"
-        stated = _assignments(own.to_json())
+        stated = assignments(own.to_json())
         yield "privacy", f"no differential privacy; this site's limits are {stated}"
     yield from ((TO_SITES, each) for each in disclosures(study))
     yield from (("overlaps", each) for each in overlapping(site.directory, job.id, request))
@@ -151,7 +152,7 @@ def _model(site: Site, job: Job, genesis: Genesis) -> Iterator[Line]:
     elif mesh.ends:
         is_stated = mesh.epochs > 0 and not workload.needs_program
         end = f"for {_counted(mesh.epochs, 'epoch') if is_stated else 'a fixed number of examples'}"
-    settings = f"; {_assignments(job.terms.train)}" * bool(job.terms.train)
+    settings = f"; {assignments(job.terms.train)}" * bool(job.terms.train)
     rate = f"learning rate {mesh.learning_rate:g}"
     yield "training", f"strategy {genesis.recipe.strategy}, {rate}, {end}{settings}"
     unprotected = "none: the other sites of the job see this site's updates"
@@ -167,10 +168,6 @@ def _model(site: Site, job: Job, genesis: Genesis) -> Iterator[Line]:
         yield "memory", f"about {gib(checked.memory_bytes)}"
     else:
         yield "memory", f"at least {gib(least)}{', and the base model' * bool(genesis.lora)}"
-
-
-def _assignments(values: Mapping[str, object]) -> str:
-    return ", ".join(f"{name} = {toml_value(value)}" for name, value in values.items())
 
 
 def _data(site: Site, job: Job, spent: float) -> Iterator[Line]:

@@ -53,7 +53,7 @@ _INHERITED: Mapping[str, Any] = {
 
 
 def job_settings(
-    site: Site, job: Job, checked: DataCheck, listen: str, inspect: str, proxy: str
+    site: Site, checked: DataCheck, listen: str, inspect: str, proxy: str
 ) -> dict[str, Any]:
     """Return a job's node.toml. It is written at each start, so the site's policy is current."""
     settings = site.settings
@@ -158,7 +158,7 @@ class ModelRun:
         board, job, place, checked = self._board, self._job, self._place, self._checked
         async with self._ports() as ports, gateway(board, job, ports[2]) as proxy:
             listen, self._inspect = (f"127.0.0.1:{each}" for each in ports[:2])
-            values = job_settings(board.site, job, checked, listen, self._inspect, proxy)
+            values = job_settings(board.site, checked, listen, self._inspect, proxy)
             values |= {} if trains else {"train.enabled": False}
             await aside(partial(write_settings, place, values), None)
             async with running("shoal.cli.job_node", place) as process:

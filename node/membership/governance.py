@@ -156,10 +156,10 @@ def leave(
     """
 
     async def work() -> str:
-        identity, mesh_id, address, status = await own_node(directory)
+        identity, mesh_id, address, status = node = await own_node(directory)
         require_validators(status, force=force or status.role != "validator")
         if limit_s:
-            await _hand_over(directory, identity, mesh_id, status, limit_s, report)
+            await _hand_over(directory, node, limit_s, report)
         unsigned = Leave(member=identity.node_id, time_ms=now_ms())
         signature = identity.sign(unsigned.signed_bytes(mesh_id))
         operation = operation_bytes(replace(unsigned, signature=signature))
@@ -171,13 +171,9 @@ def leave(
 
 
 async def _hand_over(
-    directory: Path,
-    identity: Identity,
-    mesh_id: bytes,
-    status: StatusReply,
-    limit_s: float,
-    report: Callable[[Outstanding], None],
+    directory: Path, node: OwnNode, limit_s: float, report: Callable[[Outstanding], None]
 ) -> None:
+    identity, mesh_id, _, status = node
     settings = load_settings(directory, {})
     # The node is running, so files that it deletes in the meantime are simply skipped.
     size = 4 * load_document(directory / "genesis")[0].schema.layout.total

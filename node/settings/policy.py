@@ -14,6 +14,7 @@ from shoal.node.settings.access import Access, approval_rule, is_public
 from shoal.node.settings.disclosures import Disclosed
 from shoal.node.settings.node_settings import PolicySettings, load_settings
 from shoal.node.settings.presets import Preset, check_names, with_preset
+from shoal.node.settings.toml_file import assignments
 from shoal.tables.toml_text import toml_value
 from shoal.training.errors import TrainingError
 from shoal.training.privacy.settings import ALSO_SUMMED, EXAMPLES, NONE, Privacy
@@ -133,11 +134,10 @@ def statement(
     """Return the lines that tell an operator what a mesh protects and what a node will send."""
     disclosed = Disclosed(privacy, share_metrics=policy.share_metrics)
     changed = policy.model_dump(exclude_defaults=True, exclude={"budget_directory"})
-    rules = ", ".join(f"{name} = {toml_value(each)}" for name, each in changed.items())
     return [
         f"privacy: {protection or NO_PROTECTION}",
         f"access: {access_text(access, privacy)}",
-        f"policy: {rules or 'none; see [policy] in node.toml'}",
+        f"policy: {assignments(changed) or 'none; see [policy] in node.toml'}",
         "this node will disclose:",
         *(f"  - {each.name}: {each.details.replace('`', '')}" for each in disclosed.entries),
     ]

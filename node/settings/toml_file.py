@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from shoal.node.common.errors import UserError
+from shoal.tables.toml_text import toml_value
 
 _MAX_BYTES = 1 << 20
 
@@ -70,3 +71,8 @@ def nested(dotted: Mapping[str, object]) -> dict[str, dict[str, object]]:
         section, _, key = name.partition(".")
         nested.setdefault(section, {})[key] = value
     return nested
+
+
+def assignments(values: Mapping[str, object]) -> str:
+    """Return settings for a sentence, as in `batch = 4, device = "cpu"`."""
+    return ", ".join(f"{name} = {toml_value(value)}" for name, value in values.items())

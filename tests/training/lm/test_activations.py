@@ -170,7 +170,7 @@ def test_a_session_learns_and_says_what_its_lower_layers_do(tmp_path, data, what
             )
         )
     )
-    assert what in session.lower_layers
+    assert what in session.status["lower_layers"]
     session.rebase(session.model.flat.clone())
     before = session.evaluate(session.model.flat.clone())["loss"]
     order = RoundOrder(round=1, steps=30, tokens_done=0, tokens_per_step=0)
