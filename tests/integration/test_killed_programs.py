@@ -36,7 +36,7 @@ with shoal.join_training(sys.argv[1]) as mesh, open(sys.argv[2], "a", buffering=
 
 def test_killing_costs_what_was_not_sent_and_nothing_else(tmp_path: Path) -> None:
     chance = random.Random(1)
-    (node,) = shoal.found_mesh(
+    (node,) = shoal.create_mesh(
         tmp_path / "lab", torch.nn.Linear(30, 30), port=free_ports(1)[0], host="127.0.0.1"
     )
     address, said = load_settings(node).node.inspect_listen, tmp_path / "said"

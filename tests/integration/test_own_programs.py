@@ -128,7 +128,7 @@ def test_trainers_of_images(tmp_path):
     ("strategy", "event"), [("delta-log", "sum.opened"), (None, "round.closed")]
 )
 def test_programs_learn_by_masked_sums(tmp_path, strategy, event):
-    nodes = shoal.found_mesh(
+    nodes = shoal.create_mesh(
         tmp_path,
         {"w": torch.zeros(99)},
         nodes=3,
@@ -180,7 +180,7 @@ def test_a_fast_program_waits_for_a_slow_one_in_synchronous_rounds(tmp_path):
 
 
 def test_a_node_with_a_program_stops_when_all_is_learned(tmp_path):
-    (node,) = shoal.found_mesh(
+    (node,) = shoal.create_mesh(
         tmp_path, {"w": torch.zeros(99)}, host="127.0.0.1", port=free_ports(1)[0], examples=400
     )
     with subprocess.Popen([PYTHON, "-c", PULL, str(node), "0.1"]) as program:

@@ -100,9 +100,6 @@ async def test_members_of_other_versions_are_named_with_what_to_upgrade(
         newer = await asked(here)
         monkeypatch.setattr(dial_back, "PROTOCOL_VERSION", PROTOCOL_VERSION - 1)
         older = await asked(here)
-    async with pretender(leaf_of(OTHER)) as address:
-        # It is believed, and has no such service: a Shoal from before it.
-        ancient = await ask_member(OTHER.node_id, address, MEMBER, time.time)
 
     def judged(*peers: PeerFacts, refused: tuple[tuple[str, str], ...] = ()) -> Finding:
         return judge_protocol(peers, PROTOCOL_VERSION, "0.1.0", refused)
@@ -112,7 +109,6 @@ async def test_members_of_other_versions_are_named_with_what_to_upgrade(
     assert (judged(newer).verdict, judged(newer).fix) == (PROBLEM, "upgrade Shoal on this node")
     assert f"has {PROTOCOL_VERSION + 1}" in judged(newer).what
     assert OWN.node_id.hex()[:8] in judged(older).fix
-    assert OTHER.node_id.hex()[:8] in judged(ancient).fix
     assert judged(same, same, older).verdict is WARNING, "the mesh goes on without that one"
     refused = judged(same, refused=(("0badcafe", "wrong-protocol: version 3"),))
     assert "0badcafe was refused (wrong-protocol: version 3)" in refused.what

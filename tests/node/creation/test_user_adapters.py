@@ -39,7 +39,7 @@ def tuned(base, **settings):
 @pytest.mark.parametrize("layers", [None, [1]])
 def test_a_mesh_begins_with_the_adapters_of_a_program(tmp_path, base, layers):
     module = tuned(base, layers_to_transform=layers)
-    (node,) = shoal.found_mesh(tmp_path / "mesh", module)
+    (node,) = shoal.create_mesh(tmp_path / "mesh", module)
     genesis, anchor, _ = load_genesis(node / "genesis")
     assert genesis.lora is not None
     assert (genesis.lora.rank, genesis.lora.alpha, genesis.lora.layers) == (2, 4, layers)
@@ -66,14 +66,14 @@ def test_a_mesh_begins_with_the_adapters_of_a_program(tmp_path, base, layers):
 )
 def test_adapters_that_a_mesh_cannot_share_are_refused(tmp_path, base, settings, why):
     with pytest.raises(ValueError, match=why):
-        shoal.found_mesh(tmp_path / "mesh", tuned(base, **settings))
+        shoal.create_mesh(tmp_path / "mesh", tuned(base, **settings))
     assert not (tmp_path / "mesh").exists()
 
 
 def test_saved_adapters_found_the_same_mesh(tmp_path, base):
     module = tuned(base)
     module.save_pretrained(tmp_path / "saved")
-    nodes = shoal.found_mesh(tmp_path / "a", module) + shoal.found_mesh(
+    nodes = shoal.create_mesh(tmp_path / "a", module) + shoal.create_mesh(
         tmp_path / "b", tmp_path / "saved"
     )
     live, saved = (load_genesis(node / "genesis")[0] for node in nodes)

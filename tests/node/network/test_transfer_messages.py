@@ -38,7 +38,7 @@ wants = st.one_of(
     st.builds(WantChunk, st.integers(0, 2**62), ids),
     st.builds(WantDeltaLog, heights),
     st.builds(WantHoldings, st.integers(0, 2**62)),
-    st.builds(WantGenesis, st.booleans()),
+    st.just(WantGenesis()),
 )
 
 

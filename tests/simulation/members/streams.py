@@ -106,7 +106,6 @@ class CostlyLinks:
             peer,
             stream,
             good_until=0.0,
-            batches=True,
             record=PeerRecord(),
             meters=self._meters,
             limits=self._limits,
