@@ -82,7 +82,7 @@ def many(place: Path, count: int) -> None:
 def disk(place: Path, table: Path, count: int) -> None:
     """Fine-tune MiniLM with default settings on three sites, each with `count` rows of a table."""
     header, *lines = csv.reader(table.read_text(encoding="utf-8").splitlines(keepends=True))
-    labels = sorted({line[-1] for line in lines})[:8]
+    labels = sorted({line[-1] for line in lines})[:20]
     lines = random.Random(0).sample([each for each in lines if each[-1] in labels], 3 * count)
     with Consortium.create(place, 3) as sites:
         for index, jobs in enumerate(sites.jobs):
@@ -196,7 +196,7 @@ def main() -> None:
     commands.add_parser("tables").add_argument("data", type=Path)
     commands.add_parser("rows").add_argument("sizes", type=int, nargs="+")
     (of_disk := commands.add_parser("disk")).add_argument("data", type=Path)
-    of_disk.add_argument("--rows", type=int, default=200)
+    of_disk.add_argument("--rows", type=int, default=600)
     arguments = parser.parse_args()
     with tempfile.TemporaryDirectory() as place:
         if arguments.command == "many":

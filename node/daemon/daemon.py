@@ -270,9 +270,18 @@ async def run_node(
                 epochs=epochs,
                 program=program,
             )
+        if run_end.has_ended(node.status()):
+            await _trim(opened)
     finally:
         await opened.database.close()
     return OK
+
+
+async def _trim(opened: Opened) -> None:
+    """Keep only the deltas that rebuild the last checkpoint; the checkpoints have the others."""
+    height = opened.model.height
+    await opened.database.trim(min([height, *opened.model.rule.looks_back_to(height - 1)]))
+    await opened.model.deltas.remove_old_files()
 
 
 def newest_state(

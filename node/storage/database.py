@@ -16,7 +16,7 @@ records. Losses that no local file reveals are detected by asking the other memb
 
 import json
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar
@@ -331,6 +331,24 @@ class Database:
                 )
                 for delta in new:
                     self._insert(delta, height)
+
+        await self._run(work)
+
+    async def trim(self, keep_from: int) -> None:
+        """Delete the deltas that were settled below a height, and return their space to the disk.
+
+        Each member's newest stays, because that member may ask what it has signed.
+        """
+
+        def work() -> None:
+            self._connection.execute(
+                "DELETE FROM deltas WHERE settled_at>0 AND settled_at<? AND (member, sequence)"
+                " NOT IN (SELECT member, max(sequence) FROM deltas GROUP BY member)",
+                (keep_from,),
+            )
+            # Rewriting the file needs room and a temporary file, which may not be available.
+            with suppress(apsw.FullError, apsw.CantOpenError):
+                self._connection.execute("VACUUM")
 
         await self._run(work)
 

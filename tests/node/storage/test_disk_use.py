@@ -17,6 +17,7 @@ from shoal.node.storage.audit import audit_all
 from shoal.node.storage.certified_checkpoint import read_anchor
 from shoal.node.storage.checkpoint_dirs import complete_checkpoint
 from shoal.node.storage.checkpoint_heights import checkpoint_directories
+from shoal.node.storage.database import Database, StoredDelta
 from shoal.node.storage.genesis import load_genesis
 from shoal.node.storage.weight_files import FROZEN, INDEX, TRAINED
 from shoal.node.verify.formats import Refused
@@ -116,3 +117,21 @@ def test_a_start_mends_a_file_that_all_checkpoints_share(node, name):
     _, settled = newest_state(node, *load_genesis(node / "genesis"))
     assert checkpoint_directories(node) == before and settled.height == max(before)
     verify_checkpoint(before[1])
+
+
+def test_a_finished_run_frees_the_deltas_that_its_checkpoints_have(tmp_path):
+    async def run():
+        database, member = Database(tmp_path / "safety.db"), bytes(32)
+        rows = [StoredDelta(member, n, bytes([n]), 0, bytes(1 << 20)) for n in range(1, 9)]
+        lagging = StoredDelta(b"x" * 32, 1, b"x", 0, b"its newest")
+        await database.put_deltas([*rows, lagging])
+        for row in (lagging, *rows[:-1]):
+            await database.settle_deltas([row.delta_id], row.sequence, 0)
+        await database.trim(7)
+        await database.close()
+        assert (tmp_path / "safety.db").stat().st_size < 3 << 20
+        database = Database(tmp_path / "safety.db")
+        assert {*await database.delta_ids()} == {bytes([7]), bytes([8]), b"x"}
+        await database.close()
+
+    asyncio.run(run())
