@@ -91,4 +91,5 @@ def _require_model(path: Path, genesis: Genesis, tokenizer: Mapping[str, bytes])
     for text in path.glob("*.json"):
         if text.name not in tokenizer:
             json.loads(text.read_bytes())
-    StoredAnchor(path, genesis.schema)
+    # This checks the sizes. With earlier releases, a strategy's state is only in the chunks.
+    StoredAnchor(path, genesis.schema.saved if (path / "chunks").is_dir() else genesis.schema)

@@ -1,6 +1,7 @@
 """A checkpoint directory gives back what was written, and says in one line what is wrong."""
 
 import os
+import shutil
 from collections.abc import Callable
 from pathlib import Path
 from unittest.mock import Mock
@@ -14,6 +15,7 @@ from shoal.gossip.errors import GossipError
 from shoal.gossip.manifest import Manifest
 from shoal.gossip.schema import ModelSchema, TensorSchema
 from shoal.node.common.errors import DamagedError
+from shoal.node.replication.damage import _require_model
 from shoal.node.storage.certified_checkpoint import read_anchor
 from shoal.node.storage.checkpoints import (
     CheckpointFiles,
@@ -122,6 +124,16 @@ def test_what_was_written_comes_back(tmp_path, shares_frozen):
         assert stored.read(start, end) == files.anchor[4 * start : 4 * end]
     add_chunks(store.path(7), files_at(7, 0)[1])
     assert read_checkpoint(store.path(7), 7, SCHEMA) == files
+
+
+def test_a_start_accepts_a_strategy_whose_state_is_only_in_chunks(tmp_path):
+    write(store := CheckpointStore(tmp_path), 1, shares_frozen=False)
+    add_chunks(store.path(1), files_at(1, 0)[1])
+    genesis = Mock(schema=SCHEMA, document=b"{}")
+    _require_model(store.path(1), genesis, {})
+    shutil.rmtree(store.path(1) / "chunks")
+    with pytest.raises(GossipError, match=REMAINDER):
+        _require_model(store.path(1), genesis, {})
 
 
 def test_a_restore_refuses_weights_that_a_user_has_edited(tmp_path):
