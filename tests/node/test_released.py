@@ -26,7 +26,7 @@ from shoal.cli.main import app, main
 from shoal.consensus.ledger.changes import Change, ChangeKind
 from shoal.node.identity.identity import Identity
 from shoal.node.identity.key_backup import import_key
-from shoal.node.membership.governance import submit
+from shoal.node.membership.governance import offer
 from shoal.node.membership.invitations import parse_line
 from shoal.node.membership.membership import approval
 from shoal.node.replication.damage import find_newest
@@ -183,7 +183,7 @@ def test_a_node_goes_on_from_its_directory_and_can_restore_a_checkpoint(stored):
             identity = Identity.load(stored / "node" / "identity.key")
             change = Change(ChangeKind.RESTORE, term=1, height=HEIGHT + 1)
             vote = approval(identity, bytes.fromhex(MESH_ID), 0, change)
-            await submit(node.settings.node.listen, identity, vote)
+            assert await offer(node.settings.node.listen, identity, vote) == ""
             await until(lambda: node.node.status().restore.height in node.rebuilt(), nodes)
             assert node.node.status().restore.source == HEIGHT + 1
 
