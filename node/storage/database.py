@@ -381,7 +381,7 @@ class Database:
         """Delete the cuts up to and including height `upto`."""
 
         def work() -> None:
-            with transaction(self._connection):
+            with self._without_fsync(), transaction(self._connection):
                 self._connection.execute("DELETE FROM cuts WHERE height<=?", (upto,))
 
         await self._run(work)
