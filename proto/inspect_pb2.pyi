@@ -218,7 +218,7 @@ class StatusReply(_message.Message):
 
     @_builtins.property
     def archived_heights(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Old checkpoints that the members store in chunks, in ascending order; at most 256."""
+        """Old checkpoints that the members archive, in ascending order; at most 256."""
 
     @_builtins.property
     def reached_through(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...

@@ -273,6 +273,8 @@ class CertifiedMesh:
         """Write the checkpoint as a node does; returns checkpoints/<height>."""
         directory.mkdir(parents=True, exist_ok=True)
         store = CheckpointStore(directory / "checkpoints")
+        # It shares no file with an earlier one, so that a test can damage it alone.
+        store.heights = list
         store.write(
             CheckpointFiles(
                 height=self.height,

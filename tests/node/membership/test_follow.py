@@ -167,15 +167,13 @@ def test_changed_deltas_are_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPa
             for member in nodes:
                 original = member.node.holdings.delta_log
 
-                async def changed(height, original=original, name=member.directory.name):
+                async def changed(height, original=original):
                     log = await original(height)
                     if log is None:
                         return None
-                    data = bytearray(log.read_bytes())
+                    data = bytearray(log[:])
                     data[-1] ^= 1
-                    other = tmp_path / f"changed-{name}"
-                    other.write_bytes(data)
-                    return other
+                    return bytes(data)
 
                 monkeypatch.setattr(member.node.holdings, "delta_log", changed)
             logs = await advanced(follower, stubs, before + 1)
