@@ -69,7 +69,7 @@ CORE_FLOORS = {
         {"relay"},
         {"liveness"},
     ),
-    "aggregation": ({"weighting", "strategies"}, {"sums"}, {"rules"}),
+    "aggregation": ({"weighting", "strategies"}, {"sums"}, {"sliced"}, {"rules"}),
     "training": (
         {"errors", "task"},
         {"data", "device", "lora", "process", "scores", "task_name"},

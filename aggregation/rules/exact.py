@@ -69,7 +69,7 @@ class ExactRule(Rule):
     strategy: Strategy
     bits: int = 32
     statistics: Container[str] = ()
-    is_exact = True
+    is_exact, pending_max = True, PENDING_MAX
 
     def updates_min(self, mesh: MeshParameters, terms: DeltaTerms) -> int:
         """How many updates a round needs: by default, those of most members with data."""
@@ -101,7 +101,9 @@ class ExactRule(Rule):
 
     def check(self, delta: Delta, base: DeltaIndex) -> Callable[[], Any]:
         self.require_valid(delta, base)
-        if base.pending_of(delta.header.sender) >= PENDING_MAX and not base.get(delta.header.key):
+        if base.pending_of(delta.header.sender) >= self.pending_max and not base.get(
+            delta.header.key
+        ):
             raise DeltaError("too-many-pending", "the member has sent too many updates at once")
         return lambda: (delta.header, self._decode(delta))
 
@@ -267,7 +269,8 @@ class ExactTally(Tally):
         if senders := {member for member, _ in outcome.settled.recent[-1]}:
             self._missed = self._expected() - senders
         self.shares, cut = outcome.shares or self.shares, {*outcome.settled.recent[-1]}
-        self.norms = {it.sender: length for it, length in self._held.values() if it.key in cut}
+        held = () if self.rule.is_masked else self._held.values()
+        self.norms = {it.sender: length for it, length in held if it.key in cut}
         self._held = {id: it for id, it in self._held.items() if self.index.get(it[0].key) == it[0]}
         self._move_to(outcome.anchor, earlier)
         return [Closed(frozenset(outcome.shares))]
@@ -290,6 +293,14 @@ class ExactTally(Tally):
 
     def cut(self, limit: int) -> Cut:
         return tuple(header.reference for header in self._for_cut())
+
+    def covers(self, cut: Cut, held: Cut) -> bool:
+        """Whether a cut has each of these deltas, or an earlier one of the same member.
+
+        A later one does not count: after a restart, a member's keys may follow its masked update.
+        """
+        first = dict(sorted((each.key for each in cut), reverse=True))
+        return all(first.get(each.member, math.inf) <= each.sequence for each in held)
 
     def shortcut(self, cut: Cut) -> Shortcut | None:
         """Saves reading the committed anchor from disk."""

@@ -8,13 +8,15 @@ example after a restart, sends keys instead. If too few are left, the round star
 So it does if the weights are not comparable (basis.py), since no update can be taken out of a sum.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
+from typing import Any, Protocol
 
 from shoal.aggregation.rules.exact import TOO_FEW, ExactRule, ExactTally
 from shoal.aggregation.rules.mesh_parameters import MeshParameters
 from shoal.aggregation.rules.rule import Deltas, Earlier, Outcome, Part, RollCall
+from shoal.aggregation.strategies.strategy import Values
 from shoal.aggregation.sums import wide
 from shoal.aggregation.sums.groups import summands_min
 from shoal.aggregation.sums.messages import (
@@ -28,6 +30,7 @@ from shoal.aggregation.sums.messages import (
 )
 from shoal.aggregation.sums.recovery import MaskedRounds, Round, RoundMessages, open_all
 from shoal.aggregation.weighting.basis import MIXED, outranked
+from shoal.compression.dense import Piece
 from shoal.compression.layout import CHUNK
 from shoal.gossip.anchor import Anchor
 from shoal.gossip.delta import Delta, DeltaHeader
@@ -36,7 +39,16 @@ from shoal.gossip.relay.delta_index import DeltaIndex
 from shoal.gossip.terms import DeltaTerms
 
 
-def _bases(messages: Iterable[tuple[bytes, Message]]) -> dict[bytes, int]:
+class Mean(Protocol):
+    """The weighted mean of the updates in a sum."""
+
+    weight: int
+
+    def of(self, piece: Piece) -> Values: ...
+
+
+def bases_of(messages: Iterable[tuple[bytes, Any]]) -> dict[bytes, int]:
+    """The basis of each update's weight."""
     return {member: each.basis for member, each in messages if not isinstance(each, Keys)}
 
 
@@ -77,7 +89,7 @@ class ExactMaskedRule(ExactRule):
         if len(kinds) < len(cut) or any(each.header.height != terms.height for each in cut):
             raise GossipError("bad-round", "the round has a repeated or an outdated message")
         updates = [each.header for each in cut if is_update(each.frame)]
-        is_mixed = outranked(_bases((each.header.sender, self._message(each)) for each in cut))
+        is_mixed = outranked(bases_of((each.header.sender, self._message(each)) for each in cut))
         return updates if len(updates) >= summands_min(len(terms.members)) and not is_mixed else ()
 
     def apply_cut(
@@ -90,14 +102,34 @@ class ExactMaskedRule(ExactRule):
         sums, unopened = open_all(opening, keys)
         members = [member for each in sums for member in each.members]
         mean = wide.Mean([each.quantized for each in sums], anchor.trainable, self.full)
+        bases = bases_of(item for it in opening for item in it.updates.items())
+        problems = tuple(map(str, unopened))
+        return self._applied(base, anchor, cut, terms, members, bases, mean, problems)
 
-        problems, share = tuple(map(str, unopened)), 1 / max(1, len(members))
-        if outranked(bases := _bases(item for it in opening for item in it.updates.items())):
+    def _applied(
+        self,
+        base: DeltaIndex,
+        anchor: Anchor,
+        cut: Deltas,
+        terms: DeltaTerms,
+        members: Collection[bytes],
+        bases: Mapping[bytes, int],
+        mean: Mean | None,
+        problems: tuple[str, ...],
+    ) -> Outcome:
+        """Take a step with the mean of these members' updates, unless it has been rejected."""
+        share = 1 / max(1, len(members)) if mean else 0.0
+        if outranked(bases):
             problems, share = (*problems, MIXED[max(bases.values())]), 0.0
-        elif members and not mean.weight:
+        elif members and mean and not mean.weight:
             problems, share = (*problems, TOO_FEW), 0.0
-        shares = dict.fromkeys(members, share)
-        return self._outcome(base, anchor, cut, terms, shares, lambda it: -mean.of(it), problems)
+
+        def combined(piece: Piece) -> Values:
+            assert mean is not None, "the members have a share"
+            return -mean.of(piece)
+
+        shares = dict.fromkeys(sorted(members), share)
+        return self._outcome(base, anchor, cut, terms, shares, combined, problems)
 
     def parts(self, base: DeltaIndex, cut: Deltas, outcome: Outcome) -> dict[bytes, Part]:
         """Individual contributions to a sum are unknown."""
@@ -118,10 +150,13 @@ class ExactMaskedTally(ExactTally):
     begun: Sequence[Round] = ()
 
     def _move_to(self, committed: Anchor, earlier: Earlier | None) -> None:
-        opening, begun = ([], []) if earlier is None else self.rule.rounds(self.index, earlier)
+        opening, begun = ([], []) if earlier is None else self._rounds(earlier)
         self.opening = [each for each in opening if each.counts]
         self.begun = [each for each in begun if each.begins and not self.opening]
         super()._move_to(committed, earlier)
+
+    def _rounds(self, earlier: Earlier) -> tuple[list[Round], list[Round]]:
+        return self.rule.rounds(self.index, earlier)
 
     def _current(self) -> dict[tuple[bytes, bool], DeltaHeader]:
         """Each member's first keys and first update of this height, by (member, is an update)."""
@@ -151,7 +186,10 @@ class ExactMaskedTally(ExactTally):
         return frozenset(each for each, plan in self._plans().items() if plan != RoundIntent.FOLLOW)
 
     def roll_call(self, mesh: MeshParameters) -> RollCall:
-        terms, current = self.terms, self._current()
+        return self._roll(self._current())
+
+    def _roll(self, current: Collection[tuple[bytes, bool]]) -> RollCall:
+        terms = self.terms
         sent, expected = frozenset(member for member, _ in current), self._expected()
         least = summands_min(len(terms.members))
         # Keys count too: if an update that the round needs never comes, their senders are enough

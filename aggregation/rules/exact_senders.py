@@ -208,18 +208,25 @@ class ExactMaskedSender(ExactSender):
         return sent._replace(is_lost=age > 1 or self._me not in in_sums)
 
     def owes_keys(self, *, trains: bool) -> bool:
+        return self._owes_keys()
+
+    def _shift(self) -> int | None:
+        """What its keys ask for, if rounds are sliced."""
+        return None
+
+    def _owes_keys(self) -> bool:
         terms = self._tally.terms
         is_silent = terms.height != self._spoke_at and self._me in terms.members
         return is_silent and self._open_round() is None
 
     def keys(self, *, trains: bool) -> Draft | None:
-        if not self.owes_keys(trains=trains):
+        if not self._owes_keys():
             return None
         terms = self._tally.terms
         opened = next((each for each in self._tally.opening if self._me in each.group), None)
         plan = RoundIntent.WAIT if trains else RoundIntent.FOLLOW
         self._spoke_at = terms.height
-        keys = self._member.keys(terms.height, terms.members, opened, plan)
+        keys = self._member.keys(terms.height, terms.members, opened, plan, self._shift())
         return Draft(keys.to_bytes(), terms.height, 1, KEYS_TOKENS)
 
     def resume(self, newest: Delta | None, unsent: Draft | None) -> None:

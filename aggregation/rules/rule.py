@@ -43,7 +43,8 @@ KEYS_TOKENS = 1
 class Draft(NamedTuple):
     """A delta without its number and signature.
 
-    sparse: its frame before it was encoded; kept: the share of its norm that clipping leaves.
+    sparse: its frame before it was encoded; kept: the share of its norm that clipping leaves;
+    sliced_bytes: the size of the words that a sliced update's frame only names.
     """
 
     frame: bytes
@@ -52,6 +53,12 @@ class Draft(NamedTuple):
     tokens: int
     sparse: SparseDelta | None = None
     kept: float = 1.0
+    sliced_bytes: int = 0
+
+    @property
+    def size(self) -> int:
+        """The bytes of its update."""
+        return len(self.frame) + self.sliced_bytes
 
 
 class Roster(NamedTuple):
@@ -74,7 +81,8 @@ class Outcome:
 
     step: the sum that the cut unmasked; problems: why other sums could not be unmasked;
     shrunk: what a new stage subtracted from the trainable values (shrinkage.py);
-    shares: the members' weights, if it ends an exact round.
+    shares: the members' weights, if it ends an exact round. If it checks a sliced sum, blamed: what
+    its cut proves about members; silent: those whose answer it lacks.
     """
 
     anchor: Anchor
@@ -87,6 +95,8 @@ class Outcome:
     problems: tuple[str, ...] = ()
     shrunk: NDArray[np.int32] | None = None
     shares: Mapping[bytes, float] = field(default_factory=dict)
+    blamed: Mapping[bytes, str] = field(default_factory=dict)
+    silent: frozenset[bytes] = frozenset()
 
     @classmethod
     def of(
@@ -145,6 +155,8 @@ class RollCall(NamedTuple):
     """Who has sent what the checkpoint after `height` needs, in exact rounds.
 
     missed: the members that were expected for the last such checkpoint, but are not in it.
+    A sliced round has several steps, and only the last leads to a checkpoint. needs_all: whether no
+    member can be excused from this one; due_bytes: what each member has to receive for it.
     """
 
     height: int
@@ -153,6 +165,10 @@ class RollCall(NamedTuple):
     missed: frozenset[bytes]
     minimum: int
     is_enough: bool
+    step: int = 0
+    is_last: bool = True
+    needs_all: bool = False
+    due_bytes: int = 0
 
 
 class Rule(ABC):

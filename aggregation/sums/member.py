@@ -6,7 +6,6 @@ derived from its identity key.
 """
 
 from collections.abc import Callable, Iterable
-from functools import partial
 from typing import NamedTuple
 
 from shoal.aggregation.sums.ciphers import (
@@ -22,10 +21,11 @@ from shoal.aggregation.sums.messages import Dealt, Keys, RoundIntent, Update
 from shoal.aggregation.sums.recovery import (
     Round,
     print_of,
+    public_pair_keys,
 )
 from shoal.aggregation.sums.ring import WIDE, QuantizedUpdate, width_for
 from shoal.aggregation.sums.shares import SHARE_BYTES, split
-from shoal.aggregation.sums.sum import masked
+from shoal.aggregation.sums.sum import Mask, masked
 
 # Rounds whose secrets are kept: the current one and the next.
 ROUNDS_KEPT = 2
@@ -59,9 +59,10 @@ class Masker:
         members: Iterable[bytes],
         opened: Round | None,
         plan: RoundIntent = RoundIntent.WAIT,
+        shift: int | None = None,
     ) -> Keys:
         """The message to send once checkpoint `height` is committed: keys for the next round, and
-        the shares that unmask the previous one.
+        the shares that unmask the previous one. shift: what it asks for, if the round is sliced.
         """
         group = group_of(self.me, members, height)
         secrets = _Secrets(self._draw(KEY_BYTES), self._draw(KEY_BYTES))
@@ -86,6 +87,8 @@ class Masker:
                 for place, other in enumerate(group)
             ),
             revealed=self._revealed_shares(opened) if opened is not None else {},
+            shift=shift or 0,
+            pair_keys=() if shift is None else public_pair_keys(secrets.mask_key, group),
         )
 
     def secret_seed(self) -> int:
@@ -101,14 +104,18 @@ class Masker:
         # After a restart, the keys in the checkpoint may belong to the previous process.
         return public_key(secrets.mask_key) == begun.keys_at(place).mask_key
 
-    def update(self, begun: Round, quantized: QuantizedUpdate) -> Update:
-        """Mask an update of a round that this member is able to take part in."""
+    def masks(self, begun: Round) -> tuple[list[Mask], bytes]:
+        """Return the masks for a round that this member is able to take part in, and its key."""
         assert self.is_able(begun), (
             "a mask may be used only once, and only if the others can remove it"
         )
-        secrets, this = self._secrets.pop(begun.height), begun.sum_of(begun.able)
-        masks = this.pair_masks(self.me, partial(begun.secret_with, secrets.mask_key))
-        words = masked(quantized.words, [this.own_mask(secrets.seed), *masks])
+        (mask_key, seed), this = self._secrets.pop(begun.height), begun.sum_of(begun.able)
+        shared = (begun.pair_mask(self.me, it, mask_key) for it in this.members if it != self.me)
+        return [this.own_mask(seed), *shared], mask_key
+
+    def update(self, begun: Round, quantized: QuantizedUpdate) -> Update:
+        """Mask an update with `masks`."""
+        words = masked(quantized.words, self.masks(begun)[0])
         width = WIDE if quantized.is_wide else width_for(len(begun.group))
         return Update(width, QuantizedUpdate.of(words, width))
 

@@ -3,6 +3,7 @@
     keys    "K" | plan u8 | mask key[32] | seed fingerprint[32]
             | n u8 | n * (sealed shares[82] | fingerprints of both[2 * 16])
             | m u8 | m * (place u8 | share[33])
+            | shift u8 | n * pair key[32], only in a sliced round (aggregation/sliced/)
     update  "U" | width u8 | T * magnitude u32le | dataset size u32le, only in a weighted mesh
             | P values of `width` bits
     update  "U" | 64 | (P + 1) * u64le | long integer | [basis u8], in exact rounds (wide.py)
@@ -41,7 +42,7 @@ _HEAD = Struct(f">cB{KEY_BYTES}s32sB")
 _DEALT = Struct(f">{SEALED_BYTES}s{PRINT_BYTES}s{PRINT_BYTES}s")
 _REVEALED = Struct(f">B{SHARE_BYTES}s")
 _KEYS, _UPDATE = b"K", b"U"
-KEYS_BYTES_MAX = _HEAD.size + 1 + GROUP_MAX * (_DEALT.size + _REVEALED.size)
+KEYS_BYTES_MAX = _HEAD.size + 1 + GROUP_MAX * (_DEALT.size + _REVEALED.size + KEY_BYTES) + 1
 
 
 class RoundIntent(IntEnum):
@@ -70,7 +71,9 @@ class Keys:
 
     mask_key: its public key for the next round; seed_print: the fingerprint of its self-mask seed;
     dealt: shares for each member of the group, in group order; revealed: shares that unmask the
-    previous round, by the position of the secret's owner.
+    previous round, by the position of the secret's owner. In a sliced round, shift: what it asks
+    for (sliced/scale.py); pair_keys: a public key for each member of the group, derived from its
+    mask key, so that it can reveal one pair's mask and no other.
     """
 
     plan: RoundIntent
@@ -78,6 +81,8 @@ class Keys:
     seed_print: bytes
     dealt: tuple[Dealt, ...]
     revealed: dict[int, bytes]
+    shift: int = 0
+    pair_keys: tuple[bytes, ...] = ()
 
     def to_bytes(self) -> bytes:
         """Encode the message as a frame."""
@@ -87,6 +92,7 @@ class Keys:
                 *(_DEALT.pack(*each) for each in self.dealt),
                 bytes([len(self.revealed)]),
                 *(_REVEALED.pack(place, share) for place, share in sorted(self.revealed.items())),
+                *((bytes([self.shift]), *self.pair_keys) if self.pair_keys else ()),
             )
         )
 
@@ -134,15 +140,17 @@ def wide_bytes(schema: ModelSchema, full: int) -> int:
     return 2 + WIDE // 8 * (schema.layout.total + 1) + DIGIT_BYTES * full
 
 
-def parse_wide_message(frame: Blob, schema: ModelSchema, full: int) -> Message:
-    """Like `parse_message`, in exact rounds."""
+def parse_wide_message(
+    frame: Blob, schema: ModelSchema, full: int, *, is_sliced: bool = False
+) -> Message:
+    """Like `parse_message`, in exact rounds. is_sliced: whether keys may have pair keys."""
     end = wide_bytes(schema, full)
     if frame[:2] == _UPDATE + bytes([WIDE]) and len(frame) in (end, end + 1):
         basis = frame[end : end + 1][0] if len(frame) > end else Basis.UNSTATED
         if len(frame) - end <= basis <= max(Basis):
             return WideUpdate(frame, (wide_bytes(schema, 0), end), basis)
     if is_keys(frame) and len(frame) <= KEYS_BYTES_MAX:
-        return _parse_keys(frame[:])
+        return _parse_keys(frame[:], is_sliced)
     raise DeltaError("bad-frame", "the message is neither a key exchange nor this model's update")
 
 
@@ -158,8 +166,8 @@ def is_keys(frame: Blob) -> bool:
 
 
 def is_update(frame: Blob) -> bool:
-    """Whether a frame is tagged as an update."""
-    return frame[:1] == _UPDATE
+    """Whether a frame is tagged as an update, or as one of a sliced round."""
+    return frame[:1] in (_UPDATE, b"H", b"W")
 
 
 def parse_message(frame: bytes, schema: ModelSchema, *, is_weighted: bool = False) -> Message:
@@ -194,7 +202,7 @@ def _parse_update(frame: bytes, schema: ModelSchema, is_weighted: bool) -> Updat
     return Update(width, QuantizedUpdate(unpack(frame[start:], parameters, width), magnitudes))
 
 
-def _parse_keys(frame: bytes) -> Keys:
+def _parse_keys(frame: bytes, is_sliced: bool = False) -> Keys:
     if len(frame) <= _HEAD.size:
         raise DeltaError(
             "bad-frame", "the key exchange message for secure aggregation is truncated"
@@ -202,7 +210,9 @@ def _parse_keys(frame: bytes) -> Keys:
     _, plan, mask_key, seed_print, dealt = _HEAD.unpack_from(frame)
     end = _HEAD.size + dealt * _DEALT.size
     revealed = frame[end] if dealt <= GROUP_MAX and end < len(frame) else GROUP_MAX + 1
-    if revealed > GROUP_MAX or len(frame) != end + 1 + revealed * _REVEALED.size:
+    last = end + 1 + revealed * _REVEALED.size
+    rest = (0, 1 + dealt * KEY_BYTES) if is_sliced and dealt else (0,)
+    if revealed > GROUP_MAX or len(frame) - last not in rest:
         raise DeltaError(
             "bad-frame",
             "the key exchange message for secure aggregation has an invalid length of "
@@ -219,7 +229,7 @@ def _parse_keys(frame: bytes) -> Keys:
             "bad-frame",
             "the sender's public key for secure aggregation is not usable for key agreement",
         )
-    shares = list(_REVEALED.iter_unpack(frame[end + 1 :]))
+    shares = list(_REVEALED.iter_unpack(frame[end + 1 : last]))
     places = [place for place, _ in shares]
     if places != sorted(set(places)) or any(place >= GROUP_MAX for place in places):
         raise DeltaError(
@@ -233,4 +243,8 @@ def _parse_keys(frame: bytes) -> Keys:
         seed_print=seed_print,
         dealt=tuple(Dealt(*each) for each in _DEALT.iter_unpack(frame[_HEAD.size : end])),
         revealed=dict(shares),
+        shift=frame[last] if len(frame) > last else 0,
+        pair_keys=tuple(
+            frame[at : at + KEY_BYTES] for at in range(last + 1, len(frame), KEY_BYTES)
+        ),
     )

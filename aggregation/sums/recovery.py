@@ -17,20 +17,22 @@ of checkpoints takes its place.
 import hashlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from functools import cached_property, partial
+from functools import cached_property
 
 import numpy as np
 
 from shoal.aggregation.sums.ciphers import (
+    KEY_BYTES,
+    derived_key,
     fingerprint,
     public_key,
     shared_secret,
 )
 from shoal.aggregation.sums.groups import Group, groups_of, needed, summands_min
-from shoal.aggregation.sums.messages import PRINT_BYTES, Keys, Message, Update, WideUpdate
+from shoal.aggregation.sums.messages import PRINT_BYTES, Keys, Update, WideUpdate
 from shoal.aggregation.sums.ring import LEVEL_MAX, WIDE, QuantizedUpdate, width_for
 from shoal.aggregation.sums.shares import combine
-from shoal.aggregation.sums.sum import Sum, masked
+from shoal.aggregation.sums.sum import Mask, Sum, masked
 from shoal.gossip.delta import Delta, DeltaHeader
 from shoal.gossip.errors import GossipError
 from shoal.gossip.relay.delta_index import DeltaIndex
@@ -38,6 +40,11 @@ from shoal.gossip.relay.delta_index import DeltaIndex
 
 class NotOpened(GossipError):
     """A round's sum cannot be unmasked; the members' updates stay in their residuals."""
+
+    def __init__(self, reason: str, detail: str, member: bytes = b"") -> None:
+        """member: the one whose secret cannot be recovered."""
+        super().__init__(reason, detail)
+        self.member = member
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +55,7 @@ class RoundMessages:
     updates: Mapping[bytes, Update | WideUpdate]
 
     @classmethod
-    def of(cls, height: int, messages: Iterable[tuple[DeltaHeader, Message]]) -> "RoundMessages":
+    def of(cls, height: int, messages: Iterable[tuple[DeltaHeader, object]]) -> "RoundMessages":
         """Collect the messages of the cut with this height.
 
         Only messages made under the previous height count, and only a member's first of each type.
@@ -60,7 +67,7 @@ class RoundMessages:
                 continue
             if isinstance(message, Keys):
                 keys.setdefault(header.sender, message)
-            else:
+            elif isinstance(message, Update | WideUpdate):
                 updates.setdefault(header.sender, message)
         return cls(keys, updates)
 
@@ -92,11 +99,17 @@ class Round:
         return self.mesh_id + self.height.to_bytes(8, "big")
 
     @cached_property
+    def has_pair_keys(self) -> bool:
+        """Whether the round is sliced. Then a member without such keys cannot take part."""
+        return any(each.pair_keys for each in self.keys.values())
+
+    @cached_property
     def able(self) -> tuple[int, ...]:
         """Positions of the members that may take part, having shared their secrets with the
         group."""
         found = ((place, self.keys.get(member)) for place, member in enumerate(self.group))
-        return tuple(p for p, keys in found if keys and len(keys.dealt) == len(self.group))
+        sizes = len(self.group), len(self.group) * self.has_pair_keys
+        return tuple(p for p, it in found if it and (len(it.dealt), len(it.pair_keys)) == sizes)
 
     @property
     def begins(self) -> bool:
@@ -119,9 +132,21 @@ class Round:
         """The sum of the members at these positions."""
         return Sum(self.label, [self.group[place] for place in places])
 
-    def secret_with(self, mask_key: bytes, other: bytes) -> bytes:
-        """The secret that the holder of a private mask key shares with another member."""
-        return shared_secret(mask_key, self.keys[other].mask_key)
+    def pair_mask(self, me: bytes, other: bytes, mask_key: bytes) -> Mask:
+        """The mask that a member with this private mask key shares with another."""
+        private = pair_key(mask_key, other) if self.has_pair_keys else mask_key
+        return self.revealed_mask(me, other, private)
+
+    def revealed_mask(self, me: bytes, other: bytes, private: bytes) -> Mask:
+        """The same, from the private key that the member uses for this pair."""
+        keys = self.keys[other]
+        try:
+            public = keys.pair_keys[self.group.index(me)] if keys.pair_keys else keys.mask_key
+            secret = shared_secret(private, public)
+        except ValueError:
+            # Testing each pair key would take as long as using it. Its sender knows any mask.
+            secret = bytes(KEY_BYTES)
+        return self.sum_of(()).pair_mask(me, other, secret)
 
     def keys_at(self, place: int) -> Keys:
         """The keys of a member that is able to take part."""
@@ -138,12 +163,8 @@ class Round:
             raise NotOpened(
                 "too-few", f"only {len(self.senders)} of {len(self.group)} members sent an update"
             )
-        secrets = {place: self._secret(place, revealed) for place in self.able}
-        sent = self.sum_of(self.senders)
-        left = [-sent.own_mask(secrets[place]) for place in self.senders]
-        for place in (each for each in self.able if each not in self.senders):
-            # An absent member's masks would have cancelled those of the senders.
-            left += sent.pair_masks(self.group[place], partial(self.secret_with, secrets[place]))
+        secrets, sent = self.secrets(revealed), self.sum_of(self.senders)
+        left = [mask for place in self.senders for mask in self.known_masks(place, secrets)]
         words = masked(sent.total(lambda member: self.updates[member].quantized.words), left)
         if (total := QuantizedUpdate.of(words)).is_wide:
             return Opened(tuple(sent.members), total)
@@ -151,6 +172,20 @@ class Round:
         # Honest levels add up to no more than this.
         levels = np.minimum(total.levels, np.uint8(LEVEL_MAX * len(self.senders)))
         return Opened(tuple(sent.members), total._replace(levels=levels))
+
+    def revealed_in(self, keys: Mapping[bytes, Keys]) -> dict[int, Mapping[int, bytes]]:
+        """The shares in the keys of the next round, by the revealer's position."""
+        return {place: keys[it].revealed for place, it in enumerate(self.group) if it in keys}
+
+    def secrets(self, revealed: Mapping[int, Mapping[int, bytes]]) -> dict[int, bytes]:
+        """Recover one secret of each member that was able to take part; raises NotOpened."""
+        return {place: self._secret(place, revealed) for place in self.able}
+
+    def known_masks(self, place: int, secrets: Mapping[int, bytes]) -> list[Mask]:
+        """The masks that cancel a sender's own, and those that it shares with absent members."""
+        absent = (each for each in self.able if each not in self.senders)
+        shared = (self.pair_mask(self.group[it], self.group[place], secrets[it]) for it in absent)
+        return [-self.sum_of(()).own_mask(secrets[place]), *shared]
 
     def _secret(self, place: int, revealed: Mapping[int, Mapping[int, bytes]]) -> bytes:
         """Recover the seed of a member that sent an update, or the mask key of one that did not."""
@@ -165,17 +200,20 @@ class Round:
                 "too-few-shares",
                 f"only {len(shares)} members revealed their share of member {name}'s masking "
                 "secret, too few to unmask the sum",
+                self.group[place],
             )
         secret = combine(dict(list(shares.items())[: needed(len(self.group))]))
         keys = self.keys_at(place)
         if place in self.senders:
             is_valid = fingerprint(secret) == keys.seed_print
         else:
-            is_valid = public_key(secret) == keys.mask_key
+            pair_keys = public_pair_keys(secret, self.group) if self.has_pair_keys else ()
+            is_valid = (public_key(secret), pair_keys) == (keys.mask_key, keys.pair_keys)
         if not is_valid:
             raise NotOpened(
                 "wrong-shares",
                 f"the shares that member {name} distributed do not reconstruct its masking secret",
+                self.group[place],
             )
         return secret
 
@@ -196,9 +234,9 @@ def rounds_of(
 class MaskedRounds:
     """Caches the messages of recent cuts, because each is needed for two more heights."""
 
-    def __init__(self, parse: Callable[[Delta], Message]) -> None:
+    def __init__(self, parse: Callable[[Delta], object]) -> None:
         self._parse = parse
-        self._read: dict[bytes, Message] = {}
+        self._read: dict[bytes, object] = {}
 
     def __call__(
         self, base: DeltaIndex, earlier: Mapping[int, Sequence[Delta]]
@@ -235,16 +273,21 @@ def open_all(
     for each in rounds:
         if not each.senders:
             continue
-        revealed = {
-            place: keys[member].revealed
-            for place, member in enumerate(each.group)
-            if member in keys
-        }
         try:
-            sums.append(each.open(revealed))
+            sums.append(each.open(each.revealed_in(keys)))
         except NotOpened as problem:
             problems.append(problem)
     return sums, problems
+
+
+def pair_key(mask_key: bytes, other: bytes) -> bytes:
+    """A member's private key for one pair of a sliced round."""
+    return derived_key(mask_key, b"SHOAL-MASK-PAIR-KEY\x01" + other)
+
+
+def public_pair_keys(mask_key: bytes, group: Group) -> tuple[bytes, ...]:
+    """The public keys of all of a member's pairs."""
+    return tuple(public_key(pair_key(mask_key, other)) for other in group)
 
 
 def print_of(share: bytes) -> bytes:

@@ -47,7 +47,8 @@ class Sum:
 
     def summand(self, me: bytes, words: Words, secret_with: Callable[[bytes], bytes]) -> Words:
         """Return a member's masked words. secret_with(other): the secret that the two share."""
-        return masked(words, self.pair_masks(me, secret_with))
+        others = (each for each in self.members if each != me)
+        return masked(words, (self.pair_mask(me, it, secret_with(it)) for it in others))
 
     def total(self, summand_of: Callable[[bytes], Words]) -> Words:
         """Add all members' words, of which only one summand at a time needs to be in memory."""
@@ -57,11 +58,10 @@ class Sum:
         """Combine unmasked summands in another way, always in the order of the members."""
         return combine(map(summand_of, self.members))
 
-    def pair_masks(self, me: bytes, secret_with: Callable[[bytes], bytes]) -> list[Mask]:
-        """Return the masks that a member shares with each other member."""
-        label = b"SHOAL-MASK-PAIR\x01" + self.label
-        others = (each for each in self.members if each != me)
-        return [Mask(derived_key(secret_with(it), label), 1 if me < it else -1) for it in others]
+    def pair_mask(self, me: bytes, other: bytes, secret: bytes) -> Mask:
+        """Return the mask of a pair, as the first member adds it."""
+        key = derived_key(secret, b"SHOAL-MASK-PAIR\x01" + self.label)
+        return Mask(key, 1 if me < other else -1)
 
     def own_mask(self, seed: bytes) -> Mask:
         """Return the mask of one member alone, which only its seed removes."""

@@ -59,14 +59,15 @@ def full_positions(schema: ModelSchema) -> Positions:
     return np.concatenate([NOWHERE, *(np.arange(ends[it] - sizes[it], ends[it]) for it in chosen)])
 
 
-def _scales(model: Anchor) -> NDArray[np.float64]:
+def largest_weights(model: Anchor) -> NDArray[np.float64]:
     """For each chunk, the largest weight of its tensor."""
     tensors = by_tensor(model.array.view(np.float32), model.schema)
     largest = [max(float(each.max()), -float(each.min())) for each in tensors]
     return np.repeat(largest, np.diff(model.schema.layout.tensor_chunks))
 
 
-def _units(scales: NDArray[np.float64]) -> NDArray[np.float64]:
+def units_of(scales: NDArray[np.float64]) -> NDArray[np.float64]:
+    """The units of words for these largest weights."""
     exponents = np.frexp(np.where(scales, scales, ZERO_SCALE))[1]
     units: NDArray[np.float64] = np.ldexp(1.0, exponents - PRECISION_BITS)
     return units
@@ -81,8 +82,8 @@ def quantize(update: Array, weight: int, model: Anchor, full: Positions) -> Quan
 
     model: the trainable weights that the round started from.
     """
-    weight, scales = min(weight, WEIGHT_MAX), _scales(model)
-    words, units = np.full(len(update) + 1, weight, np.int64), _units(scales)
+    weight, scales = min(weight, WEIGHT_MAX), largest_weights(model)
+    words, units = np.full(len(update) + 1, weight, np.int64), units_of(scales)
     whole = lost = 0.0
     for piece in pieces(model.schema.layout):
         unit = np.repeat(units[piece.chunks], piece.sizes)
@@ -112,7 +113,7 @@ class Mean:
         # A Byzantine member can make the weights add up to anything.
         self.weight = sum(int(each[-1]) for each in self._sums)
         weight = max(1, self.weight)
-        self._factors = _units(_scales(model)) / weight if sums else np.empty(0)
+        self._factors = units_of(largest_weights(model)) / weight if sums else np.empty(0)
         columns = zip(*(fixed_point.decode(each.full) for each in sums), strict=True)
         self._exact = np.array([float(sum(each) / weight) for each in columns])
 

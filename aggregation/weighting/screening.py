@@ -5,6 +5,7 @@ A member is suspended only on evidence that a different population would not pro
     by_loss        harm to a built-in task's loss with the judge's own rates (training/own_rates.py)
     by_response    for user code, updates that climb a loss, whichever loss that is
     by_size        in exact rounds, an update that is larger than any before by orders of magnitude
+    by_check       in a sliced secure round, a wrong slice, mask or statement
 
 Harm to an ordinary loss, such as that of user code, and `by_direction` only show that it differs.
 A mesh with `evict_harmful` expels for such harm all the same, and for that of `by_full_trust`.
@@ -262,6 +263,13 @@ class Finding(NamedTuple):
 def found(*tests: Mapping[bytes, Finding]) -> set[bytes]:
     """Return the members that have all their strikes in one of these tests."""
     return {member for each in tests for member, it in each.items() if it.strikes >= STRIKES}
+
+
+def by_check(blamed: Mapping[bytes, str], silent: Iterable[bytes]) -> Results:
+    """Judge the check of a secure sum. Silence proves nothing, so only its repetition counts."""
+    unanswered = Result(1, "it left the checks of several failed sums unanswered")
+    proven = {member: Result(STRIKES, why) for member, why in blamed.items()}
+    return dict.fromkeys(silent, unanswered) | proven
 
 
 def with_results(

@@ -9,6 +9,9 @@ connected graph, this makes all sets equal, which is the only delivery guarantee
 In a large mesh the relay is paced: it gossips with a bounded set of peers, and collects its
 announcements for one turn. So the number of messages depends on time, not on the number of deltas.
 
+In closed rounds, all members send at once and wait for each other. A lazy relay therefore announces
+its own deltas to every linked peer, and passes on only those of others that stay pending.
+
 The relay does no I/O: `step(now, event)` returns effects, to be carried out in order. It never asks
 two peers for the same delta at a time. Its memory is bounded per peer, so that a peer that
 announces garbage displaces only its own entries.
@@ -16,6 +19,7 @@ announces garbage displaces only its own entries.
 
 import math
 import random
+from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 
@@ -50,6 +54,8 @@ NEEDED_MAX = 8192
 REFUSED_MAX = 4096
 # Names in one announcement.
 ANNOUNCED_MAX = 1024
+# How long a lazy relay of a small mesh leaves it to a delta's sender to announce it.
+LAZY_S = 2.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -67,6 +73,7 @@ class RelaySettings:
     fetch_parallel: int = 4
     retry_s: float = 1.0
     refused_s: float = 30.0
+    is_lazy: bool = False
 
 
 @dataclass(slots=True)
@@ -120,6 +127,8 @@ class Relay:
         self._paced = Paced(None)
         # The deltas that wait for the next turn; when that may be; the height at the last one.
         self._news: list[DeltaReference] = []
+        # Those that a lazy relay holds back, each with the time until which it does.
+        self._held_back = deque[tuple[float, DeltaHeader]]()
         self._turn_at = self._ticked_at = 0.0
         self._height = index.height
         # No summary is due, and no pull times out, before these times.
@@ -140,7 +149,8 @@ class Relay:
     def due_at(self) -> float:
         """When the next Tick is due; in the past while a small mesh's cut waits for deltas."""
         if self._paced.peers is None:
-            return -math.inf if self._needed else min(self._timeout_at, self._summary_at)
+            news_at = self._held_back[0][0] if self._held_back else math.inf
+            return -math.inf if self._needed else min(self._timeout_at, self._summary_at, news_at)
         retry_at = self._ticked_at + self._settings.retry_s if self._needed else math.inf
         has_news = self._news or self._height != self._index.height
         turn_at = self._turn_at if has_news else max(self._turn_at, self._summary_at)
@@ -249,6 +259,11 @@ class Relay:
         pending = self._index.get(key)
         if pending is None or pending.id != header.id:
             return effects
+        if self._settings.is_lazy and header.sender == self._me:
+            return [*(Announce(name, (header.reference,)) for name in self.peers), *effects]
+        if self._settings.is_lazy and self._paced.peers is None:
+            self._held_back.append((now + LAZY_S, header))
+            return effects
         self._news.append(header.reference)
         if self._paced.peers is None:
             return self._announce_news() + effects
@@ -341,8 +356,11 @@ class Relay:
             effects += self._fill(now, name)
         deadlines = (flight.deadline for flight in self._flights.values())
         self._timeout_at = min(deadlines, default=math.inf)
+        while self._held_back and self._held_back[0][0] <= now:
+            if self._index.get((header := self._held_back.popleft()[1]).key) == header:
+                self._news.append(header.reference)
         if self._paced.peers is None:
-            return effects + self._summaries(now)
+            return effects + self._announce_news() + self._summaries(now)
         return effects + self._turn(now) if now >= self._turn_at else effects
 
     def _wants(self, key: DeltaKey) -> bool:

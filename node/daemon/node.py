@@ -24,7 +24,7 @@ from shoal.compression.blob import Blob
 from shoal.consensus.ledger.changes import Change
 from shoal.consensus.ledger.epochs import join_links
 from shoal.consensus.replica import Replica
-from shoal.gossip.delta import DeltaReference
+from shoal.gossip.delta import BLOB_OVERHEAD_BYTES, DeltaHeader, DeltaReference
 from shoal.gossip.relay.relay_events import Held, LinkDown, LinkUp
 from shoal.gossip.terms import Stage
 from shoal.node.common.addresses import split_peer
@@ -68,7 +68,9 @@ from shoal.node.member.events import Effect, Event
 from shoal.node.member.member import Member
 from shoal.node.membership.membership import Membership, approval
 from shoal.node.membership.submit_operation import Submissions, download_refusal
+from shoal.node.network.link_messages import DeltasSent, SentDelta
 from shoal.node.network.links import Links
+from shoal.node.network.small_deltas import PUSHED_BYTES_MAX
 from shoal.node.network.transfer_messages import Contact, Recalled
 from shoal.node.replication.archive import open_holdings
 from shoal.node.replication.next_checkpoint import CheckpointWriter
@@ -129,7 +131,7 @@ class Node:
             meters=self.meters,
             capture=open_capture(settings, database.boots),
         )
-        model.on_pending.append(lambda header: self.driver.feed(Held(header)))
+        model.on_pending.append(self._on_pending)
 
         secrets = masking.Masker(
             identity.node_id, draw=os.urandom, shared_with=identity.shared_with
@@ -168,6 +170,15 @@ class Node:
         return Supervisor(
             site, self.links, lambda: self._replica.ledger, state.ledger_changed, state.names
         )
+
+    def _on_pending(self, header: DeltaHeader) -> None:
+        # Everybody waits for each message of an exact round, so a small one is sent unasked.
+        is_awaited = self._model.rule.is_exact and header.sender == self._identity.node_id
+        is_small = BLOB_OVERHEAD_BYTES + header.frame_bytes <= PUSHED_BYTES_MAX
+        if is_awaited and is_small and (delta := self._model.deltas.cached(header.reference)):
+            sent = DeltasSent((SentDelta(header.reference, delta.to_bytes(), is_large=False),))
+            self.state.links.send_all(self.state.links.connected, sent)
+        self.driver.feed(Held(header))
 
     def _vote(self, change: Change) -> None:
         operation = approval(self._identity, self.mesh_id, self._replica.validators.epoch, change)
@@ -480,9 +491,8 @@ class Node:
     # --- what others ask for (server.Backend) -----------------------------------------------------
 
     async def delta_blob(self, member: bytes, sequence: int, delta_id: bytes) -> Blob | None:
-        """Return a stored delta, or None."""
-        (blob,) = await self._model.deltas.blobs([DeltaReference(member, sequence, delta_id)])
-        return blob
+        """Return a stored delta or a slice, or None."""
+        return await self._model.blob(DeltaReference(member, sequence, delta_id))
 
     async def recall(self, member: bytes) -> Recalled:
         """Return the newest messages signed by this member that this node holds."""

@@ -13,6 +13,7 @@ from contextlib import suppress
 
 import structlog
 
+from shoal.aggregation.rules.sliced import SlicedTally
 from shoal.aggregation.weighting import screening as tests
 from shoal.aggregation.weighting.screening import (
     EXPULSION_STRIKES,
@@ -49,7 +50,7 @@ PAUSE_MAX = 64
 # A cost is reported again once it has changed by this share.
 COST_CHANGE = 0.2
 # The tests that can suspend a member, and those that only show that it differs.
-HARM, SIZE, RESPONSE = CONCLUSIVE = "harm", "size", "response"
+HARM, SIZE, RESPONSE, CHECK = CONCLUSIVE = "harm", "size", "response", "check"
 LOSS, DIRECTION = DIFFERING = "loss", "direction"
 # The tests that count toward an expulsion.
 MUTED = "muted"
@@ -89,7 +90,7 @@ class Screening:
 
     def shown_findings(self) -> dict[bytes, Finding]:
         """Return the findings for the status, which says that they lead to a suspension."""
-        return self.findings if self._state.mesh.now().screening else {}
+        return self.findings if self._state.mesh.now().screening else {**self._findings[CHECK]}
 
     def strikes(self) -> dict[bytes, int]:
         """Return the strikes that count toward an expulsion. Any harm to the loss does."""
@@ -141,8 +142,12 @@ class Screening:
 
     def on_checkpoint(self, found: CertifiedCheckpoint) -> None:
         """Begin the tests of the newest checkpoint."""
-        state, is_on = self._state, self._suspends or self._expels
-        if state.trainer is None or not is_on or state.model.base.height != found.height - 1:
+        state, tally = self._state, self._state.model.tally
+        if state.model.base.height != found.height - 1:
+            return
+        if isinstance(tally, SlicedTally) and (tally.blamed or tally.silent):
+            self._record(CHECK, (), tests.by_check(tally.blamed, tally.silent), found.height)
+        if state.trainer is None or not (self._suspends or self._expels):
             return
         self.holds_training()
         if found.terms.restored.number != self._restores:
@@ -366,5 +371,12 @@ class Screening:
                 # A run with an end can afford to repeat everything that the member took part in.
                 height = record.clean.get(member, clean) if state.run_tokens() else clean
                 self._vote(Change(ChangeKind.SUSPEND, member, term=record.term, height=height))
+        # Everybody can compute these findings, so an objection discloses nothing. The fault has not
+        # reached the model, so nothing has to be repeated.
+        for member, each in self._findings[CHECK].items():
+            if each.strikes >= STRIKES and member != state.node_id:
+                self._vote(
+                    Change(ChangeKind.SUSPEND, member, term=record.term, height=state.model.height)
+                )
         for member, (height, cost) in self._reports.items() if self._suspends else ():
             self._vote(Change(ChangeKind.REPORT, member, height=height, cost=cost))

@@ -20,6 +20,7 @@ from shoal.aggregation.rules.mesh_parameters import MeshParameters, most_kept_pe
 from shoal.aggregation.rules.outer_step import STRATEGY_FAILED
 from shoal.aggregation.rules.restoring import restored_outcome, restored_terms, source_of
 from shoal.aggregation.rules.rule import Change, Cut, Earlier, Outcome, Roster, Rule
+from shoal.aggregation.rules.sliced import SlicedTally
 from shoal.compression.blob import Blob
 from shoal.compression.codec import SparseDelta
 from shoal.compression.frame import FrameError
@@ -271,16 +272,21 @@ class SharedModel:
         # Small deltas arrive in batches, and decoding one evicts everything else from the CPU
         # cache. So each yields between stages: all are checked, then added, then reported.
         is_staged = is_small and sparse is None
+        # Most messages of a sliced round hold no words, and a node can download them again.
+        is_note = isinstance(self.tally, SlicedTally) and header.frame_bytes <= INLINE_BYTES
         if is_staged:
             decode = await compute(lambda: self.rule.check(delta, self.index))
             await asyncio.sleep(0)
             opened = await compute(decode)
         else:
-            opened = await compute(lambda: self.rule.open(delta, self.index, sparse))
+            opener = self._compute_inline if is_note else compute
+            opened = await opener(lambda: self.rule.open(delta, self.index, sparse))
         async with self._lock:
             if not self.index.admit(header):
                 return False
-            await self.deltas.put(delta, own=own, may_wait=is_large(len(self.terms.members)))
+            await self.deltas.put(
+                delta, own=own, may_wait=is_note or is_large(len(self.terms.members))
+            )
             await compute(lambda: self._emit_changes(self.tally.add(opened)))
         if is_staged:
             await asyncio.sleep(0)
@@ -289,6 +295,20 @@ class SharedModel:
             watcher(header)
         await self._notify()
         return True
+
+    async def change_slices(self, change: Callable[[SlicedTally], None]) -> None:
+        """Change the tally of sliced rounds, and notify waiters."""
+        tally = self.tally
+        assert isinstance(tally, SlicedTally), "the mesh has sliced rounds"
+        async with self._lock:
+            await self._compute_inline(lambda: change(tally))
+        await self._notify()
+
+    async def blob(self, reference: DeltaReference) -> Blob | None:
+        """Return a stored delta, or the slice of this node's update whose hash is in its place."""
+        if isinstance(self.tally, SlicedTally) and reference.delta_id in self.tally.offered:
+            return bytes(self.tally.offered[reference.delta_id])
+        return (await self.deltas.blobs([reference]))[0]
 
     def _emit_changes(self, changes: Sequence[Change]) -> None:
         for change in changes:

@@ -12,11 +12,12 @@ from typing import Any
 import structlog
 
 from shoal.aggregation.rules.rule import Outcome
+from shoal.aggregation.rules.sliced import Slice
 from shoal.compression.blob import Blob
 from shoal.consensus.pbft.effects import Decided
 from shoal.gossip.delta import BLOB_OVERHEAD_BYTES, Delta, DeltaReference
 from shoal.gossip.relay.relay_events import Arriving
-from shoal.node.common.errors import DamagedError
+from shoal.node.common.errors import DamagedError, PeerError
 from shoal.node.daemon.cut_timing import CutTimes
 from shoal.node.daemon.node_state import NodeState
 from shoal.node.daemon.shared_model import SharedModel
@@ -60,6 +61,10 @@ async def perform_here(call: calls.Call[Any], model: SharedModel, database: Data
             return kept[0][1:] if kept else None
         case calls.Keep(delta):
             await model.keep(delta)
+        case calls.AddSlice(wanted, words):
+            await model.change_slices(lambda tally: tally.add_slice(wanted, words))
+        case calls.EndStep(roll):
+            await model.change_slices(lambda tally: tally.end_step(roll))
         case calls.Commit(cut, outcome):
             await model.commit(cut, outcome)
         case calls.Adopt(outcome):
@@ -113,10 +118,13 @@ class NodeWorker:
     async def perform(self, call: calls.Call[Any], feed: Callable[[Event], None]) -> object:
         match call:
             case calls.Download(peer, item, is_small):
-                link = self._links.small_deltas(peer) if is_small else None
-                if link is not None and (blob := await link.fetch(item)):
-                    return self._model.parse(blob)
+                if (link := self._links.small_deltas(peer)) is not None:
+                    blob = link.pushed(item) or (await link.fetch(item) if is_small else None)
+                    if blob:
+                        return self._model.parse(blob)
                 return await self._download(peer, item, feed)
+            case calls.DownloadSlice(wanted):
+                return await self._download_slice(wanted)
             case calls.FetchNewest(holders, above):
                 if (part := await self._fetch(holders, above)) is not None:
                     self._fetched = part.path
@@ -161,6 +169,19 @@ class NodeWorker:
         self._links.record(peer).received_bytes += len(blob)
         self._state.meters.received_bytes["bulk"] += len(blob)
         return await self._model.compute(lambda: self._model.parse(blob))
+
+    async def _download_slice(self, wanted: Slice) -> Blob:
+        peer, known = wanted.member, self._state.member.replica.ledger.members.get(wanted.member)
+        stub = self._links.stub(peer, known.address if known else "")
+        reference = DeltaReference(peer, 1, wanted.sha256)
+        words = await transfers.fetch_delta(
+            stub, self._model.mesh_id, reference, limit_bytes=wanted.size
+        )
+        self._links.record(peer).received_bytes += len(words)
+        self._state.meters.received_bytes["bulk"] += len(words)
+        if not await asyncio.to_thread(wanted.matches, words):
+            raise PeerError("wrong-slice", "the slice differs from the one that its member signed")
+        return words
 
     async def fetch_earlier(self, height: int, holders: Sequence[bytes]) -> None:
         """Download and store a checkpoint that this node has passed; raises FetchFailed."""

@@ -7,7 +7,9 @@ from collections.abc import Generator
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
-from shoal.aggregation.rules.rule import Cut, Outcome, Roster
+from shoal.aggregation.rules.rule import Cut, Outcome, RollCall, Roster
+from shoal.aggregation.rules.sliced import Slice
+from shoal.compression.blob import Blob
 from shoal.gossip.delta import Delta, DeltaReference
 from shoal.gossip.terms import DeltaTerms
 from shoal.node.network.transfer_messages import Recalled
@@ -58,6 +60,28 @@ class Keep(Call[None]):
     """Store a signed delta without adding it. Raises GossipError."""
 
     delta: Delta
+
+
+@dataclass(frozen=True, eq=False)
+class DownloadSlice(Call[Blob]):
+    """Pull a slice from its member, and check its hash. Raises FetchFailed or PeerError."""
+
+    wanted: Slice
+
+
+@dataclass(frozen=True, eq=False)
+class AddSlice(Call[None]):
+    """Hand a slice to the tally. Without words, tell it that the slice cannot be fetched."""
+
+    wanted: Slice
+    words: Blob | None
+
+
+@dataclass(frozen=True, eq=False)
+class EndStep(Call[None]):
+    """Let a sliced round go on with the members that have answered this roll call."""
+
+    roll: RollCall
 
 
 @dataclass(frozen=True, eq=False)

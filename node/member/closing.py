@@ -3,6 +3,7 @@
 A round is due once every expected member has sent its update, or at a deadline after it has reached
 its minimum. Each validator measures that with its own clock. It attests a candidate only if that
 includes every update which it held at that moment, so a proposer cannot choose whom to leave out.
+A sliced round goes through this once for each of its steps.
 """
 
 import math
@@ -14,6 +15,7 @@ from shoal.aggregation.rules.mesh_parameters import MeshParameters
 from shoal.aggregation.rules.rule import Cut, RollCall
 from shoal.consensus.pbft.effects import CutDue
 from shoal.consensus.replica import Replica
+from shoal.node.member.calls import EndStep
 from shoal.node.member.cut_history import CutHistory
 from shoal.node.member.cut_trigger import IDLE_S, MembershipChange, run_span
 from shoal.node.member.liveness import Liveness
@@ -24,12 +26,18 @@ from shoal.node.member.views import Model, Training
 WAIT_S, LENIENT_WAIT_S = 60.0, 10.0
 # A member that is online may instead take this many times as long as this node's own round.
 SLOWER = 4
+# A step of a sliced round also gets the time that its bytes take at this rate.
+SLOW_BYTES_PER_S = 1e6
+
+
+def _tally(model: Model) -> ExactTally:
+    assert isinstance(model.tally, ExactTally), "the mesh has exact rounds"
+    return model.tally
 
 
 def roll_call(model: Model) -> RollCall:
     """Return the state of the open round of a mesh with exact rounds."""
-    assert isinstance(model.tally, ExactTally), "the mesh has exact rounds"
-    return model.tally.roll_call(model.mesh())
+    return _tally(model).roll_call(model.mesh())
 
 
 def is_lenient(mesh: MeshParameters) -> bool:
@@ -44,6 +52,9 @@ def _excused(roll: RollCall, mesh: MeshParameters, offline: Collection[bytes]) -
 def awaited(roll: RollCall, mesh: MeshParameters, offline: Collection[bytes]) -> frozenset[bytes]:
     """The members that a round waits for. One that has missed the last round may be excused."""
     missing = roll.expected - roll.sent
+    if roll.needs_all:
+        # Nothing can come of a step that needs an offline member.
+        return missing if missing.isdisjoint(offline) else frozenset()
     return missing - _excused(roll, mesh, offline) if roll.is_enough else missing
 
 
@@ -51,15 +62,6 @@ def deadline_s(mesh: MeshParameters, *, round_s: float, are_offline: bool) -> fl
     """How long a round that has its minimum waits for the other members."""
     least = LENIENT_WAIT_S if is_lenient(mesh) else WAIT_S
     return mesh.round_deadline_s or (least if are_offline else max(least, SLOWER * round_s))
-
-
-def _covers(cut: Cut, held: Cut) -> bool:
-    """Whether a cut has each of these deltas, or an earlier one of the same member.
-
-    A later one does not count: after a restart, a member's keys may follow its masked update.
-    """
-    first = dict(sorted((each.key for each in cut), reverse=True))
-    return all(first.get(each.member, math.inf) <= each.sequence for each in held)
 
 
 class Closing:
@@ -78,7 +80,7 @@ class Closing:
         self._replica, self._liveness, self._history = replica, liveness, cut_history
         # The height after which a checkpoint is due, and the deltas that it must include.
         self._due: tuple[int, Cut] = (-1, ())
-        self._changes_members = -1
+        self._due_step, self._changes_members = 0, -1
         # The members that have been offline since they missed a round. With secure aggregation,
         # a checkpoint of updates does not expect them, and so does not report them as missed.
         self._absent = frozenset[bytes]()
@@ -107,10 +109,15 @@ class Closing:
             self._absent = (last.missed & self._offline()) - last.sent
             roll, sequence = self._roll(), replica.ledger.sequence
             if roll.height != self._first.height:
-                self._first, self._began_at, self._enough_at = roll, run.now, math.inf
+                self._began_at = run.now
+            if (roll.height, roll.step) != (self._first.height, self._first.step):
+                self._first, self._enough_at, self._due = roll, math.inf, (-1, ())
             sent = {each: int(each in roll.sent) for each in roll.expected | roll.sent}
             self._history.watch(run.now, roll.height + 1, sent, quorum=len(sent), rounds_wanted=1)
             wait_s = self._close_if_due(roll)
+            if not (wait_s or roll.is_last):
+                yield from EndStep(roll)
+                continue
             # A checkpoint without the shares would lose a sum that is still masked.
             may_interrupt = model.tally.is_applied() or run.now > self._began_at + WAIT_S
             if (decided := change.why_due(run.now, model, replica)) and may_interrupt:
@@ -130,41 +137,47 @@ class Closing:
         """Return the seconds until the round is due, which are 0 from then on."""
         if self._due[0] == roll.height:
             return 0.0
-        if not (roll.is_enough and roll.sent) or self._is_over():
+        if not (roll.is_enough and (roll.sent or roll.needs_all)) or self._is_over():
             return math.inf
         now, mesh, offline = self._run.now, self._model.mesh(), self._offline()
         self._enough_at = min(self._enough_at, now)
         if missing := awaited(roll, mesh, offline):
             round_s = self._training.last_round_s or self._enough_at - self._began_at
             limit_s = deadline_s(mesh, round_s=round_s, are_offline=missing <= offline)
+            limit_s += 0 if missing <= offline else roll.due_bytes / SLOW_BYTES_PER_S
             if now < self._enough_at + limit_s:
                 return self._enough_at + limit_s - now
+        if not roll.is_last:
+            return 0.0
         # Nobody has waited for an excused member, so its update may not have reached the proposer.
         required = roll.sent - (_excused(roll, mesh, offline) - self._first.sent)
         self._due = roll.height, [it for it in self._model.tally.cut(0) if it.member in required]
+        self._due_step = roll.step
         return 0.0
 
+    def _has_closed(self, height: int) -> bool:
+        """Whether the round for this height is due, and no message has begun a further step."""
+        return self._due[0] == height - 1 and self._due_step == roll_call(self._model).step
+
     def _is_due(self, height: int) -> bool:
-        return height - 1 in (self._due[0], self._changes_members)
+        return self._has_closed(height) or self._changes_members == height - 1
 
     def cut(self, height: int) -> Procedure[Cut]:
         """Wait until the checkpoint of this height is due or exists, and return its deltas."""
         yield from self._run.until(lambda: self._model.height >= height or self._is_due(height))
-        return self._model.tally.cut(0) if self._due[0] == height - 1 else ()
+        return self._model.tally.cut(0) if self._has_closed(height) else ()
 
     def accepts(self, height: int, cut: Cut, listed: Collection[bytes]) -> Procedure[bool]:
         """Whether a candidate with these members includes the updates that it must.
 
         If it lacks one, this waits for that update or for the deadline.
         """
-        included, roll = {each.member for each in cut}, self._roll()
+        tally, roll = _tally(self._model), self._roll()
         if not cut:
             return listed != self._model.terms.members
         if self._is_over():
             return False
-        if included >= roll.expected and _covers(cut, self._model.tally.cut(0)):
+        if roll.is_last and roll.sent >= roll.expected and tally.covers(cut, tally.cut(0)):
             return True
-        yield from self._run.until(
-            lambda: self._model.height >= height or self._due[0] == height - 1
-        )
-        return self._due[0] == height - 1 and _covers(cut, self._due[1])
+        yield from self._run.until(lambda: self._model.height >= height or self._has_closed(height))
+        return self._has_closed(height) and tally.covers(cut, self._due[1])

@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Mapping
 from functools import partial
 
+from shoal.aggregation.rules.sliced import SlicedTally
 from shoal.consensus.attest import Attestor, AttestorConfig
 from shoal.consensus.ledger.ledger import Ledger
 from shoal.consensus.pbft.effects import (
@@ -42,6 +43,7 @@ from shoal.node.member.liveness import Liveness
 from shoal.node.member.neighbourhood import Neighbourhood
 from shoal.node.member.procedures import Procedures
 from shoal.node.member.recalling import Recalling
+from shoal.node.member.slices import fetch_slices
 from shoal.node.member.views import Model, Training
 from shoal.node.member.voting import Voting, VotingEvent
 from shoal.node.replication.archive import retention_of
@@ -90,6 +92,7 @@ class Member:
             summary_interval_s=gossip.summary_interval_s,
             fetch_timeout_s=gossip.fetch_timeout_s,
             fetch_parallel=gossip.fetch_parallel,
+            is_lazy=model.rule.is_exact,
         )
         detector = Detector(
             me=me,
@@ -149,6 +152,7 @@ class Member:
                 cut_history=self.cut_history,
                 vote=self._vote,
             ),
+            *([fetch_slices(run, model.tally)] if isinstance(model.tally, SlicedTally) else ()),
         )
 
     @property

@@ -32,6 +32,10 @@ REPLY_BYTES = 256 << 10
 WAITING_MAX = 1024
 # Longer than the relay's default timeout, since a late delta is still useful.
 REPLY_TIMEOUT_S = 60.0
+# Deltas that the peer has sent unasked, and that nobody has taken yet.
+PUSHED_MAX = 4
+# Such a delta leaves room for its announcement in one frame (send_queue.py).
+PUSHED_BYTES_MAX = 96 << 10
 
 
 class SmallDeltas:
@@ -42,6 +46,7 @@ class SmallDeltas:
         self._loop = asyncio.get_running_loop()
         self._awaited: dict[Reference, asyncio.Future[SentDelta | None]] = {}
         self._unsent: list[Reference] = []
+        self._pushed = deque[SentDelta](maxlen=PUSHED_MAX)
         self._wanted = deque[Reference](maxlen=WAITING_MAX)
         self._is_wanted = asyncio.Event()
 
@@ -66,6 +71,14 @@ class SmallDeltas:
             raise NotHeld("the peer does not have the delta")
         return reply.blob or None
 
+    def pushed(self, reference: Reference) -> bytes | None:
+        """Take a delta's blob, unchecked, if the peer has sent it with its announcement."""
+        for each in self._pushed:
+            if each.reference == reference:
+                self._pushed.remove(each)
+                return each.blob
+        return None
+
     def _request(self) -> None:
         unsent, self._unsent = iter(self._unsent), []
         while references := tuple(islice(unsent, SMALL_DELTAS_MAX)):
@@ -76,8 +89,10 @@ class SmallDeltas:
             future.set_result(reply)
 
     def received(self, reply: DeltasSent) -> None:
-        """Take the peer's reply. Deltas that nobody waits for any more are ignored."""
+        """Take the peer's reply, or deltas that it is about to announce."""
         for each in reply.deltas:
+            if each.reference not in self._awaited:
+                self._pushed.append(each)
             self._finish(each.reference, each)
 
     def close(self) -> None:

@@ -141,6 +141,12 @@ DISCLOSURES = (
     Disclosure("each noisy update", "covered by epsilon", Mode.DP),
     Disclosure("masked updates", "only their sums can be read", Mode.SECURE | Mode.BOTH),
     Disclosure(
+        "a check of each update",
+        "in exact rounds of a large model, its length and weight to within a factor of two, and a "
+        "blurred sketch",
+        Mode.SECURE | Mode.BOTH,
+    ),
+    Disclosure(
         "epsilon spent",
         "with the planned batch size, it reveals the record count to within 25%",
         WITH_DP,

@@ -10,7 +10,7 @@ Not recomputed: the members' next weights, which need the member list of that ti
 import math
 from collections import Counter
 from collections.abc import Iterator
-from dataclasses import asdict, dataclass, fields, replace
+from dataclasses import asdict, dataclass, field, fields, replace
 from pathlib import Path
 from typing import Any
 
@@ -71,6 +71,7 @@ class Audit:
 
     shrinkage: the fraction by which it shrank the weights, because it started a stage.
     restores: the earlier checkpoint whose weights it has, if it is a restore.
+    blamed: by member, the fault in a secure sum that the cut proves.
     """
 
     height: int
@@ -81,6 +82,7 @@ class Audit:
     problems: tuple[Problem, ...]
     shrinkage: float = 0.0
     restores: int | None = None
+    blamed: dict[str, str] = field(default_factory=dict)
 
     @property
     def reproduced(self) -> bool:
@@ -114,6 +116,7 @@ class Audit:
             ),
             *([stage] if self.shrinkage else []),
             *([] if self.restores is None else [f"it restores checkpoint {self.restores}"]),
+            *(f"member {member[:16]} is at fault: {why}" for member, why in self.blamed.items()),
             *(f"problem: {problem.reason}: {problem.detail}" for problem in self.problems),
         ]
 
@@ -187,6 +190,7 @@ def audit_checkpoint(directory: Path, previous: Path | None = None, strategy: st
         ),
         problems=tuple(problems),
         shrinkage=shrinkage,
+        blamed={member.hex(): why for member, why in sorted(outcome.blamed.items())},
     )
 
 

@@ -26,6 +26,7 @@ from shoal.aggregation.rules.mesh_parameters import (
 )
 from shoal.aggregation.rules.rule import Roster, Rule
 from shoal.aggregation.rules.shrinkage import Initial, ReadInitial, no_initial_weights
+from shoal.aggregation.rules.sliced import PARAMETERS_MIN, SlicedRule
 from shoal.aggregation.strategies.built_in import BUILT_IN
 from shoal.aggregation.strategies.strategy import Strategy, needs_only_sum
 from shoal.aggregation.weighting import sample
@@ -213,7 +214,8 @@ class Genesis:
         if not self.is_secure:
             return ExactRule(schema, verify, strategy, bits, statistics)
         has_full = self.recipe.arithmetic > 1
-        return ExactMaskedRule(schema, verify, strategy, bits, statistics, has_full)
+        rule = SlicedRule if schema.layout.total >= PARAMETERS_MIN else ExactMaskedRule
+        return rule(schema, verify, strategy, bits, statistics, has_full)
 
     def _rule(self, read_initial: ReadInitial) -> Rule:
         schema, recipe = self.schema.trainable, self.recipe

@@ -14,7 +14,7 @@ import structlog
 
 from shoal.aggregation.rules.exact_senders import ExactSender
 from shoal.aggregation.rules.rule import Draft
-from shoal.aggregation.sums.messages import is_keys
+from shoal.aggregation.sums.messages import is_update
 from shoal.compression.frame import FrameError
 from shoal.gossip.delta import HEADER_BYTES, DeltaHeader, DeltaReference
 from shoal.node.common.atomic_files import write_durably
@@ -120,6 +120,6 @@ class ExactRounds:
         """Whether this node's deltas with these numbers are known to hold no training."""
         for sequence in sequences:
             (delta,) = await self._model.deltas.load([DeltaReference(self._me, sequence, b"")])
-            if delta is None or not is_keys(delta.frame):
+            if delta is None or is_update(delta.frame):
                 return False
         return True

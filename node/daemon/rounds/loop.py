@@ -185,13 +185,13 @@ class RoundLoop(ABC):
             return 0
         else:
             self._lost.published(draft.kept)
-            facts.frame_bytes += len(draft.frame)
+            facts.frame_bytes += draft.size
             facts.values_kept += size if draft.sparse is None else len(draft.sparse.indices)
             facts.values_dense += size
             if self._rounds_published == 1:
                 age_s = time.time() - psutil.Process().create_time()
                 log.info("delta.first", seconds_after_start=round(age_s, 1))
-            return len(draft.frame)
+            return draft.size
         await self._weights.residual.clear()
         return 0
 

@@ -3,7 +3,6 @@ learns."""
 
 import hashlib
 import random
-from functools import partial
 from itertools import product
 
 import numpy as np
@@ -126,8 +125,7 @@ def test_what_a_member_sends_looks_random_to_all_but_many() -> None:
     for colluding in (0, 2):
         known = updates[victim].quantized.words
         for other in others[:colluding]:
-            secret_with = partial(begun.secret_with, secrets[other].mask_key)
-            known = Sum(begun.label, (victim, other)).summand(other, known, secret_with)
+            known = masked(known, [begun.pair_mask(other, victim, secrets[other].mask_key)])
         symbols = QuantizedUpdate.of(known, width_for(7)).levels
         for level in range(4):
             counts = np.bincount(symbols[story.quantized[victim].levels == level], minlength=32)
@@ -148,8 +146,7 @@ def test_an_update_that_came_too_late_stays_hidden() -> None:
     assert opened.open(revealed).members == tuple(in_time)
     # Everybody knows its masks with others now, but not its own mask.
     secret = opened._secret(1, revealed)
-    secret_with = partial(opened.secret_with, secret)
-    masks = opened.sum_of(opened.able).pair_masks(late, secret_with)
+    masks = [opened.pair_mask(late, other, secret) for other in in_time]
     left = masked(updates[late].quantized.words, [-each for each in masks])
     assert (QuantizedUpdate.of(left, width_for(4)).levels != story.quantized[late].levels).any()
     seed = story.members[late]._secrets.get(5)

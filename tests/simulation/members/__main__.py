@@ -15,7 +15,7 @@ from multiprocessing import get_context
 
 import torch
 
-from tests.simulation.members.plan import EXACT_SEEDS, RESTORE_SEEDS, draw_plan
+from tests.simulation.members.plan import EXACT_SEEDS, RESTORE_SEEDS, SLICED_SEEDS, draw_plan
 from tests.simulation.members.schedule import simulate
 
 
@@ -25,6 +25,7 @@ def main():
     parser.add_argument("--schedules", type=int, default=100)
     parser.add_argument("--exact", type=int)
     parser.add_argument("--restores", type=int)
+    parser.add_argument("--sliced", type=int)
     parser.add_argument("--jobs", type=int, default=1)
     parser.add_argument("--replay", type=int, metavar="SEED")
     given = parser.parse_args()
@@ -37,6 +38,8 @@ def main():
     seeds += [EXACT_SEEDS + given.seed + each for each in range(exact)]
     restores = given.schedules // 2 if given.restores is None else given.restores
     seeds += [RESTORE_SEEDS + given.seed + each for each in range(restores)]
+    sliced = given.schedules // 2 if given.sliced is None else given.sliced
+    seeds += [SLICED_SEEDS + given.seed + each for each in range(sliced)]
     with ProcessPoolExecutor(given.jobs, get_context("spawn"), torch.set_num_threads, (1,)) as pool:
         for seed, result in zip(seeds, pool.map(simulate, map(draw_plan, seeds)), strict=True):
             counts += result.counts

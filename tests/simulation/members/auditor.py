@@ -7,7 +7,7 @@ import numpy as np
 
 from shoal.aggregation.rules.rule import Outcome
 from shoal.aggregation.sums import step as sums
-from shoal.aggregation.sums.messages import is_update, parse_message
+from shoal.aggregation.sums.messages import is_keys, parse_wide_message
 from shoal.aggregation.sums.recovery import Opened, print_of
 from shoal.aggregation.sums.ring import QuantizedUpdate
 from shoal.consensus.ledger.votes import Vote, VoteKind
@@ -110,8 +110,8 @@ class Auditor:
             first = self._numbers.setdefault((stored.member, stored.sequence), stored.delta_id)
             is_odd = self._mesh.machines[stored.member].odd in ("forgets", "equivocates")
             self.require(first == stored.delta_id or is_odd, "two deltas with one number")
-            if self._mesh.plan.masked and not is_update(delta.frame):
-                self._keys(parse_message(delta.frame, self._rule.schema))
+            if self._mesh.plan.masked and is_keys(delta.frame):
+                self._keys(parse_wide_message(delta.frame, self._rule.schema, 0, is_sliced=True))
 
     def _keys(self, keys):
         self.require(keys.mask_key not in self._told, "a mask key is used twice")

@@ -28,6 +28,7 @@ class ExactAuditor(Auditor):
         super().__init__(mesh, first)
         # By member: the trainings that must not be lost, and those that are in the model.
         self._owed, self.counted = defaultdict(set), defaultdict(set)
+        self._dropped = defaultdict(set)
         # By member and training: the number of the restore from whose model it began.
         self.began_under = {}
         # By process and height: when it first held an update, what it held when it entered the
@@ -43,8 +44,10 @@ class ExactAuditor(Auditor):
             self._carried.setdefault(key, held)
             if held:
                 self._first_held_at.setdefault(key, process.loop.time())
-            if process.closing._due[0] == key[1]:
+            if process.closing._has_closed(key[1] + 1):
                 self._held_when_due.setdefault(key, held)
+            else:
+                self._held_when_due.pop(key, None)
         super().stepped(process, event, effects)
 
     def _held(self, process):
@@ -52,7 +55,8 @@ class ExactAuditor(Auditor):
 
     def _kinds(self, cut):
         """(member, whether it is a masked update) of each delta. Keys cannot replace an update."""
-        return {(each.member, is_update(self._deltas[each.delta_id].frame)) for each in cut}
+        frames = ((each.member, self._deltas[each.delta_id].frame) for each in cut)
+        return {(member, is_update(frame)) for member, frame in frames if frame[:1] != b"S"}
 
     def _attesting(self, process, rows):
         super()._attesting(process, rows)
@@ -110,9 +114,16 @@ class ExactAuditor(Auditor):
     def _applied(self, height, base):
         plan, cut = self._mesh.plan, self._cuts[height]
         before, after = self.outcomes[height - 1], self.outcomes[height]
-        members = len(before.terms.members)
+        members, may_differ = len(before.terms.members), False
         if plan.masked:
             updates = {each: self._said[each, height - 2] for each in after.shares}
+            self._require_no_honest_blame(after)
+            if after.silent and plan.liars and any(after.shares.values()):
+                # Beside a missing statement, a small error counts as a liar's own update.
+                may_differ = True
+            if updates and not any(after.shares.values()):
+                self._rejected(updates)
+                updates = {}
             least = max(3, (size := len(base.terms(max(0, height - 3)).members)) - (size - 1) // 3)
             sent = [each for each in self._cuts.get(height - 1, ()) if is_update(each.frame)]
             senders = {each.header.sender for each in sent}
@@ -129,13 +140,26 @@ class ExactAuditor(Auditor):
             self.require(len(updates) >= least, "a round has too few updates")
             self._take_step(expected, updates)
         found = after.anchor.array.view(np.float32)
-        is_right = np.allclose(found, expected, rtol=1e-6, atol=1e-7)
-        self.require(is_right, "a round is not its strategy's result")
+        is_right = np.allclose(found, expected, rtol=1e-6, atol=1e-5 if plan.sliced else 1e-7)
+        self.require(is_right or may_differ, "a round is not its strategy's result")
         for member, values in updates.items():
             for mark in marks_of(values) if self._is_accountable(member) else ():
                 self.require(mark not in self.counted[member], "a training counts twice")
+                self.require(mark not in self._dropped[member], "a rejected update is added again")
                 self.require(self._is_current(member, mark), "a training outlives a restore")
                 self.counted[member].add(mark)
+
+    def _require_no_honest_blame(self, outcome):
+        self._mesh.counts["blamed liars"] += len(outcome.blamed)
+        is_just = all(self._mesh.machines[each].odd for each in outcome.blamed)
+        self.require(is_just, "an honest member is blamed")
+
+    def _rejected(self, updates):
+        """These trainings are dropped, so that no second sum differs from this one by a member."""
+        self.require(self._mesh.plan.liars, "a sum of honest members is rejected")
+        self._mesh.counts["rejected sums"] += 1
+        for member, values in updates.items():
+            self._dropped[member] |= {*marks_of(values)}
 
     def _restore(self, found):
         super()._restore(found)
@@ -177,4 +201,4 @@ class ExactAuditor(Auditor):
         assert len(known) == len({*known}), "a training would count twice"
         owed = {each for each in self._owed[process.me] if self._is_current(process.me, each)}
         assert all(self._is_current(process.me, each) for each in held), "old training is kept"
-        assert owed <= {*known}, "a training is lost"
+        assert owed - self._dropped[process.me] <= {*known}, "a training is lost"

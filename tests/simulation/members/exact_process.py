@@ -17,6 +17,7 @@ from shoal.node.daemon.rounds.exact_rounds import ExactRounds
 from shoal.node.daemon.rounds.slow_members import Presence
 from shoal.node.member import calls
 from shoal.node.telemetry.run_events import Stages
+from tests.aggregation.sliced.liars import LIES, make_liar
 from tests.simulation.members.plan import PROPOSERS
 from tests.simulation.members.process import Process
 
@@ -62,8 +63,13 @@ class ExactProcess(Process):
             return draft
 
         sender.next_delta = audited
+        if self.machine.odd == "lies":
+            make_liar(sender, self._lie, self.mesh.chance)
         auditor.interrupted(self.me)
         await asyncio.gather(self._rounds(), self.publisher.send_unsent(self._may_send_unsent))
+
+    def _lie(self):
+        return self.mesh.chance.choice([*LIES]) if self.mesh.happens(0.7) else ""
 
     def _may_send_unsent(self):
         return self.publisher.certain.is_set() and not self._is_training

@@ -23,6 +23,7 @@ from shoal.aggregation.rules.exact_masked import ExactMaskedRule
 from shoal.aggregation.rules.masked import MaskedRule
 from shoal.aggregation.rules.mesh_parameters import MeshParameters
 from shoal.aggregation.rules.rule import Outcome, Roster
+from shoal.aggregation.rules.sliced import SlicedRule
 from shoal.aggregation.strategies.built_in import BUILT_IN
 from shoal.consensus.ledger.ledger import Ledger
 from shoal.consensus.ledger.members import MemberRecord
@@ -95,6 +96,8 @@ class Mesh:
             Machine(f"{plan.seed}-{number}") for number in range(plan.initial_members)
         ]
         self.initial_members[-1].odd = plan.odd
+        for each in self.initial_members[len(self.initial_members) - plan.liars :]:
+            each.odd = "lies"
         self.newcomer = Machine(f"{plan.seed}-new") if plan.joins else None
         self.machines = {each.id: each for each in (*self.initial_members, self.newcomer) if each}
         if plan.costs:
@@ -131,6 +134,7 @@ class Mesh:
     def rule(self):
         if name := self.plan.strategy:
             rule = ExactMaskedRule if self.plan.masked else ExactRule
+            rule = SlicedRule if self.plan.sliced else rule
             return rule(exact_process.SCHEMA, verify_once, BUILT_IN[name](), self.plan.bits)
         return (MaskedRule if self.plan.masked else ClearRule)(SCHEMA, verify_once)
 

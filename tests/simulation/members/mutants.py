@@ -70,14 +70,14 @@ OF_EXACT_ROUNDS = (
     Mutant(
         "exact: lets a proposer omit",
         CLOSING,
-        " and _covers(cut, self._due[1])",
+        " and tally.covers(cut, self._due[1])",
         "",
         EXACT | {"odd": "omits"},
     ),
     Mutant(
         "exact: attests before the deadline",
         CLOSING,
-        "included >= roll.expected and ",
+        "roll.sent >= roll.expected and ",
         "",
         EXACT | {"odd": "hurries"},
     ),
@@ -90,7 +90,7 @@ OF_EXACT_ROUNDS = (
     ),
     Mutant(
         "exact: takes keys for an update",
-        CLOSING,
+        RULE,
         "first.get(each.member, math.inf) <= each.sequence",
         "each.member in first",
         SECURE | RESTARTS | {"odd": "omits"},
@@ -153,7 +153,7 @@ OF_EXACT_ROUNDS = (
     Mutant(
         "exact: resumes a sent residual",
         ROUNDS,
-        "not is_keys(delta.frame)",
+        "is_update(delta.frame)",
         "False",
         EXACT | RESTARTS,
     ),

@@ -16,6 +16,8 @@ PROPOSERS = ("omits", "hurries", "empties")
 EXACT_SEEDS = 1_000_000
 # The seeds from this one on have restores and suspensions, under each of the four rules in turn.
 RESTORE_SEEDS = 2_000_000
+# The seeds from this one on have sliced rounds, every second with liars, every fourth restores.
+SLICED_SEEDS = 3_000_000
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -61,6 +63,9 @@ class Plan:
     min_updates: int = 0
     deadline_s: float = 0.0
     rounds: int = 0
+    # Whether secure exact rounds are sliced, and how many members lie in them (liars.py).
+    sliced: bool = False
+    liars: int = 0
     # The number of restores. The first one expels the member that would otherwise leave.
     restores: int = 0
     # Whether the last initial member is suspended, and whether it is then admitted again.
@@ -73,6 +78,13 @@ class Plan:
 
 
 def draw_plan(seed):
+    if seed >= SLICED_SEEDS:
+        plan = _draw_faults(seed, masked=True)
+        plan = _with_exact_rounds(plan if seed % 4 else _with_restores(plan))
+        if seed % 2 and not plan.leaves:
+            members = 7 if seed % 8 == 7 else 4
+            plan = replace(plan, initial_members=members, liars=members // 3, odd="", chaos_s=15)
+        return replace(plan, sliced=True)
     if seed >= RESTORE_SEEDS:
         plan = _with_restores(_draw_faults(seed, masked=bool(seed & 1)))
         return _with_exact_rounds(plan) if seed & 2 else plan

@@ -352,6 +352,11 @@ class Process:
                 if blob := await ask(peer, lambda other: other.blob(*item)):
                     return self.model.parse(blob)
                 raise FetchFailed("no answer")
+            case calls.DownloadSlice(wanted):
+                words = await ask(wanted.member, lambda other: other.slice(wanted.sha256))
+                if words is None or not wanted.matches(words):
+                    raise FetchFailed("no answer")
+                return words
             case calls.FetchNewest(holders, above):
                 held = {}
                 for peer in holders:
@@ -379,6 +384,10 @@ class Process:
     def blob(self, *reference):
         cached = self.is_ready and self.model.deltas.cached(DeltaReference(*reference))
         return cached.to_bytes() if cached else self.disk.blob(*reference)
+
+    def slice(self, sha256):
+        found = self.is_ready and self.model.tally.offered.get(sha256)
+        return bytes(found) if found else None
 
     async def delta_blob(self, *reference):
         return (await self.model.deltas.blobs([DeltaReference(*reference)]))[0]

@@ -88,8 +88,8 @@ def ignores_the_absent(patch) -> None:
 
 
 def adds_both_masks(patch) -> None:
-    right = Sum.pair_masks
-    patch.setattr(Sum, "pair_masks", lambda *given: [Mask(each.key, 1) for each in right(*given)])
+    right = Sum.pair_mask
+    patch.setattr(Sum, "pair_mask", lambda *given: right(*given)._replace(sign=1))
 
 
 MISTAKES = {

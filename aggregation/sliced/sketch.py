@@ -1,0 +1,90 @@
+"""A count sketch of words: a few thousand random signed sums, modulo the range of a word.
+
+It is linear, so the sketches of the summands add up to the sketch of their sum. In each row, every
+word is added to one random bucket with a random sign. Words that were fixed before the seed, and
+are not all zero, give a row of zeros with a probability of at most 1 / BUCKETS: whatever the other
+words do, only one bucket can cancel a given one.
+
+Source: Charikar et al., "Finding frequent items in data streams" (2002).
+"""
+
+from collections.abc import Iterator
+from typing import Any, TypeAlias
+
+import numpy as np
+from numpy.typing import NDArray
+
+from shoal.aggregation.sums.ciphers import KeyStream, derived_key
+from shoal.aggregation.sums.sum import Mask
+
+ROWS, BUCKETS = 4, 2048
+CELLS = ROWS * BUCKETS
+_PIECE = 1 << 15
+# The blur of one pair is this many bits smaller than a word. That of a whole group then has a norm
+# like the largest allowed update (scale.py).
+_BLUR_BITS = 8
+
+Unsigned: TypeAlias = NDArray[np.unsignedinteger[Any]]
+
+
+def _places(seed: bytes, row: int, size: int) -> Iterator[tuple[slice, NDArray[np.intp]]]:
+    """Yield the buckets of a piece of the words. Those from BUCKETS on are subtracted."""
+    stream = KeyStream(derived_key(seed, b"SHOAL-SKETCH\x01" + bytes([row])))
+    for start in range(0, size, _PIECE):
+        drawn = np.frombuffer(stream.read(2 * min(_PIECE, size - start)), "<u2")
+        yield slice(start, start + _PIECE), (drawn & 2 * BUCKETS - 1).astype(np.intp)
+
+
+def sketch(words: Unsigned, seed: bytes) -> Unsigned:
+    """Return the CELLS sums of some words, row after row."""
+    sums = np.zeros((ROWS, 2 * BUCKETS), words.dtype)
+    for row, buckets in enumerate(sums):
+        for piece, places in _places(seed, row, len(words)):
+            np.add.at(buckets, places, words[piece])
+    cells: Unsigned = (sums[:, :BUCKETS] - sums[:, BUCKETS:]).ravel()
+    return cells
+
+
+def blur(mask: Mask, dtype: np.dtype[Any]) -> Unsigned:
+    """Return the noise that one member of a pair adds to its sketch, and the other subtracts.
+
+    A plain sketch would give away an update that changes few parameters. Unlike a mask, the noise
+    is too small to hide words that exceed their limit.
+    """
+    stream = KeyStream(derived_key(mask.key, b"SHOAL-SKETCH-BLUR\x01"))
+    drawn = signed(np.frombuffer(stream.read(CELLS * dtype.itemsize), dtype))
+    noise: Unsigned = (mask.sign * (drawn >> _BLUR_BITS)).view(dtype)
+    return noise
+
+
+class Cell:
+    """One cell of the sketch, as a function of words of one size."""
+
+    def __init__(self, index: int, seed: bytes, size: int) -> None:
+        row, bucket = divmod(index, BUCKETS)
+        found = [
+            [piece.start + np.flatnonzero(places == each) for each in (bucket, bucket + BUCKETS)]
+            for piece, places in _places(seed, row, size)
+        ]
+        self._added, self._subtracted = map(np.concatenate, zip(*found, strict=True))
+
+    def __call__(self, words: Unsigned) -> int:
+        total = sum(words[self._added].tolist()) - sum(words[self._subtracted].tolist())
+        return int(total % (1 << 8 * words.itemsize))
+
+
+def signed(words: Unsigned) -> NDArray[np.signedinteger[Any]]:
+    """Read words in two's complement."""
+    return words.view(f"i{words.itemsize}")
+
+
+def squared_norm(cells: Unsigned) -> int:
+    """Estimate the squared L2 norm of the words, with the same result on every machine.
+
+    This is the second largest of the rows' estimates, so no single unlucky row decides.
+    """
+    rows = signed(cells).reshape(ROWS, BUCKETS).astype(np.float64)
+    # Each term is rounded to 20 bits of the word's range, so that all sums are exact.
+    unit = 8 * cells.itemsize - 21
+    squares = np.square(np.rint(np.ldexp(rows, -unit))).sum(axis=1)
+    return int(np.sort(squares)[-2]) << 2 * unit

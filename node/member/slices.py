@@ -1,0 +1,45 @@
+"""Fetches this member's slice of each update in a sliced round (aggregation/rules/sliced.py)."""
+
+import structlog
+
+from shoal.aggregation.rules.sliced import Slice, SlicedTally
+from shoal.node.common.errors import PeerError
+from shoal.node.identity.identity import short
+from shoal.node.member.calls import AddSlice, DownloadSlice
+from shoal.node.member.procedures import Procedure, Procedures
+from shoal.node.network.transfers import FetchFailed
+
+log = structlog.get_logger()
+
+# After this many attempts, the round goes on with whole updates, which any member can relay.
+ATTEMPTS, RETRY_S = 3, 1.0
+
+
+def fetch_slices(run: Procedures, tally: SlicedTally) -> Procedure[None]:
+    """Start one download for each slice, as soon as the head of its update is here."""
+    known: tuple[Slice, ...] = ()
+
+    def has_news() -> bool:
+        return tally.progress.wanted is not known
+
+    while True:
+        yield from run.until(has_news)
+        before, known = known, tally.progress.wanted
+        for each in known:
+            if each not in before:
+                run.attempt(_fetch(run, tally, each))
+
+
+def _fetch(run: Procedures, tally: SlicedTally, wanted: Slice) -> Procedure[None]:
+    words = None
+    for attempt in range(ATTEMPTS):
+        if attempt:
+            yield from run.sleep(RETRY_S)
+        if wanted not in tally.progress.wanted:
+            return
+        try:
+            words = yield from DownloadSlice(wanted)
+            break
+        except (FetchFailed, PeerError) as error:
+            log.info("slice.failed", member=short(wanted.member), why=str(error))
+    yield from AddSlice(wanted, words)
