@@ -289,16 +289,16 @@ class SlicedTally(ExactMaskedTally):
             cut = [*keys, *said.headers(Head, summed), *said.headers(SliceSum, sums)]
             members = {each.sender for each in cut}
             return Progress(waiting(Step.NOTHING, members, members), said, cut)
-        closed = self._closed
+        closed, wanted = self._closed, self._slices(round, heads)
         # A member that has restarted no longer has its slices, and sums that differ stay so.
         is_stuck = (
             self._gave_up or wholes or restarted & heads.keys() or len(sums) == len(round.owners)
         )
-        if closed is not None and (is_stuck or not round.counting(closed)):
+        if closed is not None and (is_stuck or closed - heads.keys() or not round.counting(closed)):
             roll = waiting(Step.WHOLES, restarted | wholes.keys(), closed)
             roll = roll._replace(due_bytes=len(closed) * round.slices[-1].stop)
             return Progress(roll, said, [*keys, *said.headers(Whole, wholes)])
-        wanted, to_add = self._slices(round, heads), {}
+        to_add = {}
         if closed is None:
             return Progress(roll._replace(is_last=False), said, keys, wanted)
         if self._me in round.owners and not closed.intersection(each.member for each in wanted):
@@ -311,6 +311,11 @@ class SlicedTally(ExactMaskedTally):
         if self._me not in round.owners or self._gave_up:
             return ()
         part = round.slices[place := round.owners.index(self._me)]
+        if own := heads.get(self._me):
+            if (words := self.offered.get(own.hashes[place])) is None:
+                self._gave_up = True
+                return ()
+            self.fetched[own.hashes[place]] = words
         found = (Slice(who, it.hashes[place], part.stop - part.start) for who, it in heads.items())
         return tuple(each for each in found if each.sha256 not in self.fetched)
 

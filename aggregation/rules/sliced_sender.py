@@ -78,7 +78,6 @@ class SlicedSender(ExactMaskedSender):
         tally.offered = {
             it: masked[part] for it, part in zip(head.hashes, round.slices, strict=True)
         }
-        tally.fetched.update(tally.offered)
         self._own, self._spoke_at = (
             _Own(begun.height, size, words, head, masked, mask_key),
             begun.height,

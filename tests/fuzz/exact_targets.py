@@ -4,6 +4,8 @@ import random
 
 import numpy as np
 
+from shoal.aggregation.sliced import messages
+from shoal.aggregation.sliced.messages import parse
 from shoal.aggregation.sums.member import Masker
 from shoal.aggregation.sums.messages import Keys, Update, parse_wide_message
 from shoal.aggregation.sums.ring import WIDE
@@ -57,3 +59,31 @@ def wide_seeds() -> list[bytes]:
     words = quantize(UPDATE, 5, Anchor.zeros(SCHEMA), FULL)
     keys = masker.keys(1, map(member, (1, 2, 3)), None)
     return [keys.to_bytes(), Update(WIDE, words, 3).to_bytes()]
+
+
+def sliced(data: bytes) -> None:
+    """A message of a sliced round, or its keys."""
+    try:
+        is_keys = data[:1] == b"K"
+        found = parse_wide_message(data, SCHEMA, 0, is_sliced=True) if is_keys else parse(data)
+    except DeltaError:
+        return
+    # A proof may list a place twice.
+    assert found.to_bytes() == data or isinstance(found, messages.Proof)
+
+
+def sliced_seeds() -> list[bytes]:
+    """One of each kind."""
+    masker = Masker(member(1), draw=random.Random(1).randbytes, shared_with=lambda other: other)
+    every = (
+        masker.keys(1, map(member, (1, 2, 3)), None, shift=7),
+        messages.Head(1, 5, [bytes(32)] * 3),
+        messages.SliceSum(bytes(32), b"\1\0\1", bytes(8)),
+        messages.Whole(1, 5, bytes(8)),
+        messages.Repair(1, 5, bytes(8)),
+        messages.Statement(3, bytes(16)),
+        messages.Evidence(9, [0, 1, 2]),
+        messages.Proof({2: bytes(32)}),
+        messages.Lost(),
+    )
+    return [each.to_bytes() for each in every]

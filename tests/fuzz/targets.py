@@ -39,6 +39,7 @@ TARGETS = {
     "streams": Target(wire_targets.streams, wire_targets.streams_seeds),
     "dense": Target(exact_targets.dense, exact_targets.dense_seeds, 1024),
     "wide": Target(exact_targets.wide, exact_targets.wide_seeds),
+    "sliced": Target(exact_targets.sliced, exact_targets.sliced_seeds),
     "genesis": Target(file_targets.genesis, file_targets.genesis_seeds, 8192),
     "settled": Target(file_targets.settled, file_targets.settled_seeds),
     "identity": Target(file_targets.identity, file_targets.identity_seeds, 1024),

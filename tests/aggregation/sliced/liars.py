@@ -60,7 +60,6 @@ def make_liar(sender, lie_now, chance):
         tally.offered = {
             it: masked[part] for it, part in zip(head.hashes, round.slices, strict=True)
         }
-        tally.fetched.update(tally.offered)
         return head.to_bytes()
 
     def lying_answer(kind):

@@ -6,6 +6,7 @@
 import hashlib
 import random
 from collections import Counter
+from dataclasses import replace
 from functools import partial
 
 import numpy as np
@@ -81,11 +82,11 @@ class Mesh:
     def earlier(self):
         return {each: self.cuts[each] for each in self.rule.looks_back_to(self.settled.height)}
 
-    def publish(self, me, draft):
+    def publish(self, me, draft, sequence=0):
         if draft is None:
             return False
         head = {"height": draft.height, "steps": draft.steps, "tokens": draft.tokens}
-        head |= {"mesh_id": MESH, "sender": me, "sequence": len(self.deltas) + 1}
+        head |= {"mesh_id": MESH, "sender": me, "sequence": sequence or len(self.deltas) + 1}
         delta = make_delta(draft.frame, **head, sign=lambda data: bytes(64))
         self.deltas[delta.header.reference] = delta
         self.sent_bytes[me] += len(draft.frame) * (len(self.tallies) - 1)
@@ -232,6 +233,23 @@ def test_a_sum_counts_although_a_sender_cannot_answer(fault):
     mesh.talk()
     outcome = mesh.commit()
     assert outcome.silent == {mesh.ids[2]} and not outcome.blamed
+    mesh.require_right(change, before)
+
+
+@pytest.mark.parametrize("trick", ["names the owner's other slice", "is replaced by a short one"])
+def test_an_odd_head_only_delays_a_round(trick):
+    mesh = Mesh(size=401).begin()
+    *honest, odd = mesh.ids
+    before, change = mesh.values, mesh.train(among=honest)
+    head, height = mesh.senders[honest[0]]._own.head, mesh.settled.height
+    mesh.deltas["a gap in the numbers"] = None
+    mesh.publish(odd, Draft(replace(head, hashes=head.hashes[::-1]).to_bytes(), height, 1, 1))
+    for tally in mesh.tallies.values():
+        tally.end_step(tally.roll_call(PARAMETERS))
+    if "replaced" in trick:
+        short = Draft(replace(head, hashes=()).to_bytes(), height, 1, 1)
+        mesh.publish(odd, short, sequence=len(mesh.deltas) - 1)
+    assert mesh.finish().shares.keys() == {*honest}
     mesh.require_right(change, before)
 
 

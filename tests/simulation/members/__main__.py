@@ -3,6 +3,7 @@
 Runs schedules of whole members, and prints those that fail and what happened in all of them.
 Half as many again have exact rounds, unless --exact gives their number.
 Another half have restores and suspensions, unless --restores gives their number.
+Another half have sliced rounds, some with liars, unless --sliced gives their number.
 --replay runs one, and shows its log and the traceback if it fails.
 """
 

@@ -6,7 +6,7 @@ from collections import Counter
 import pytest
 
 from tests.simulation.members.mesh import LOOK_S, Mesh
-from tests.simulation.members.plan import EXACT_SEEDS, PROPOSERS, Plan, draw_plan
+from tests.simulation.members.plan import EXACT_SEEDS, PROPOSERS, SLICED_SEEDS, Plan, draw_plan
 from tests.simulation.members.schedule import simulate
 from tests.simulation.members.test_members import FAULTS
 
@@ -37,6 +37,24 @@ def test_schedules_are_safe_and_live_and_hard_enough():
         assert counts[what], what
 
 
+def test_sliced_schedules_are_safe_and_live_despite_liars():
+    plans = map(draw_plan, range(SLICED_SEEDS + 9, SLICED_SEEDS + 21))
+    counts = sum((simulate(plan, raises=True).counts for plan in plans), Counter())
+    for what in (
+        "crashes",
+        "partitions",
+        "slice.failed",
+        "exact sums",
+        "rejected sums",
+        "blamed liars",
+    ):
+        assert counts[what], what
+
+
+def test_a_lost_owner_costs_sliced_rounds_one_deadline():
+    assert attempt_timeouts_after_a_death(masked=True, sliced=True) == 0
+
+
 @pytest.mark.parametrize("masked", [False, True])
 def test_a_run_ends_after_its_rounds(masked):
     with exact_mesh(masked=masked, rounds=3) as mesh:
@@ -51,9 +69,9 @@ def test_a_round_begins_right_after_a_commit():
         assert rounds_of(mesh) >= 10
 
 
-def attempt_timeouts_after_a_death(*, masked):
+def attempt_timeouts_after_a_death(**plan):
     """Seven more rounds must fit into one deadline and a little more."""
-    with exact_mesh(masked=masked, deadline_s=30.0) as mesh:
+    with exact_mesh(**plan, deadline_s=30.0) as mesh:
         run_until(mesh, lambda: rounds_of(mesh) == 1, 10)
         mesh.kill(mesh.initial_members[0])
         run_until(mesh, lambda: rounds_of(mesh) == 8, 30 + 20)
