@@ -8,6 +8,9 @@ retransmissions. Loopback traffic between its own processes does not count. Segm
 TCP rather than the interface (gso_max_segs 1), so frames are counted as on a real wire, with at
 most 1,514 bytes. The host's network is not touched, because everything is inside a namespace of
 this process.
+
+With `rates_mbit`, the kernel limits the links and segmentation is left to the interface, so that
+the network takes little CPU time from the systems. Headers are then counted once for up to 64 kB.
 """
 
 import fcntl
@@ -24,6 +27,8 @@ from pathlib import Path
 from typing import Self
 
 INTERFACE = "eth0"
+# Its position in `counters`.
+SENT_BYTES = 8
 _INSIDE = "SHOAL_BENCHMARK_NETWORK"
 _READY_SECONDS = 5.0
 _CHECK_BYTES = 64 << 20
@@ -33,6 +38,8 @@ _CHECK_PORT = 9000
 _SLOW_MTU = 9000
 _BURST_BYTES_MIN = 32_768
 _BURST_SECONDS = 0.004
+# Holds a whole packet that has not been segmented.
+_OFFLOAD_BURST_BYTES_MIN = 131_072
 _TBF_LATENCY = "200ms"
 _TUNSETIFF, _IFF_TAP, _IFF_NO_PI = 0x400454CA, 0x0002, 0x1000
 
@@ -63,15 +70,21 @@ class Shape:
 class Star:
     """Members 0 to n - 1, each a namespace with an address of its own, on one switch."""
 
-    def __init__(self, members: int, shape: Shape | None = None) -> None:
-        """Call enter() first. If `shape` is None, links are not limited."""
+    def __init__(
+        self, members: int, shape: Shape | None = None, rates_mbit: Sequence[float] = ()
+    ) -> None:
+        """Call enter() first. Links are not limited, unless one of these is given:
+
+        shape: the rate and delay of all links.
+        rates_mbit: each member's rate in both directions, or 0 for no limit.
+        """
         assert os.environ.get(_INSIDE), (
             "call enter() first, so that the host's network is not changed"
         )
         self._holders = [_hold_namespace() for _ in range(members)]
         self._switch: subprocess.Popen[bytes] | None = None
         if shape is None:
-            self._join_bridge()
+            self._join_bridge(rates_mbit)
         else:
             self._join_slow_switch(shape)
         for index in range(members):
@@ -83,31 +96,35 @@ class Star:
         return self
 
     def __exit__(self, *_: object) -> None:
+        if self._switch is None:
+            # The kernel would remove the ports too late for the next star to use their names.
+            for device in ("hub", *(f"port{index}" for index in range(len(self._holders)))):
+                subprocess.run(["ip", "link", "del", device], check=False, capture_output=True)
         for process in [*([self._switch] if self._switch else []), *self._holders]:
             process.kill()
             process.wait()
-        if self._switch is None:
-            _run("ip", "link", "del", "hub")
 
-    def _join_bridge(self) -> None:
+    def _join_bridge(self, rates_mbit: Sequence[float]) -> None:
         _run("ip", "link", "add", "hub", "type", "bridge", "forward_delay", "0")
         _run("ip", "link", "set", "hub", "up")
         for index, holder in enumerate(self._holders):
             peer = ("peer", "name", INTERFACE, "netns", str(holder.pid))
             _run("ip", "link", "add", f"port{index}", "type", "veth", *peer)
-            _run("ip", "link", "set", f"port{index}", "master", "hub", "gso_max_segs", "1", "up")
-            self._inside(index, "ip", "link", "set", INTERFACE, "gso_max_segs", "1")
+            _run("ip", "link", "set", f"port{index}", "master", "hub", "up")
+            if not rates_mbit:
+                _run("ip", "link", "set", f"port{index}", "gso_max_segs", "1")
+                self._inside(index, "ip", "link", "set", INTERFACE, "gso_max_segs", "1")
+            elif rate := rates_mbit[index]:
+                _run(*_limit(f"port{index}", rate, _OFFLOAD_BURST_BYTES_MIN))
+                self._inside(index, *_limit(INTERFACE, rate, _OFFLOAD_BURST_BYTES_MIN))
 
     def _join_slow_switch(self, shape: Shape) -> None:
         ports = [_make_tap(f"tap{index}") for index in range(len(self._holders))]
-        rate = f"{round(shape.rate_mbit * 1000)}kbit"
-        burst = str(max(_BURST_BYTES_MIN, round(shape.rate_mbit * 1e6 / 8 * _BURST_SECONDS)))
         for index, holder in enumerate(self._holders):
             device = f"tap{index}"
             _run("ip", "link", "set", device, "mtu", str(_SLOW_MTU), "netns", str(holder.pid))
             self._inside(index, "ip", "link", "set", device, "name", INTERFACE)
-            tbf = ("tbf", "rate", rate, "burst", burst, "latency", _TBF_LATENCY)
-            self._inside(index, "tc", "qdisc", "add", "dev", INTERFACE, "root", *tbf)
+            self._inside(index, *_limit(INTERFACE, shape.rate_mbit, _BURST_BYTES_MIN))
         command = [sys.executable, "-m", "benchmarks.slow_switch"]
         command += ["--delay-ms", str(shape.delay_ms), "--rate-mbit", str(shape.rate_mbit)]
         self._switch = subprocess.Popen([*command, *map(str, ports)], pass_fds=ports)
@@ -128,16 +145,28 @@ class Star:
 
     def sent_bytes(self, index: int) -> int:
         """Bytes of all frames that a member has sent so far."""
-        return self._counters(index)[8]
+        return counters(self.table(index))[SENT_BYTES]
 
     def sent_frames(self, index: int) -> int:
         """Return the number of frames that a member has sent so far."""
-        return self._counters(index)[9]
+        return counters(self.table(index))[SENT_BYTES + 1]
 
-    def _counters(self, index: int) -> list[int]:
-        table = Path(f"/proc/{self._holders[index].pid}/net/dev").read_text()
-        line = next(line for line in table.splitlines() if line.strip().startswith(INTERFACE))
-        return [int(word) for word in line.partition(":")[2].split()]
+    def table(self, index: int) -> Path:
+        """Return the file with a member's counters, which any process can read."""
+        return Path(f"/proc/{self._holders[index].pid}/net/dev")
+
+
+def counters(table: Path) -> list[int]:
+    """Return the counters of a member's interface."""
+    line = table.read_text().partition(f"{INTERFACE}:")[2].partition("\n")[0]
+    return [int(word) for word in line.split()]
+
+
+def _limit(device: str, rate_mbit: float, burst_bytes_min: int) -> list[str]:
+    """Return the command that limits what a device sends."""
+    burst = max(burst_bytes_min, round(rate_mbit * 1e6 / 8 * _BURST_SECONDS))
+    bucket = ["rate", f"{round(rate_mbit * 1000)}kbit", "burst", str(burst)]
+    return ["tc", "qdisc", "add", "dev", device, "root", "tbf", *bucket, "latency", _TBF_LATENCY]
 
 
 def _hold_namespace() -> "subprocess.Popen[bytes]":

@@ -35,7 +35,8 @@ import torch
 
 from benchmarks.network import Star, enter
 from benchmarks.own_programs.work import BATCH, MEMBERS, SEQUENCE, text_name
-from benchmarks.systems import MESH_PORT, RIVALS, SystemFailed, launch, start_flower
+from benchmarks.rivals.places import MESH_PORT, RIVALS
+from benchmarks.systems import SystemFailed, launch, start_flower
 from shoal.node.settings.hub import local_model
 from shoal.node.storage.checkpoint_heights import checkpoint_directories
 

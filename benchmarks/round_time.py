@@ -1,25 +1,30 @@
 """The wall time and bytes of a FedAvg round in Shoal and in Flower. Prints JSON lines.
 
     python -m benchmarks.round_time [--members 4] [--parameters 1000000] [--work epoch none]
-        [--systems shoal flower superlink] [--rounds 10] [--repeats 3] [--data FOLDER]
+        [--systems shoal shoal-secure flower flower-secure superlink] [--mbit 0 100]
+        [--server-mbit 1000] [--rounds 10] [--repeats 3] [--keep FOLDER] [--data FOLDER]
 
 Every node, server and client is a process of its own, and all clients run rounds/work.py. `epoch`
 is one epoch of an MLP on hashed words of a member's share of Banking77. `none` shows the overhead
 alone. `flower` is `start_server` and `start_client`, which are deprecated but faster than
-`superlink`, the recommended deployment. rivals/install.sh installs them. Flower runs without TLS
-and stores nothing, whereas Shoal signs, encrypts and stores as usual.
+`superlink`, the recommended deployment, and `flower-secure` adds SecAgg+ to them. rivals/install.sh
+installs them. Flower runs without TLS and stores nothing, whereas Shoal signs, encrypts and stores
+as usual. Shoal runs with this interpreter and its PYTHONPATH.
 
-The systems take turns. A run's time is the mean over its rounds after the first two, and a line has
-the median of the runs. Bytes are those of all packets on the loopback interface, which for
-`superlink` includes the traffic between each SuperNode and its client process. Transfers overlap
-the start of a round, so a run of few rounds gives only a rough count. Memory is the
-highest sample of a Shoal daemon or of Flower's server, without what it shares with a program.
+Each member and Flower's server is a site with a network namespace and a link (network.py). The
+systems take turns. A run's time is the mean over its rounds after the first two, and a line has the
+median of the runs. Bytes come from the sites' interfaces. Transfers overlap the start of a round,
+so a run of few rounds gives only a rough count. Memory and disk are those of the largest Shoal node
+or of Flower's server: `peak_mib` is the highest sample without files and shared memory,
+`peak_rss_mib` the kernel's exact peak with them. The benchmark fails unless every member ends with
+the model that FedAvg defines.
 """
 
 import argparse
 import json
 import os
 import re
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -27,40 +32,46 @@ import time
 import zlib
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from itertools import product
+from functools import partial
+from itertools import count, product
 from pathlib import Path
 from statistics import median
 from typing import Any
 
 import numpy as np
 import psutil
+from numpy.typing import NDArray
 
 import shoal
-from benchmarks.federated.datasets import banking77
 from benchmarks.federated.machine import cpu_name
-from benchmarks.federated.processes import ROOT, SHOAL
+from benchmarks.federated.processes import ROOT, SHOAL, exit_on_signals
 from benchmarks.federated.sources import fetch
-from benchmarks.network import enter
-from benchmarks.rounds.work import FEATURES, initial_weights
-from benchmarks.systems import FLOWER_PORT, FLOWER_READY, MESH_PORT, RIVALS
+from benchmarks.network import Star, enter
+from benchmarks.rivals.places import FLOWER_PORT, FLOWER_READY, MESH_PORT, RIVALS
+from benchmarks.rounds.work import FEATURES, Work, expected_model, flat, initial_weights
 
 FLOWER = RIVALS / "flower" / "bin"
 HOST = "127.0.0.1"
 WARM_UP = 2
 POLL_S, LONGEST_S, LOG_SHOWN = 0.1, 900.0, 2000
+# Of the model's whole change. Leaving out one of 31 members in one of 12 rounds gives 0.015.
+# Training amplifies the differences in rounding.
+TOLERANCE = {"none": 0.002, "epoch": 0.02}
 
 
 class Run:
     """The processes of one run, with their logs in `directory`."""
 
-    def __init__(self, directory: Path) -> None:
-        self.directory = directory
+    def __init__(self, directory: Path, star: Star | None) -> None:
+        self.directory, self._star = directory, star
         self.processes: list[subprocess.Popen[bytes]] = []
 
-    def start(self, name: str, *command: object) -> int:
+    def start(self, name: str, *command: object, site: int = 0) -> int:
         """Start a single-threaded process, and return its id."""
-        environment = os.environ | {
-            "PYTHONPATH": os.pathsep.join([str(ROOT / "src"), str(ROOT)]),
+        # gRPC would send its calls to a proxy, which no site can reach.
+        own = {key: it for key, it in os.environ.items() if not key.lower().endswith("_proxy")}
+        environment = own | {
+            "PYTHONPATH": os.pathsep.join(filter(None, [own.get("PYTHONPATH"), str(ROOT)])),
             "OMP_NUM_THREADS": "1",
             "FLWR_HOME": str(self.directory),
             "FLWR_TELEMETRY_ENABLED": "0",
@@ -70,17 +81,23 @@ class Run:
         }
         with (self.directory / f"{name}.log").open("wb") as log:
             words = [*map(str, command)]
+            words = self._star.command(site, words) if self._star else words
             self.processes.append(subprocess.Popen(words, stdout=log, stderr=log, env=environment))
         return self.processes[-1].pid
 
-    def wait(self, is_done: Callable[[], object]) -> None:
+    def wait(
+        self, is_done: Callable[[], object], longest_s: float = LONGEST_S, poll_s: float = POLL_S
+    ) -> None:
         """Poll until `is_done`; ends the benchmark if a process fails or time runs out."""
-        deadline = time.monotonic() + LONGEST_S
+        deadline = time.monotonic() + longest_s
         while not is_done():
-            if any(each.poll() for each in self.processes) or time.monotonic() > deadline:
+            has_failed = any(each.poll() for each in self.processes)
+            if has_failed or time.monotonic() > deadline:
                 logs = sorted(self.directory.glob("*.log"))
-                sys.exit("\n".join(f"{it.name}: {it.read_text()[-LOG_SHOWN:]}" for it in logs))
-            time.sleep(POLL_S)
+                tails = [f"{it.name}: {it.read_text()[-LOG_SHOWN:]}" for it in logs]
+                why = "a process failed" if has_failed else f"no end after {longest_s:g} s"
+                sys.exit("\n".join([*tails, f"{self.directory.name}: {why}"]))
+            time.sleep(poll_s)
 
     def stop(self) -> None:
         """Kill the processes and their descendants."""
@@ -94,62 +111,80 @@ class Run:
 
 
 @contextmanager
-def new_run() -> Iterator[Run]:
-    """Yield a run in a temporary directory, and stop it afterwards."""
-    with tempfile.TemporaryDirectory(prefix="shoal-benchmark-") as scratch:
-        run = Run(Path(scratch))
-        try:
-            yield run
-        finally:
-            run.stop()
+def new_run(
+    star: Star | None = None, name: str = "shoal-benchmark", keep: Path | None = None
+) -> Iterator[Run]:
+    """Yield a run in a new directory, and stop it afterwards. A directory in `keep` remains."""
+    run = Run(Path(tempfile.mkdtemp(prefix=f"{name}-", dir=keep)).resolve(), star)
+    try:
+        yield run
+    finally:
+        run.stop()
+        if keep is None:
+            shutil.rmtree(run.directory)
 
 
-def start_shoal(run: Run, members: int, parameters: int, rounds: int) -> list[int]:
+def start_shoal(run: Run, work: Work, is_secure: bool = False) -> list[int]:
     """Start the nodes and programs; returns the ids of the processes that aggregate."""
-    weights = initial_weights(parameters)
     nodes = shoal.create_mesh(
-        run.directory / "mesh", weights, nodes=members, host=HOST, port=MESH_PORT, rounds=rounds
+        run.directory / "mesh",
+        initial_weights(work.parameters),
+        nodes=work.members,
+        host="10.88.{index}.1",
+        port=MESH_PORT,
+        strategy="fedavg",
+        secure_aggregation=is_secure,
+        rounds=work.rounds,
     )
-    daemons = [run.start(node.name, *SHOAL, "run", node) for node in nodes]
+    daemons = [run.start(it.name, *SHOAL, "run", it, site=site) for site, it in enumerate(nodes)]
     program = (sys.executable, "-m", "benchmarks.rounds.with_shoal", run.directory)
-    for index in range(members):
-        run.start(f"program{index}", *program, index)
+    for site in range(work.members):
+        run.start(f"program{site}", *program, site, site=site)
     return daemons
 
 
-def start_flower(run: Run, members: int, parameters: int, rounds: int) -> list[int]:
+def start_flower(run: Run, work: Work, is_secure: bool = False) -> list[int]:
     """The same for Flower's server and clients."""
     program = (FLOWER / "python", "-m", "benchmarks.rounds.with_flower", run.directory)
-    server = run.start("server", *program, members)
-    run.wait(lambda: "gRPC server running" in (run.directory / "server.log").read_text())
-    for index in range(members):
-        run.start(f"client{index}", *program, index)
+    mode = "secure" if is_secure else "clear"
+    server = run.start("server", *program, work.members, mode, site=work.members)
+    for site in range(work.members):
+        run.start(f"client{site}", *program, site, mode, site=site)
     return [server]
 
 
-def start_superlink(run: Run, members: int, parameters: int, rounds: int) -> list[int]:
+def start_superlink(run: Run, work: Work) -> list[int]:
     """The same for a SuperLink and its SuperNodes."""
-    address = f"{HOST}:{FLOWER_PORT}"
+    host, at_server = Star.address(work.members), partial(run.start, site=work.members)
+    address = f"{host}:{FLOWER_PORT}"
     (run.directory / "config.toml").write_text(
         f'[superlink.here]\naddress = "{address}"\ninsecure = true\n'
     )
     link = (FLOWER / "flower-superlink", "--insecure", "--disable-runtime-dependency-installation")
-    server = run.start("superlink", *link, "--host", HOST, "--port", FLOWER_PORT)
+    server = at_server("superlink", *link, "--host", host, "--port", FLOWER_PORT)
     run.wait(lambda: FLOWER_READY in (run.directory / "superlink.log").read_text())
     node = (FLOWER / "flower-supernode", "--insecure", "--superlink", address)
-    for index in range(members):
-        own = ("--port", FLOWER_PORT + 1 + index, "--node-config", f"partition-id={index}")
-        run.start(f"supernode{index}", *node, *own)
-    app, work = ROOT / "benchmarks" / "rounds" / "flower_app", f'work="{run.directory}"'
-    run.start("flwr", FLOWER / "flwr", "run", app, "here", "--run-config", work)
+    for site in range(work.members):
+        run.start(f"supernode{site}", *node, "--node-config", f"partition-id={site}", site=site)
+    app, config = ROOT / "benchmarks" / "rounds" / "flower_app", f'work="{run.directory}"'
+    at_server("flwr", FLOWER / "flwr", "run", app, "here", "--run-config", config)
     return [server]
 
 
-SYSTEMS = {"shoal": start_shoal, "flower": start_flower, "superlink": start_superlink}
+SYSTEMS: dict[str, Callable[[Run, Work], list[int]]] = {
+    "shoal": start_shoal,
+    "shoal-secure": partial(start_shoal, is_secure=True),
+    "flower": start_flower,
+    "flower-secure": partial(start_flower, is_secure=True),
+    "superlink": start_superlink,
+}
 
 
-def write_shards(directory: Path, members: int, dataset: Path) -> None:
-    """Give each member an equal share of the queries, as counts of their hashed words."""
+def write_shards(directory: Path, members: int, dataset: Path) -> int:
+    """Share out the queries, as counts of their hashed words; returns the largest share."""
+    # Imported here, since it is slow and only training needs it.
+    from benchmarks.federated.datasets import banking77
+
     examples = banking77(dataset).owned
     inputs = np.zeros((len(examples), FEATURES), np.float32)
     for row, example in zip(inputs, examples, strict=True):
@@ -159,13 +194,25 @@ def write_shards(directory: Path, members: int, dataset: Path) -> None:
     for index in range(members):
         inputs[index::members].tofile(directory / f"inputs{index}")
         labels[index::members].astype(np.int64).tofile(directory / f"labels{index}")
+    return len(labels[::members])
 
 
-def private_bytes(pid: int) -> int:
-    """Return a process's resident memory without files and shared memory, or 0 if it has ended."""
+def memory_bytes(pid: int, field: str) -> int:
+    """Return a field of a process's status, or 0 if it has ended."""
     with suppress(OSError, IndexError):
-        return int(Path(f"/proc/{pid}/status").read_text().split("RssAnon:")[1].split()[0]) << 10
+        return int(Path(f"/proc/{pid}/status").read_text().split(f"{field}:")[1].split()[0]) << 10
     return 0
+
+
+def disk_bytes(directory: Path) -> int:
+    """Return the space that a directory's files take, counting hard links once."""
+    blocks = {}
+    for folder, _, names in os.walk(directory):
+        for name in names:
+            with suppress(FileNotFoundError):
+                status = os.lstat(f"{folder}/{name}")
+                blocks[status.st_ino] = status.st_blocks
+    return 512 * sum(blocks.values())
 
 
 def cpu_seconds() -> float:
@@ -174,64 +221,111 @@ def cpu_seconds() -> float:
     return float(sum(sum(each[:4]) for each in times if each)) - time.process_time()
 
 
-def per_round(marks: Sequence[Path], cpu: Sequence[tuple[float, float]]) -> list[float]:
-    """Return the seconds, bytes and CPU seconds of a round, which begins with its first member.
+def per_round(marks: Sequence[Path], cpu: Sequence[tuple[float, float]]) -> dict[str, float]:
+    """Return the figures of a round, which begins with its first member.
 
     cpu: samples of the clock and of `cpu_seconds`.
     """
-    starts, sent = np.min([np.loadtxt(each) for each in marks], axis=0)[WARM_UP:].T
-    used = np.interp(starts, *np.transpose(cpu))
-    return [float(np.diff(each).mean()) for each in (starts, sent, used)]
+    clocks, own, server = np.array([np.loadtxt(each)[WARM_UP:] for each in marks]).T
+    starts = clocks.min(axis=1)
+    sent = np.diff([*own.T, server.min(axis=1)]).mean(axis=1) / 1e6
+    return {
+        "seconds": float(np.diff(starts).mean()),
+        "cpu_seconds": float(np.diff(np.interp(starts, *np.transpose(cpu))).mean()),
+        "sent_mb": float(sent.sum()),
+        "busiest_mb": float(sent.max()),
+    }
 
 
-def measure(
-    system: str, members: int, parameters: int, rounds: int, dataset: Path | None
-) -> list[float]:
-    """Run a system once; returns the figures of `per_round`, and the peak memory."""
-    # The start of one more round is the end of the last measured one.
-    rounds += WARM_UP + 1
-    with new_run() as run:
-        settings = {"members": members, "parameters": parameters, "rounds": rounds}
-        (run.directory / "work.json").write_text(json.dumps(settings | {"trains": bool(dataset)}))
-        if dataset:
-            write_shards(run.directory, members, dataset)
-        marks, peak = [run.directory / f"marks{index}" for index in range(members)], 0
-        servers = SYSTEMS[system](run, members, parameters, rounds)
-        cpu = []
-
-        def is_done() -> bool:
-            nonlocal peak
-            cpu.append((time.monotonic(), cpu_seconds()))
-            peak = max(peak, *map(private_bytes, servers))
-            return all(it.exists() and it.read_text().count("\n") == rounds for it in marks)
-
-        run.wait(is_done)
-        return [*per_round(marks, cpu), peak]
+def model_error(
+    finals: Sequence[Path], first: NDArray[np.float32], expected: NDArray[np.float32]
+) -> float:
+    """Return the worst member's distance from the expected model, relative to its whole change."""
+    distances = [np.linalg.norm(np.fromfile(each, np.float32) - expected) for each in finals]
+    return float(np.max(distances) / np.linalg.norm(expected - first))
 
 
-def compare(args: argparse.Namespace, members: int, parameters: int, dataset: Path | None) -> None:
-    """Print one line for each system."""
-    runs: dict[str, list[list[float]]] = {system: [] for system in args.systems}
-    for _, system in product(range(args.repeats), runs):
-        runs[system].append(measure(system, members, parameters, args.rounds, dataset))
-    for system, results in runs.items():
-        seconds, sent, cpu_s, peaks = zip(*results, strict=True)
-        line: dict[str, Any] = {
-            "benchmark": "round_time",
-            "system": system,
-            "members": members,
-            "parameters": parameters,
-            "work": "epoch" if dataset else "none",
-            "rounds": args.rounds,
-            "seconds": round(median(seconds), 4),
-            "all_seconds": [round(each, 4) for each in seconds],
-            "cpu_seconds": round(median(cpu_s), 4),
-            "sent_mb": round(median(sent) / 1e6, 3),
-            "peak_mib": round(max(peaks) / 2**20),
-            "cpu": cpu_name(),
-            "load": round(os.getloadavg()[0], 1),
-        }
-        print(json.dumps(line), flush=True)
+def measure(run: Run, system: str, longest_s: float) -> dict[str, float]:
+    """Run a system once in a prepared directory; returns `per_round`, and the peaks."""
+    work = Work(run.directory, 0)
+    sites, turns = range(work.members), count()
+    servers = SYSTEMS[system](run, work)
+    nodes = [run.directory / "mesh" / f"node{site}" for site in sites]
+    cpu, memory, rss, disk = [], [0], [0], [0]
+
+    def is_done() -> bool:
+        is_over = all((run.directory / f"final{site}").exists() for site in sites)
+        cpu.append((time.monotonic(), cpu_seconds()))
+        memory.extend(memory_bytes(pid, "RssAnon") for pid in servers)
+        rss.extend(memory_bytes(pid, "VmHWM") for pid in servers)
+        disk.extend(map(disk_bytes, nodes if is_over else [nodes[next(turns) % len(nodes)]]))
+        return is_over
+
+    # A sample takes CPU time from the systems, the more the more processes there are.
+    run.wait(is_done, longest_s, POLL_S * max(1, work.members / 4))
+    run.stop()
+    peaks = {"peak_mib": memory, "peak_rss_mib": rss, "peak_disk_mib": disk}
+    marks = [run.directory / f"marks{site}" for site in sites]
+    return per_round(marks, cpu) | {name: max(each) / 2**20 for name, each in peaks.items()}
+
+
+def flower_threads(members: int, mbit: float, server_mbit: float) -> int | None:
+    """Return how many clients Flower serves at once, or None for its default of a few.
+
+    If the server's link is no faster than a site's, a few let uploads overlap downloads. Otherwise
+    they would leave that link idle.
+    """
+    return None if 0 < server_mbit <= (mbit or server_mbit) else members
+
+
+def take_turns(
+    args: argparse.Namespace, row: dict[str, Any], dataset: Path | None
+) -> dict[str, list[dict[str, float]]]:
+    """Return the figures of each system's runs; ends the benchmark if a model is wrong."""
+    members, rates = row["members"], (row["mbit"], row["server_mbit"])
+    first, expected = flat(initial_weights(row["parameters"])), None
+    runs: dict[str, list[dict[str, float]]] = {system: [] for system in args.systems}
+    with Star(members + 1, rates_mbit=[rates[0]] * members + [rates[1]]) as star:
+        for repeat, system in product(range(args.repeats), runs):
+            name = f"{system}-{members}-{row['parameters']}-{rates[0]:g}-{repeat}"
+            with new_run(star, name, args.keep) as run:
+                settings = row | {
+                    # The start of one more round is the end of the last measured one.
+                    "rounds": WARM_UP + args.rounds + 1,
+                    "trains": bool(dataset),
+                    "most_examples": write_shards(run.directory, members, dataset)
+                    if dataset
+                    else 1,
+                    "tables": [str(star.table(site)) for site in range(members + 1)],
+                    "flower_threads": args.flower_threads or flower_threads(members, *rates),
+                }
+                (run.directory / "work.json").write_text(json.dumps(settings))
+                figures = measure(run, system, args.timeout)
+                if expected is None:
+                    expected = expected_model(run.directory)
+                error = model_error([*run.directory.glob("final*")], first, expected)
+            if not error <= TOLERANCE[row["work"]]:
+                sys.exit(
+                    f"{name}: the model is not the mean; it is off by {error:.2g} of its change"
+                )
+            figures["busiest_models"] = figures["busiest_mb"] * 1e6 / first.nbytes
+            runs[system].append(figures | {"model_error": error})
+            print(f"{run.directory.name}: {figures['seconds']:.3f} s", file=sys.stderr)
+    return runs
+
+
+def summarize(runs: dict[str, list[dict[str, float]]]) -> Iterator[dict[str, Any]]:
+    """Yield each system's medians, its highest peaks and error, and its time over Flower's."""
+    seconds = {system: [run["seconds"] for run in own] for system, own in runs.items()}
+    for system, own in runs.items():
+        figures = {}
+        for name in own[0]:
+            pick = max if name.startswith(("peak", "model_error")) else median
+            figures[name] = pick([run[name] for run in own])
+        if "flower" in runs:
+            figures["over_flower"] = figures["seconds"] / median(seconds["flower"])
+        rounded = {name: float(f"{each:.4g}") for name, each in figures.items()}
+        yield {"system": system, **rounded, "all_seconds": [round(it, 4) for it in seconds[system]]}
 
 
 def main() -> None:
@@ -241,18 +335,34 @@ def main() -> None:
     add("--systems", nargs="+", choices=SYSTEMS, default=["shoal", "flower"])
     add("--members", nargs="+", type=int, default=[4])
     add("--parameters", nargs="+", type=int, default=[1_000_000])
-    add("--work", nargs="+", choices=("epoch", "none"), default=["epoch", "none"])
+    add("--work", nargs="+", choices=TOLERANCE, default=["epoch", "none"])
+    add("--mbit", nargs="+", type=float, default=[0], help="each site's link; 0: no limit")
+    add("--server-mbit", type=float, help="the link of Flower's server; default: like a site's")
+    add("--flower-threads", type=int, help="clients served at once; default: to suit the links")
     add("--rounds", type=int, default=10, help="measured in each run")
     add("--repeats", type=int, default=3)
+    add("--timeout", type=float, default=LONGEST_S, help="seconds after which a run fails")
+    add("--keep", type=Path, metavar="FOLDER", help="keep each run's nodes and logs in FOLDER")
     add("--data", type=Path, metavar="FOLDER", help="read Banking77 from FOLDER/banking77")
     args = parser.parse_args()
+    if min(args.rounds, args.repeats, *args.members, *args.parameters) < 1:
+        parser.error("--rounds, --repeats, --members and --parameters must be at least 1")
+    if not (FLOWER / "python").exists() and any("shoal" not in it for it in args.systems):
+        parser.error(f"{FLOWER} is missing; run benchmarks/rivals/install.sh, or set SHOAL_RIVALS")
     # Before the network is left behind.
     dataset = fetch("banking77", args.data, ROOT / "runs/data") if "epoch" in args.work else None
     enter("benchmarks.round_time")
-    subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
-    for members, parameters, work in product(args.members, args.parameters, args.work):
-        compare(args, members, parameters, dataset if work == "epoch" else None)
+    if args.keep:
+        args.keep.mkdir(parents=True, exist_ok=True)
+    rows = product(args.members, args.parameters, args.mbit, args.work)
+    for members, parameters, mbit, work in rows:
+        row = {"members": members, "parameters": parameters, "work": work, "rounds": args.rounds}
+        row |= {"mbit": mbit, "server_mbit": mbit if args.server_mbit is None else args.server_mbit}
+        for line in summarize(take_turns(args, row, dataset if work == "epoch" else None)):
+            machine = {"cpu": cpu_name(), "load": round(os.getloadavg()[0], 1)}
+            print(json.dumps({"benchmark": "round_time"} | row | line | machine), flush=True)
 
 
 if __name__ == "__main__":
+    exit_on_signals()
     main()

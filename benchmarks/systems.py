@@ -29,17 +29,13 @@ from benchmarks.common_work import (
 )
 from benchmarks.mesh_end import MeshEnd
 from benchmarks.network import INTERFACE, Star
+from benchmarks.rivals.places import FLOWER_PORT, FLOWER_READY, MESH_PORT, RIVALS
 from shoal.node.storage.genesis import load_genesis
 from shoal.node.storage.weight_snapshots import SNAPSHOTS
 
 ROOT = Path(__file__).resolve().parent.parent
-RIVALS = Path(os.environ.get("SHOAL_RIVALS", ROOT / "runs" / "rivals"))
 MEET_PORT = 29500
-MESH_PORT = 7400
-FLOWER_PORT = 8000
 FLOWER_START_SECONDS = 600.0
-# What the SuperLink logs when it is ready.
-FLOWER_READY = "Uvicorn running"
 POLL_SECONDS = 0.2
 # The number of checkpoints that each Shoal node keeps and averages.
 AVERAGED = 3

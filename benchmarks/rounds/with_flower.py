@@ -1,20 +1,27 @@
 """Flower's `start_server` and `start_client`, which keep one gRPC stream open for each client.
 
-python -m benchmarks.rounds.with_flower DIRECTORY INDEX       # the server's index follows the last
+python -m benchmarks.rounds.with_flower DIRECTORY INDEX [secure]
+
+The server's index follows the last client's.
 """
 
 import sys
+import time
 from pathlib import Path
 from typing import Any
 
 from flwr.client import NumPyClient, start_client
 from flwr.common import ndarrays_to_parameters
-from flwr.server import ServerConfig, start_server
+from flwr.server import Server, ServerConfig, SimpleClientManager, start_server
 from flwr.server.strategy import FedAvg
 
+from benchmarks.network import Star
+from benchmarks.rivals.places import FLOWER_PORT
+from benchmarks.rounds.flower_secagg import MaskingClient, MaskingServer
 from benchmarks.rounds.work import Work, initial_weights
 
-ADDRESS = "127.0.0.1:8000"
+# The largest that gRPC allows.
+MESSAGE_BYTES = 2**31 - 1
 
 
 class Client(NumPyClient):  # type: ignore[misc]
@@ -28,11 +35,18 @@ class Client(NumPyClient):  # type: ignore[misc]
         return parameters, examples, {}
 
 
-def main(directory: Path, index: int) -> None:
+def main(directory: Path, index: int, is_secure: bool) -> None:
     """Run a client or the server until the run ends."""
     work = Work(directory, index)
+    link = {
+        "server_address": f"{Star.address(work.members)}:{FLOWER_PORT}",
+        "grpc_max_message_length": MESSAGE_BYTES,
+    }
     if index < work.members:
-        start_client(server_address=ADDRESS, client=Client(work).to_client(), insecure=True)
+        while "gRPC server running" not in (directory / "server.log").read_text():
+            time.sleep(0.05)
+        client = Client(work).to_client()
+        start_client(**link, client=MaskingClient(client) if is_secure else client, insecure=True)
         return
     strategy = FedAvg(
         fraction_evaluate=0.0,
@@ -41,8 +55,11 @@ def main(directory: Path, index: int) -> None:
         min_available_clients=work.members,
         initial_parameters=ndarrays_to_parameters([*initial_weights(work.parameters).values()]),
     )
-    start_server(server_address=ADDRESS, config=ServerConfig(work.rounds), strategy=strategy)
+    parts = {"client_manager": SimpleClientManager(), "strategy": strategy}
+    server = MaskingServer(work, **parts) if is_secure else Server(**parts)
+    server.set_max_workers(work.settings["flower_threads"])
+    start_server(**link, server=server, config=ServerConfig(work.rounds))
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]), int(sys.argv[2]))
+    main(Path(sys.argv[1]), int(sys.argv[2]), sys.argv[3:] == ["secure"])

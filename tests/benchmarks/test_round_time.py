@@ -6,18 +6,41 @@ import numpy as np
 import pytest
 
 from benchmarks import agreement
-from benchmarks.round_time import WARM_UP, per_round
-from benchmarks.rounds.work import CLASSES, FEATURES, Work, epoch, initial_weights
+from benchmarks.round_time import TOLERANCE, WARM_UP, disk_bytes, model_error, per_round, summarize
+from benchmarks.rounds.work import (
+    CLASSES,
+    FEATURES,
+    Work,
+    epoch,
+    expected_model,
+    flat,
+    initial_weights,
+)
 
 
 def test_a_round_begins_with_its_first_member_and_the_warm_up_does_not_count(tmp_path):
-    first = np.array([*[(0, 0)] * WARM_UP, (10, 100), (12, 400), (14, 700)])
+    first = np.array([*[(0, 0, 0)] * WARM_UP, (10, 1e6, 0), (12, 4e6, 1e6), (14, 7e6, 2e6)])
     late = first.copy()
-    late[-1] += 5
+    late[-1] += (5, 2e6, 9e6)
     marks = [tmp_path / "first", tmp_path / "late"]
     np.savetxt(marks[0], first)
     np.savetxt(marks[1], late)
-    assert per_round(marks, cpu=[(0, 0), (20, 30)]) == pytest.approx([2, 300, 3])
+    expected = {"seconds": 2, "cpu_seconds": 3, "sent_mb": 3 + 4 + 1, "busiest_mb": 4}
+    assert per_round(marks, cpu=[(0, 0), (20, 30)]) == pytest.approx(expected)
+
+
+def test_a_line_has_the_median_time_the_highest_peak_and_the_ratio_to_flower():
+    seconds = {"shoal": (1, 9, 2), "flower": (4, 5, 3)}
+    runs = {name: [{"seconds": s, "peak_mib": s} for s in own] for name, own in seconds.items()}
+    ours, theirs = summarize(runs)
+    assert (ours["seconds"], ours["peak_mib"], ours["over_flower"]) == (2, 9, 0.5)
+    assert theirs["over_flower"] == 1
+
+
+def test_a_hard_link_takes_no_more_disk(tmp_path):
+    (tmp_path / "file").write_bytes(np.random.default_rng(0).bytes(100_000))
+    (tmp_path / "link").hardlink_to(tmp_path / "file")
+    assert disk_bytes(tmp_path) == pytest.approx(100_000, rel=0.4)
 
 
 def test_the_model_has_the_stated_size_and_learns():
@@ -31,13 +54,32 @@ def test_the_model_has_the_stated_size_and_learns():
     assert (logits.argmax(axis=1) == labels).mean() > 0.9
 
 
-def test_every_weight_changes_even_without_training(tmp_path, monkeypatch):
-    monkeypatch.setattr("benchmarks.rounds.work._loopback_bytes", int)
-    settings = {"members": 1, "rounds": 1, "parameters": 100, "trains": False}
-    (tmp_path / "work.json").write_text(json.dumps(settings))
+def prepared(directory, members, rounds):
+    table = directory / "dev"
+    table.write_text("  eth0: " + "7 " * 16)
+    settings = {"members": members, "rounds": rounds, "parameters": 100, "trains": False}
+    settings["tables"] = [str(table)] * (members + 1)
+    (directory / "work.json").write_text(json.dumps(settings))
+    return [Work(directory, index) for index in range(members)]
+
+
+def test_every_weight_changes_even_without_training(tmp_path):
     weights = initial_weights(100)
-    Work(tmp_path, 0).train(weights)
+    prepared(tmp_path, members=1, rounds=1)[0].train(weights)
     assert (weights["vector"] != initial_weights(100)["vector"]).all()
+
+
+@pytest.mark.parametrize("left_out", [0, 1])
+def test_the_check_notices_one_missing_update_among_31_members(tmp_path, left_out):
+    members, model = prepared(tmp_path, members=31, rounds=13), initial_weights(100)["vector"]
+    for round in range(13):
+        sent = [model.copy() for _ in members]
+        for member, own in zip(members, sent, strict=True):
+            member.train({"vector": own})
+        model = np.mean(sent[left_out if round == 5 else 0 :], axis=0)
+    finals = [tmp_path / f"final{index}" for index in range(31)]
+    error = model_error(finals, flat(initial_weights(100)), expected_model(tmp_path))
+    assert (error > TOLERANCE["none"]) == bool(left_out)
 
 
 def test_a_large_tensor_does_not_hide_an_error_in_a_small_one():
