@@ -19,7 +19,7 @@ from shoal.node.replication.chunk_store import ChunkDirectory
 from shoal.node.storage.certified_checkpoint import CertificateCache, check_state
 from shoal.node.storage.checkpoints import has_content, mesh_files, read_integers, write_synced
 from shoal.node.storage.genesis import Genesis
-from shoal.node.storage.weight_files import FROZEN, StoredAnchor, weight_files
+from shoal.node.storage.weight_files import FROZEN, StoredAnchor, weight_files, weights_name
 from shoal.node.stored.older_archive import is_in_chunks
 from shoal.training.lora import INDEX
 
@@ -80,6 +80,12 @@ def _read_state(
     outcome = check_state(
         certified, described.settled, read_integers(place.path, genesis.schema), genesis
     )
+    # A small change of a weight leaves its integer the same, but `shoal verify` would refuse it.
+    if not (place.path / "chunks").is_dir():
+        files = weight_files(outcome.anchor, outcome.root, weights_name(place.path))
+        for name, content in files.items():
+            if (place.path / name).exists() and not has_content(place.path / name, content()):
+                raise DamagedError(f"{name} differs from the certified model")
     return outcome.anchor, outcome.settled
 
 
