@@ -100,8 +100,10 @@ def _found(value: T | None) -> T:
     return value
 
 
-async def _stream(blob: Blob) -> AsyncIterator[mesh_pb2.Chunk]:
+async def _stream(blob: Blob | None) -> AsyncIterator[mesh_pb2.Chunk]:
     """Stream a file; one that is deleted meanwhile is still read to its end."""
+    if blob is None:
+        raise _NotHereError
     pieces = chunks(blob)
     while chunk := await asyncio.to_thread(next, pieces, None):
         yield chunk
@@ -190,7 +192,7 @@ class MeshServicer(mesh_pb2_grpc.MeshServicer):
             case WantGenesis():
                 genesis = self._backend.genesis
                 yield make_genesis_header(genesis.parts)
-                async for chunk in _stream(_found(await genesis.open_anchor())):
+                async for chunk in _stream(await genesis.open_anchor()):
                     yield chunk
             case WantDescription(height):
                 described = _found(await holdings.describe(height))
@@ -212,7 +214,7 @@ class MeshServicer(mesh_pb2_grpc.MeshServicer):
                 for chunk in chunks(self._backend.epochs()):
                     yield chunk
             case WantDeltaLog(height):
-                async for chunk in _stream(_found(await holdings.delta_log(height))):
+                async for chunk in _stream(await holdings.delta_log(height)):
                     yield chunk
 
     async def Join(self, request: mesh_pb2.JoinRequest, context: Any) -> mesh_pb2.JoinReply:
