@@ -9,13 +9,13 @@ import numpy as np
 
 from shoal.analysis.chance import Key
 from shoal.analysis.errors import AnalysisError
-from shoal.analysis.expression import Expression
+from shoal.analysis.expression import Expression, columns_of
 from shoal.analysis.memory import Memory, Release
 from shoal.analysis.models.concordance import concordant_pairs
 from shoal.analysis.models.model import Model
 from shoal.analysis.models.validation import Validation, scored, validate
 from shoal.analysis.query import drive
-from shoal.analysis.reading import add_roles, entry_of
+from shoal.analysis.reading import add_roles
 from shoal.analysis.request import BINOMIAL, Limits, Request
 from shoal.analysis.site import answer_query
 from shoal.analysis.site_data import HELD_OUT, USED, WHOLE, Rows, SiteData
@@ -65,8 +65,8 @@ def _scorable(request: Request, model: Model, source: str) -> tuple[Rows, dict[s
     design, time = model.design, request.parsed.time
     values = [each.value for each in (design.outcome, *design.factors, time) if each]
     values += filter(None, [design.offset])
-    names = [*dict.fromkeys(name for it in (*values, *request.conditions) for name in it.columns)]
-    entries = {name: it for name in names if (it := entry_of(request, name))} | model.entries
+    names = columns_of([*values, *request.conditions])
+    entries = {name: it for name in names if (it := request.entry(name))} | model.entries
     rows = model.read(source, names, entries)
     conditions = [rows.column(each).values for each in request.conditions]
     left = np.isnan(model.score(rows) + design.outcome.read(rows))

@@ -16,7 +16,7 @@ joined by "or", since either would single out a person under the cover of many o
 
 import math
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import NoReturn
 
@@ -104,6 +104,11 @@ def column(name: str) -> Expression:
     return Expression(COLUMN, text=name)
 
 
+def columns_of(values: Iterable[Expression]) -> list[str]:
+    """Return the columns that these expressions read, each once."""
+    return [*dict.fromkeys(name for each in values for name in each.columns)]
+
+
 def parse_derived(definitions: tuple[str, ...]) -> dict[str, Expression]:
     """Parse definitions such as "bmi = weight / height^2". Later ones may use earlier ones."""
     derived: dict[str, Expression] = {}
@@ -122,9 +127,7 @@ def parse_derived(definitions: tuple[str, ...]) -> dict[str, Expression]:
 def parse_conditions(text: str, derived: Mapping[str, Expression]) -> list[Expression]:
     """Parse conditions that are joined by "&"."""
     parser = Parser(text, derived, f'the filter "{text:.40}"')
-    found = [parser.condition()]
-    while parser.accept("&"):
-        found.append(parser.condition())
+    found = parser.several(parser.condition, "&")
     parser.end('"&" (for alternatives, write x %in% c("a", "b"))')
     return found
 
@@ -171,13 +174,11 @@ class Parser:
     def value(self) -> Expression:
         """Parse a number or a condition."""
         if self.call(COMPLETE):
-            names = self.variable().columns
-            while self.accept(","):
-                names += self.variable().columns
+            names = columns_of(self.several(self.variable))
             self.expect(")")
             if not names:
                 self.fail("a column")
-            return Expression(COMPLETE, tuple(map(column, dict.fromkeys(names))))
+            return Expression(COMPLETE, tuple(map(column, names)))
         left = self.sum()
         if self.accept(AMONG):
             return self._checked(Expression(AMONG, (left, *self.literals())))
@@ -251,11 +252,16 @@ class Parser:
         """Parse one literal, or several in c(...)."""
         if not self.call("c"):
             return (self.literal(),)
-        found = [self.literal()]
-        while self.accept(","):
-            found.append(self.literal())
+        found = self.several(self.literal)
         self.expect(")")
         return tuple(found)
+
+    def several(self, parse: Callable[[], Expression], separator: str = ",") -> list[Expression]:
+        """Parse one or more of something."""
+        found = [parse()]
+        while self.accept(separator):
+            found.append(parse())
+        return found
 
     def call(self, *functions: str) -> str:
         """Consume one of these functions with its parenthesis, and return its name or ""."""

@@ -115,9 +115,7 @@ class _FormulaParser(Parser):
         return Formula(response, time, tuple(sorted(terms, key=len)), offset, strata)
 
     def _strata(self) -> list[Variable]:
-        found = [self.variable()]
-        while self.accept(","):
-            found.append(self.variable())
+        found = self.several(self.variable)
         self.expect(")")
         return [Variable(each, is_category=True) for each in found if each.name != SITE]
 

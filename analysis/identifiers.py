@@ -35,3 +35,8 @@ def is_identifier(name: str, column: Column, *, is_declared: bool) -> bool:
         return False
     digits = [len(f"{each:.0f}") for each in head[[0, -1]]]
     return bool(np.median(np.diff(head)) == 1 or digits[0] == digits[1] >= 7)
+
+
+def identifier_fault(name: str) -> str:
+    """Return why a request cannot name this column."""
+    return f'the column "{name}" identifies people, and is never analysed'

@@ -84,11 +84,7 @@ def _analyse(study: Study) -> Steps[Result]:
         request, tuple(study.sites), study.limits, cohort.used, cohort.incomplete, flow=cohort.flow
     )
     if request.kind == STATS:
-        result = replace(result, summary=(yield from summarise(study, profiles, cohort.used)))
-    elif request.kind == FIT:
-        result = replace(result, fit=(yield from fit(study, profiles, cohort.used)))
-    else:
-        result = replace(
-            result, survival=(yield from estimate_survival(study, profiles, cohort.used))
-        )
-    return result
+        return replace(result, summary=(yield from summarise(study, profiles, cohort.used)))
+    if request.kind == FIT:
+        return replace(result, fit=(yield from fit(study, profiles, cohort.used)))
+    return replace(result, survival=(yield from estimate_survival(study, profiles, cohort.used)))

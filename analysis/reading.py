@@ -5,26 +5,20 @@ from dataclasses import replace
 
 import numpy as np
 
-from shoal.analysis.expression import POWER, Expression
-from shoal.analysis.identifiers import is_identifier
+from shoal.analysis.expression import POWER, Expression, columns_of
+from shoal.analysis.identifiers import identifier_fault, is_identifier
 from shoal.analysis.request import COLUMNS_MAX, POISSON, STATS, Request
 from shoal.analysis.site_data import HELD_OUT, PLACE, TIME, USABLE, USED, WEIGHT, WHOLE, Rows
 from shoal.analysis.variables import codes_of, is_binary, number_in, refuse_rows, renamed
 from shoal.tables.dictionary import Entry, Kind
 from shoal.tables.errors import TableError
 from shoal.tables.read import read_table, record_column
-from shoal.tables.spelling import find_name, read_date, whole_spelling
+from shoal.tables.spelling import read_date, whole_spelling
 from shoal.tables.table import Column, Floats, Integers, Table
 from shoal.tables.toml_text import toml_line
 
 # Times that agree in this many digits are tied, as the differences of two ages may be.
 _TIME_DIGITS = 10
-
-
-def entry_of(request: Request, name: str) -> Entry | None:
-    """Return what the dictionary says about a column."""
-    found = find_name(name, [*request.entries])
-    return [*request.entries.values()][found[0]] if found else None
 
 
 def read_rows(source: str, request: Request) -> Rows:
@@ -35,12 +29,12 @@ def read_rows(source: str, request: Request) -> Rows:
     people = codes_of(table.columns[record]) + 1 if record else None
     columns, faults = dict(table.columns), dict(table.faults)
     for name, column in table.columns.items():
-        if is_identifier(name, column, is_declared=bool(entry_of(request, name))):
+        if is_identifier(name, column, is_declared=bool(request.entry(name))):
             del columns[name]
             faults[name] = _identifies(name, column)
             if name in request.sources:
                 raise faults[name]
-        elif entry := entry_of(request, name):
+        elif entry := request.entry(name):
             _refuse_ordinary_codes(name, column, entry)
     if len(columns) > COLUMNS_MAX:
         raise TableError(f"the table has more than {COLUMNS_MAX} columns; choose some of them")
@@ -69,7 +63,7 @@ def _refuse_ordinary_codes(name: str, column: Column, entry: Entry) -> None:
 
 
 def _identifies(name: str, column: Column) -> TableError:
-    fault = f'the column "{name}" identifies people, and is never analysed'
+    fault = identifier_fault(name)
     if column.kind is Kind.IDENTIFIER:
         return TableError(fault)
     if is_identifier(name, column, is_declared=True):
@@ -81,7 +75,7 @@ def _identifies(name: str, column: Column) -> TableError:
 def _read(source: str, request: Request, names: list[str]) -> Table:
     """Read a table in which codes keep their spelling, so that 250.1 is not 250.10."""
     with_others = request.kind == STATS and not request.columns
-    coded = {name for name in request.coded if not entry_of(request, name)}
+    coded = {name for name in request.coded if not request.entry(name)}
     try:
         table = read_table(source, names, request.entries, with_others=with_others)
     except TableError:
@@ -110,9 +104,7 @@ def _spelled(numbers: Column, texts: Column) -> Column:
     return column
 
 
-def select_rows(
-    whole: Rows, request: Request, place: int, *, is_strict: bool = True
-) -> tuple[Mapping[str, Rows], Integers]:
+def select_rows(whole: Rows, request: Request, place: int) -> tuple[Mapping[str, Rows], Integers]:
     """Return the rows by their use, and how many conditions each passes; raises TableError."""
     passed, is_used = np.zeros(len(whole), np.int64), np.ones(len(whole), bool)
     for each in request.conditions:
@@ -120,12 +112,12 @@ def select_rows(
         passed += is_used
     values = [each.value for each in request.variables]
     if request.kind != STATS:
-        for name in dict.fromkeys(name for each in values for name in each.columns):
+        for name in columns_of(values):
             if (is_missing := np.isnan(whole.table.columns[name].values)).all():
                 raise TableError(f'the column "{name}" is empty')
             is_used &= ~is_missing
     rows = whole.take(is_used)
-    rows.is_strict = is_strict
+    rows.is_strict = True
     for each in (*values, *request.conditions):
         _refuse_products_of_flags(whole, each)
     for each in values:

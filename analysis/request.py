@@ -17,6 +17,7 @@ from shoal.analysis.expression import (
     Expression,
     Parser,
     column,
+    columns_of,
     parse_conditions,
     parse_derived,
 )
@@ -24,6 +25,7 @@ from shoal.analysis.formula import Formula, Variable, parse_formula
 from shoal.analysis.json_form import JsonForm
 from shoal.tables.dictionary import Entry, parse_dictionary
 from shoal.tables.errors import InputError
+from shoal.tables.spelling import find_name
 
 STATS, FIT, SURVIVAL = "stats", "fit", "survival"
 GAUSSIAN, BINOMIAL, POISSON, COX = "gaussian", "binomial", "poisson", "cox"
@@ -180,10 +182,14 @@ class Request(JsonForm):
         return [*filter(None, [self.grouping, self.weight]), *self.parsed.variables, *treatment]
 
     @property
+    def values(self) -> list[Expression]:
+        """The conditions, and the value of each variable."""
+        return [*self.conditions, *(each.value for each in self.variables)]
+
+    @property
     def sources(self) -> list[str]:
         """The columns that the request names."""
-        values = (*self.conditions, *(each.value for each in self.variables))
-        return [*dict.fromkeys(name for each in values for name in each.columns)]
+        return columns_of(self.values)
 
     @cached_property
     def coded(self) -> set[str]:
@@ -196,6 +202,11 @@ class Request(JsonForm):
     def variable(self, name: str, is_category: bool = False) -> Variable:
         """Return the derived variable or the column of this name."""
         return Variable(self.derived.get(name) or column(name), is_category)
+
+    def entry(self, name: str) -> Entry | None:
+        """Return what the dictionary says about a column."""
+        found = find_name(name, [*self.entries])
+        return [*self.entries.values()][found[0]] if found else None
 
     def describe(self) -> str:
         """Return one line that says what is computed."""

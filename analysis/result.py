@@ -1,7 +1,6 @@
 """The result of an analysis, which all sites compute and certify."""
 
 from dataclasses import dataclass
-from functools import partial
 from typing import TYPE_CHECKING
 
 from shoal.analysis.columns.cohort import FlowStep
@@ -73,24 +72,17 @@ class Result(JsonForm):
     def sections(self) -> list[display.Section]:
         """Return the tables as they are shown to a reader."""
         grouping, least = self.request.grouping, self.limits.min_cell_count
-        by, summary = grouping.name if grouping else "", self.summary
-        has_noise, survival = bool(self.request.epsilon), self.survival
-        describe = (
-            private_summary_sections
-            if has_noise
-            else partial(display.summary_sections, least=least)
-        )
-        return [
-            *display.flow_sections(tables.of_flow(self.flow, self.rows_dropped), least),
-            *(describe(summary, by, self.rows_used) if summary else []),
-            *(display.fit_sections(self.fit) if self.fit else []),
-            *(
-                display.survival_sections(survival, by, least, has_noise=has_noise)
-                if survival
-                else []
-            ),
-            *display.variable_sections(tables.of_variables(self.request)),
-        ]
+        by, has_noise = grouping.name if grouping else "", bool(self.request.epsilon)
+        found = display.flow_sections(tables.of_flow(self.flow, self.rows_dropped), least)
+        if self.summary and has_noise:
+            found += private_summary_sections(self.summary, by, self.rows_used)
+        elif self.summary:
+            found += display.summary_sections(self.summary, by, self.rows_used, least)
+        if self.fit:
+            found += display.fit_sections(self.fit)
+        if self.survival:
+            found += display.survival_sections(self.survival, by, least, has_noise=has_noise)
+        return found + display.variable_sections(tables.of_variables(self.request))
 
     def text(self) -> str:
         """Return the result for a terminal, including its warnings."""

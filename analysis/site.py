@@ -1,6 +1,6 @@
 """One site of an analysis: it reads its table once, and answers the queries."""
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 
 from shoal.analysis.private.reading import notes_for_operator, private_rows
 from shoal.analysis.query import Query, integers
@@ -18,7 +18,7 @@ def check_table(
 ) -> list[str]:
     """Return what a site's operator should know about its table; raises TableError."""
     if request.epsilon:
-        return [*notes_for_operator(source, request)]
+        return notes_for_operator(source, request)
     notes = usable_rows(source, request, limits, read=read)[0][USED].table.notes
     return ["the table has the columns and the rows that the analysis needs", *notes]
 
@@ -56,7 +56,7 @@ def check_parameters(parameters: int, people: int, limits: Limits) -> None:
 
 def _refuse_outcome_as_predictor(request: Request) -> None:
     formula = request.parsed
-    used: Sequence[str] = [it.name for each in formula.predictors for it in each.value.parts()]
+    used = [it.name for each in formula.predictors for it in each.value.parts()]
     for outcome in filter(None, (formula.time, formula.time and formula.response)):
         if outcome.name in used:
             raise TableError(

@@ -51,12 +51,8 @@ def find_categories(study: Study, name: str) -> Steps[Categories | None]:
     names, (has_rare,) = yield from both(
         _spell(study, name, keys, study.least), anywhere(study, has_others, 1, name=name, keys=keys)
     )
-    if (
-        has_rare
-        and study.is_pooled
-        and study.least > 1
-        and (more := (yield from _scattered(study, name, keys)))
-    ):
+    may_be_scattered = has_rare and study.is_pooled and study.least > 1
+    if may_be_scattered and (more := (yield from _scattered(study, name, keys))):
         further, (has_rare,) = yield from both(
             _spell(study, name, more, 1),
             anywhere(study, has_others, 1, name=name, keys=keys + more),
@@ -67,15 +63,11 @@ def find_categories(study: Study, name: str) -> Steps[Categories | None]:
 
 def _scattered(study: Study, name: str, known: list[int]) -> Steps[list[int]]:
     """Return the keys of the names that have enough people only at several sites together."""
-    passing = yield from enough(study, bucket_people, _ROWS * _WIDTH, name=name, keys=known)
+    call = {"name": name, "keys": known}
+    passing = yield from enough(study, bucket_people, _ROWS * _WIDTH, **call)
     buckets = np.flatnonzero(passing).tolist()
     sums = yield from ask(
-        weighted_keys,
-        3 * len(buckets),
-        name=name,
-        keys=known,
-        buckets=buckets,
-        nonce=next(study.nonces),
+        weighted_keys, 3 * len(buckets), **call, buckets=buckets, nonce=next(study.nonces)
     )
     found = set()
     for weight, total, checks in sums.reshape(-1, 3).tolist():

@@ -69,6 +69,10 @@ class Axis(JsonForm):
         places = tuple(new[each] for each in self.places)
         return replace(self, places=places, rest=new[self.rest], missing=new[self.missing])
 
+    def only(self, kept: Mask) -> Self:
+        """Drop the other cells of categories."""
+        return self.moved(np.where(kept, kept.cumsum() - 1, -1).tolist())
+
     def cells(self, rows: Rows) -> Integers:
         """Return each row's cell, or -1."""
         kind = np.min_scalar_type(-1 - self.size)
@@ -117,6 +121,6 @@ def people_at(data: SiteData, axes: Axes, cells: Mask) -> Integers:
     return people_in(data, axes)[cells]
 
 
-def rows_in(data: SiteData, axes: Axes, rows: str = USED) -> Integers:
+def rows_in(data: SiteData, axes: Axes) -> Integers:
     """Answer with the number of rows in each cell."""
-    return np.bincount(cells_in(data.rows[rows], axes) + 1, minlength=size_of(axes) + 1)[1:]
+    return np.bincount(cells_in(data.used, axes) + 1, minlength=size_of(axes) + 1)[1:]

@@ -8,7 +8,7 @@ from shoal.analysis.columns.cells import Axis, people_in
 from shoal.analysis.columns.overlap import COUNTS, Wanted, near, open_sums, refusal
 from shoal.analysis.columns.suppression import join_neighbours
 from shoal.analysis.errors import AnalysisError
-from shoal.analysis.expression import COMPLETE
+from shoal.analysis.expression import COMPLETE, columns_of
 from shoal.analysis.json_form import JsonForm
 from shoal.analysis.memory import ROWS
 from shoal.analysis.query import Steps, ask, integers, three, together
@@ -44,7 +44,7 @@ def count_cohort(study: Study) -> Steps[Cohort]:
     sets = [
         Wanted(
             COUNTS,
-            (ROWS, *dict.fromkeys(name for each in chosen[:end] for name in each.columns)),
+            (ROWS, *columns_of(chosen[:end])),
             tuple(Axis.of(each, ["1"]) for each in chosen[:end]),
             WHOLE,
         )

@@ -5,13 +5,13 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
-from shoal.analysis.columns.cells import Axes, people_at, rows_in
+from shoal.analysis.columns.cells import Axes, people_at
 from shoal.analysis.columns.levels import levels_of
-from shoal.analysis.columns.overlap import COUNTS, Wanted, near, open_sums, refusal
+from shoal.analysis.columns.overlap import COUNTS, Wanted, near, open_counts, refusal
 from shoal.analysis.columns.profile import Profiles
 from shoal.analysis.columns.suppression import hide_cells
 from shoal.analysis.errors import AnalysisError
-from shoal.analysis.query import Steps, ask, both, known
+from shoal.analysis.query import Steps, both, known
 from shoal.analysis.study import Study
 from shoal.analysis.threshold import enough, few
 from shoal.tables.table import Mask
@@ -49,16 +49,15 @@ def find_groups(study: Study, profiles: Profiles, *, has_missing: bool) -> Steps
     shown = yield from hide_cells(
         axis, [*levels.sizes, 0], lambda it: unsafe_cells(study, Wanted(COUNTS, subjects, (it,)))
     )
-    wanted = Wanted(COUNTS, subjects, (shown.axis,))
     if shown.hidden and shown.axis.size == 1:
         whole = Wanted(COUNTS, subjects, (axis,))
         if (yield from near(study, whole)).any():
             why = yield from refusal(study, [whole])
             raise AnalysisError(f'the groups of "{variable.name}" are refused: {why}')
-    rows = yield from open_sums(ask(rows_in, wanted.size, axes=wanted.axes), wanted)
+    rows = yield from open_counts(Wanted(COUNTS, subjects, (shown.axis,)))
     if np.count_nonzero(rows) > GROUPS_MAX:
         raise AnalysisError(f'"{variable.name}" has more than {GROUPS_MAX} groups')
-    axis = shown.axis.moved(np.where(rows > 0, np.cumsum(rows > 0) - 1, -1).tolist())
+    axis = shown.axis.only(rows > 0)
     if shown.hidden:
         study.warn(
             f'a group of "{variable.name}" has fewer than {study.least} people, or differs by so '

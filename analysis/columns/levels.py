@@ -1,6 +1,6 @@
 """The categories of a variable, which follow from those of its columns."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from shoal.analysis.columns.categories import CATEGORIES_MAX
 from shoal.analysis.columns.cells import Axis
@@ -40,8 +40,7 @@ class Levels:
     def labels(self, axis: Axis) -> list[str]:
         """Return the names of the cells of an axis that derives from this one."""
         if self.is_binary and not self.is_number:
-            names = tuple(YES_NO[int(each)] for each in axis.names)
-            axis = Axis(axis.value, names, axis.places, axis.rest, axis.missing)
+            axis = replace(axis, names=tuple(YES_NO[int(each)] for each in axis.names))
         return axis.labels
 
 
@@ -94,8 +93,7 @@ def decimals_of(value: Expression, profiles: Profiles) -> int | None:
 
 def check_literals(study: Study, profiles: Profiles) -> None:
     """Raise AnalysisError if a comparison names no category, or needs their order."""
-    request = study.request
-    for value in (*request.conditions, *(each.value for each in request.variables)):
+    for value in study.request.values:
         for part in value.parts():
             if part.operator in (AMONG, MERGE, *EQUALITIES, *INEQUALITIES):
                 _check_literals(study, part, profiles)

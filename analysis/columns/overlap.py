@@ -12,7 +12,7 @@ from functools import partial
 
 import numpy as np
 
-from shoal.analysis.columns.cells import Axes, cells_in, size_of
+from shoal.analysis.columns.cells import Axes, cells_in, rows_in, size_of
 from shoal.analysis.errors import AnalysisError
 from shoal.analysis.expression import COLUMN, COMPLETE
 from shoal.analysis.memory import ROWS, Part, Release
@@ -64,6 +64,11 @@ def remember(*wanted: Wanted) -> Steps[None]:
 def open_sums(opening: Steps[Integers], *wanted: Wanted) -> Steps[Integers]:
     """Return the sums of a question, after the sites have recorded them."""
     return (yield from both(opening, remember(*wanted)))[0]
+
+
+def open_counts(wanted: Wanted) -> Steps[Integers]:
+    """Return the number of rows in each cell, after the sites have recorded that."""
+    return open_sums(ask(rows_in, wanted.size, axes=wanted.axes), wanted)
 
 
 def has_history(data: SiteData) -> bool:

@@ -10,9 +10,8 @@ import numpy as np
 from shoal.analysis.columns import coding
 from shoal.analysis.columns.categories import CATEGORIES_MAX, Categories, find_categories
 from shoal.analysis.errors import AnalysisError
-from shoal.analysis.expression import MERGE, Expression, column
-from shoal.analysis.query import Steps, ask, both, known, together
-from shoal.analysis.reading import entry_of
+from shoal.analysis.expression import MERGE, Expression, column, columns_of
+from shoal.analysis.query import Steps, ask, both, together
 from shoal.analysis.request import STATS
 from shoal.analysis.site_data import WHOLE, SiteData
 from shoal.analysis.study import Study
@@ -68,7 +67,7 @@ def input_entries(profiles: Profiles, values: Sequence[Expression]) -> dict[str,
     """Return the dictionary by which a model reads these values' columns, in its plain form."""
     entries = {}
     merges = [part for each in values for part in each.parts() if part.operator == MERGE]
-    for found in (profiles[name] for each in values for name in each.columns):
+    for found in (profiles[name] for name in columns_of(values)):
         entry = found.entry or Entry(Kind.YES_NO if found.is_binary else found.kind)
         if entry.kind is Kind.CATEGORY and found.categories and not entry.categories:
             # A rare category is known too if merge() names it.
@@ -129,7 +128,7 @@ def agree_on_columns(study: Study, names: Sequence[str]) -> Steps[Profiles]:
     """Return the profiles. A fault stops the analysis, or removes a column from a summary."""
     profiles = yield from together(_profile(study, name) for name in names)
     request = study.request
-    needed = [*request.conditions, *(each.value for each in request.variables)]
+    needed = request.values
     if request.kind == STATS:
         needed = [*request.conditions, *(it.value for it in filter(None, [request.grouping]))]
     for each in (each for each in profiles if each.fault):
@@ -144,7 +143,7 @@ def _profile(study: Study, name: str) -> Steps[Profile]:
         ask(content, len(study.sites), name=name),
         anywhere(study, needs_decimals, DECIMALS_MAX + 1, name=name),
     )
-    contents, entry = [*map(Content, sums.tolist())], entry_of(study.request, name)
+    contents, entry = [*map(Content, sums.tolist())], study.request.entry(name)
     kinds, decimals = {*contents} - {Content.EMPTY}, int(needs.sum())
     found = Profile(name, Kind.NUMBER, False, decimals if not needs.all() else None, entry=entry)
     if entry and entry.categories:
@@ -192,12 +191,11 @@ def _with_categories(study: Study, found: Profile) -> Steps[Profile]:
     if (categories := (yield from find_categories(study, name))) is None:
         return found
     sizes = yield from coding.rough_sizes(name, categories.names)
-    fault = yield from (
-        known("")
-        if found.entry
-        else coding.compare_categories(study, name, categories.names, sizes)
-    )
-    if not found.entry and len({*map(name_key, categories.names)}) < len(categories.names):
+    found = replace(found, categories=categories, sizes=tuple(sizes.tolist()))
+    if found.entry:
+        return found
+    fault = yield from coding.compare_categories(study, name, categories.names, sizes)
+    if len({*map(name_key, categories.names)}) < len(categories.names):
         line = toml_line(name, {"type": "category"})
         doubt = (
             f'the column "{name}" has categories that differ only in their letter case; join them '
@@ -207,7 +205,7 @@ def _with_categories(study: Study, found: Profile) -> Steps[Profile]:
             study.warn(doubt)
         else:
             fault = fault or doubt
-    return replace(found, categories=categories, sizes=tuple(sizes.tolist()), fault=fault)
+    return replace(found, fault=fault)
 
 
 def content(data: SiteData, name: str) -> Integers:
@@ -219,10 +217,8 @@ def content(data: SiteData, name: str) -> Integers:
     if found.kind in (Kind.DATE, Kind.YES_NO):
         return data.attributed(Content.DATES if found.kind is Kind.DATE else Content.YES_NO)
     if found.kind is Kind.CATEGORY:
-        is_pair = {*found.categories} == {"1", "2"}
-        codes = (
-            Content.ONE_TWO if is_pair and not entry_of(data.study.request, name) else Content.CODES
-        )
+        is_pair = {*found.categories} == {"1", "2"} and not data.study.request.entry(name)
+        codes = Content.ONE_TWO if is_pair else Content.CODES
         return data.attributed(codes if has_numbers(found) else Content.TEXT)
     if is_binary(found):
         return data.attributed(Content.ZERO_ONE)
@@ -233,10 +229,9 @@ def content(data: SiteData, name: str) -> Integers:
 def needs_decimals(data: SiteData, name: str) -> Mask:
     """Return for 0 to DECIMALS_MAX decimals whether this site's numbers have more."""
     found = data.rows[WHOLE].table.columns[name]
-    values = (
-        found.values[~np.isnan(found.values)] if found.kind is not Kind.CATEGORY else np.zeros(0)
-    )
-    needs = np.zeros(DECIMALS_MAX + 1, bool)
+    values, needs = found.values[~np.isnan(found.values)], np.zeros(DECIMALS_MAX + 1, bool)
+    if found.kind is Kind.CATEGORY:
+        return needs
     for decimals in range(len(needs)):
         # The first rows usually settle it.
         needs[decimals] = any(

@@ -17,8 +17,7 @@ import numpy as np
 
 from shoal.analysis.columns.cells import Axis
 from shoal.analysis.columns.overlap import BINS, Wanted, near
-from shoal.analysis.columns.rough import Source, sorted_values
-from shoal.analysis.fixed_point import Moments
+from shoal.analysis.columns.rough import Source, measure_roughly, sorted_values
 from shoal.analysis.query import Steps, ask, both, integers, together
 from shoal.analysis.site_data import SiteData
 from shoal.analysis.study import Study
@@ -64,8 +63,11 @@ class Grid:
     edges: tuple[float, ...]
 
     @classmethod
-    def around(cls, rough: Moments, decimals: int | None, unit: Fraction | None = None) -> "Grid":
-        """Return a grid for values with these moments, which may be those of no value."""
+    def around(
+        cls, source: Source, decimals: int | None, unit: Fraction | None = None
+    ) -> Steps["Grid"]:
+        """Return a grid from the rough moments of a source, which may have no value."""
+        rough = yield from measure_roughly(source)
         mean, deviation = (rough.mean, rough.deviation()) if rough.count else (0.0, 1.0)
         finest = Decimal(max(deviation, abs(mean) * 1e-5) or 1.0).adjusted() - _DIGITS
         unit = unit or Fraction(10) ** (finest if decimals is None else max(finest, -decimals))
@@ -202,26 +204,15 @@ class Distribution:
         old, must_compare = {math.inf, *(each.upper for each in self.bins)}, True
         unsure = [each for each in bins if each.is_lone and each not in self.bins]
         while len(bins) > 1 and (unsure or must_compare):
-            ranges = self.grid.cuts(end for it in unsure for end in (it.lower, it.upper))
+            cuts = self.grid.cuts(end for it in unsure for end in (it.lower, it.upper))
+            call = {"source": self.source, "ranges": cuts.reshape(-1, 2)}
             are_few, are_near = yield from both(
-                few(
-                    study,
-                    people_between,
-                    len(unsure),
-                    source=self.source,
-                    ranges=ranges.reshape(-1, 2),
-                ),
+                few(study, people_between, len(unsure), **call),
                 near(study, self._wanted(bins) if must_compare else Wanted(BINS, ())),
             )
-            ends = [each.upper for each in bins]
-            dropped = {
-                it
-                for it, flag in zip(
-                    ends, np.ravel(are_near[:, len(bins) : -1].any(0)), strict=False
-                )
-                if flag
-            }
-            for each in (each for each, flag in zip(unsure, are_few, strict=True) if flag):
+            is_end_near = np.ravel(are_near[:, len(bins) : -1].any(0))
+            dropped = {each.upper for each in compress(bins, is_end_near)}
+            for each in compress(unsure, are_few):
                 if not dropped & {each.lower, each.upper} - old:
                     dropped.add(each.lower if each.upper in old else each.upper)
             merged = _joined(bins, dropped - old, [*tails, *compress(unsure, are_few)])
@@ -275,10 +266,9 @@ def _tree(start: int, end: int) -> Iterable[tuple[int, int]]:
 
 
 def _divided(bin_: Bin, parts: int, least: int) -> list[float]:
-    (lower, upper), parts = (
-        bin_.core,
-        parts if least == 1 else min(parts, 1 << (2 * bin_.count // least).bit_length()),
-    )
+    lower, upper = bin_.core
+    if least != 1:
+        parts = min(parts, 1 << (2 * bin_.count // least).bit_length())
     # Many rows often share the round number at which a bin begins, above all zero.
     inner = (lower + int(upper - lower) * part // parts for part in range(parts))
     return sorted({lower + 1, *inner, upper})
@@ -387,9 +377,8 @@ def people_between(data: SiteData, source: Source, ranges: Floats, most: int = 0
 
 def has_enough_alone(data: SiteData, source: Source, ranges: Floats) -> Mask:
     """Return in which ranges this site has many people by itself."""
-    return (
-        people_between(data, source, ranges, _LONE * data.study.least) >= _LONE * data.study.least
-    )
+    many = _LONE * data.study.least
+    return people_between(data, source, ranges, many) >= many
 
 
 def counts_below(data: SiteData, source: Source, cuts: Floats) -> Integers:

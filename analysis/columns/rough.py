@@ -100,13 +100,8 @@ def is_dominated(study: Study, source: Source, *, if_unknown: bool = False) -> S
         return False
     if not (rough := (yield from measure_roughly(source, is_central=False))).count:
         return if_unknown
-    call = {
-        "source": source,
-        "count": rough.count,
-        "mean": rough.mean,
-        "deviation": rough.deviation(),
-    }
-    return bool((yield from few(study, outlying_people, 2, **call)).any())
+    moments = {"count": rough.count, "mean": rough.mean, "deviation": rough.deviation()}
+    return bool((yield from few(study, outlying_people, 2, source=source, **moments)).any())
 
 
 def outlying_people(

@@ -5,8 +5,8 @@ from dataclasses import dataclass
 from shoal.analysis.columns.cells import Axis, people_in
 from shoal.analysis.columns.overlap import MODEL, SUMS, Wanted, near, refusal
 from shoal.analysis.errors import AnalysisError
-from shoal.analysis.expression import NUMBER, Expression, column
-from shoal.analysis.models.design import Design
+from shoal.analysis.expression import NUMBER, Expression, column, columns_of
+from shoal.analysis.models.design import Design, axes_of
 from shoal.analysis.models.isolation import Crossing, refuse_spikes, sparse_pair
 from shoal.analysis.query import Steps, both, three, together
 from shoal.analysis.request import BINOMIAL, COX, GAUSSIAN, POISSON
@@ -34,20 +34,16 @@ def clear(study: Study, design: Design, family: str) -> Steps[Clearance]:
     numbers = [each.value for each in (outcome, *design.factors) if not each.levels]
     numbers += [*filter(None, [design.offset]), *[WEIGHT] * request.is_weighted]
     terms = {tuple(f for f in term if f.levels): None for term in design.terms}
-    crossings = [
-        Crossing(":".join(f.name for f in term), tuple(f.levels for f in term if f.levels))
-        for term in terms
-        if term
-    ]
+    crossings = [Crossing(":".join(f.name for f in term), axes_of(term)) for term in terms if term]
     if design.sites:
         crossings.append(Crossing("site", (design.site_axis,)))
     crossings = [*{each.axes: each for each in crossings}.values()]
-    status = (outcome.levels,) if outcome.levels else ()
+    status = axes_of([outcome])
     values = [each.value for each in (*formula.variables, *filter(None, [request.weight]))]
-    columns = tuple(dict.fromkeys(name for each in values for name in each.columns))
+    columns = tuple(columns_of(values))
     if formula.time and not request.common_baseline:
         # Within a site, only the order of the times matters, and no sum of them is opened.
-        used = {name for each in values if each != formula.time.value for name in each.columns}
+        used = columns_of(each for each in values if each != formula.time.value)
         columns = tuple(each for each in columns if each in used)
     outcomes = tuple(outcome.value.columns)
     tables = [(), *(each.axes for each in crossings)]
@@ -56,7 +52,7 @@ def clear(study: Study, design: Design, family: str) -> Steps[Clearance]:
     others = [Crossing(outcome.name, status)] * (family == BINOMIAL)
     # A number that is nearly always 0 or 1 within a category has sums over few people too.
     computed = [*numbers, *(each.value for each in filter(None, [request.weight]))]
-    inputs = [column(name) for each in computed for name in each.columns]
+    inputs = map(column, columns_of(computed))
     others += [
         Crossing(each.name, (Axis.of(Expression("!=", (each, usual)), ["1"]),), is_term=False)
         for each in dict.fromkeys([*numbers, *inputs] if crossings else ())

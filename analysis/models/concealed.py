@@ -110,10 +110,8 @@ class Concealed:
             solution, 2 + size + triangle * bool(task.forms), this=this, turned=turned
         )
         sums = yield from ask(turned_back, size + 2 * len(task.forms), this=this, solved=solved)
-        decrement, (step, first, second) = (
-            float(_floats(solved)[0]),
-            np.split(_floats(sums), [size, size + len(task.forms)]),
-        )
+        decrement = float(_floats(solved)[0])
+        step, first, second = np.split(_floats(sums), [size, size + len(task.forms)])
         if decrement < 0:
             weights = np.abs(step) * this.sizes
             raise Singular(np.flatnonzero(weights > 1e-3 * weights.max()).tolist())

@@ -168,10 +168,8 @@ class RiskSets:
         self.sums = self._sums()
         weights, self._totals = self.event_weights, self.sums
         if model.totals is not None:
-            weights, self._totals = (
-                model.totals[:count],
-                model.totals[count:].reshape(self.sums.shape),
-            )
+            weights = model.totals[:count]
+            self._totals = model.totals[count:].reshape(self.sums.shape)
         self._tied = np.zeros((count, self.sums.shape[1]))
         self._tied[self._is_tied] = self._totals[count:]
         # Efron removes a growing fraction of the tied rows from the risk set of each tied event.

@@ -1,6 +1,6 @@
 """The design matrix of a model: how the variables of a row become its columns."""
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import product
@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from shoal.analysis.columns.cells import Axis
+from shoal.analysis.columns.cells import Axes, Axis
 from shoal.analysis.errors import AnalysisError
 from shoal.analysis.expression import Expression
 from shoal.analysis.json_form import JsonForm
@@ -87,6 +87,11 @@ class Factor(JsonForm):
         return values[None]
 
 
+def axes_of(factors: Iterable[Factor]) -> Axes:
+    """Return the cross table of those factors that have levels."""
+    return tuple(each.levels for each in factors if each.levels)
+
+
 @dataclass(frozen=True)
 class Design(JsonForm):
     """The terms of a model, and the outcome. The matrix has no column for the intercept."""
@@ -120,9 +125,9 @@ class Design(JsonForm):
         return [factor for term in self.terms for factor in term]
 
     @property
-    def strata_axes(self) -> tuple[Axis, ...]:
+    def strata_axes(self) -> Axes:
         """The levels of the strata."""
-        return tuple(each.levels for each in self.strata if each.levels)
+        return axes_of(self.strata)
 
     @property
     def site_axis(self) -> Axis:

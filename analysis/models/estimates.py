@@ -3,7 +3,6 @@
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any
 
 import numpy as np
 
@@ -76,22 +75,14 @@ class Estimates:
     ) -> tuple[tuple[Coefficient, ...], tuple[Effect, ...]]:
         """Return the coefficients and the smooth effects. `noise` is the unit of the errors."""
         errors = (noise * math.sqrt(max(each, 0.0)) for each in variances)
-        coefficients = tuple(
-            Coefficient(
-                label, self.intercept if label == INTERCEPT else self._value(*own), next(errors)
-            )
-            for label, *own in self._coefficients
-        )
-        effects = tuple(
-            Effect(
-                name,
-                knots,
-                tuple(self._value(span, it) for it in rows),
-                tuple(next(errors) for _ in rows),
-            )
-            for name, knots, span, rows in self._effects
-        )
-        return coefficients, effects
+        coefficients, effects = [], []
+        for label, span, weights in self._coefficients:
+            value = self.intercept if label == INTERCEPT else self._value(span, weights)
+            coefficients.append(Coefficient(label, value, next(errors)))
+        for name, knots, span, rows in self._effects:
+            values = tuple(self._value(span, each) for each in rows)
+            effects.append(Effect(name, knots, values, tuple(next(errors) for _ in rows)))
+        return tuple(coefficients), tuple(effects)
 
-    def _value(self, span: Any, weights: Any) -> float:
+    def _value(self, span: slice, weights: Floats) -> float:
         return total(weights * self._parameters[span]) * self._scaled.outcome_deviation

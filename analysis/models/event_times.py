@@ -4,6 +4,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from fractions import Fraction
+from itertools import compress
 
 import numpy as np
 
@@ -13,10 +14,10 @@ from shoal.analysis.columns.levels import decimals_of
 from shoal.analysis.columns.overlap import remember
 from shoal.analysis.columns.profile import Profiles
 from shoal.analysis.columns.quantiles import Distribution, Grid, search
-from shoal.analysis.columns.rough import Source, content_key, measure_roughly, sorted_values
+from shoal.analysis.columns.rough import Source, content_key, sorted_values
 from shoal.analysis.columns.suppression import join_neighbours
 from shoal.analysis.errors import AnalysisError
-from shoal.analysis.models.design import Design, Factor
+from shoal.analysis.models.design import Design, Factor, axes_of
 from shoal.analysis.query import Steps, ask, integers, together
 from shoal.analysis.site_data import TIME, Rows, SiteData
 from shoal.analysis.sparse_counts import encode_counts, summed_counts
@@ -81,9 +82,7 @@ def time_grid(study: Study, profiles: Profiles) -> Steps[Grid]:
     time, step = study.request.parsed.time, study.request.time_step
     assert time
     unit = Fraction(repr(step)) if step else None
-    return Grid.around(
-        (yield from measure_roughly(Source(TIME))), decimals_of(time.value, profiles), unit
-    )
+    return Grid.around(Source(TIME), decimals_of(time.value, profiles), unit)
 
 
 def time_distribution(study: Study, grid: Grid, group: Axes, *, hides_total: bool) -> Distribution:
@@ -138,17 +137,13 @@ def rough_places(data: SiteData, source: Source, cuts: Floats) -> Integers:
 
 def stepped_event_times(study: Study, profiles: Profiles, design: Design) -> Steps[EventTimes]:
     """Return steps with no few events, in which no category loses few people."""
-    assert design.outcome.levels
     grid = yield from time_grid(study, profiles)
     yield from find_steps(study, [found := time_distribution(study, grid, (), hides_total=False)])
     bins = found.counted
-    tables = [single_cell((design.outcome.levels,), 1)]
-    tables += dict.fromkeys(tuple(f.levels for f in term if f.levels) for term in design.terms)
+    tables = [single_cell(axes_of([design.outcome]), 1), *dict.fromkeys(map(axes_of, design.terms))]
 
     def starts(cells: list[int]) -> Floats:
-        later = (
-            each.lower for each, is_new in zip(bins[1:], np.diff(cells), strict=True) if is_new
-        )
+        later = (each.lower for each in compress(bins[1:], np.diff(cells)))
         return grid.cuts([max(0, bins[0].lower), *later])
 
     def are_small(cells: list[int]) -> Steps[Mask]:

@@ -1,6 +1,6 @@
 """What follows a Cox model: the test of proportional hazards, and absolute risks."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 
@@ -55,9 +55,7 @@ def _test(system: System, task: Task, name: str, span: slice) -> Steps[TrendTest
     size = len(task.point) // 2
     columns = np.append(np.arange(size), size + np.arange(size)[span])
     try:
-        statistic = (
-            yield from system.solve(Task(task.penalty, task.point, columns=columns))
-        ).decrement
+        statistic = (yield from system.solve(replace(task, columns=columns))).decrement
     except Singular:
         statistic = None
     return TrendTest(name, statistic, len(columns) - size)

@@ -109,13 +109,9 @@ def pair_people(data: SiteData, tables: Sequence[Axes]) -> Integers:
     rows, cells = data.used, [cells_in(data.used, each) for each in tables]
     starts = np.cumsum([0, *map(size_of, tables)])
     common = np.zeros((starts[-1], starts[-1]), np.int64)
-    for start in range(0, len(rows), height := 1 << 15):
-        flags = np.vstack(
-            [
-                each[start : start + height] == np.arange(size_of(axes))[:, None]
-                for each, axes in zip(cells, tables, strict=True)
-            ]
-        ).astype(np.float32)
+    pairs = [(own, np.arange(n)[:, None]) for own, n in zip(cells, np.diff(starts), strict=True)]
+    for at in range(0, len(rows), height := 1 << 15):
+        flags = np.vstack([own[at : at + height] == each for own, each in pairs]).astype(np.float32)
         common += (flags @ flags.T).astype(np.int64)
     first, second = np.triu_indices(len(common))
     both = common[first, second]
@@ -156,12 +152,8 @@ def scale_roughly(study: Study, design: Design, family: str) -> Steps[Scaled]:
             )
     shifts, squares = products[0, 1:] / products[0, 0], products.diagonal()[1:] / products[0, 0]
     variances = np.where((spread := squares - shifts * shifts) > 1e-13 * squares, spread, 0)
-    return Scaled(
-        design,
-        family,
-        tuple((means + shifts * units).tolist()),
-        tuple((np.sqrt(variances) * units).tolist()),
-    )
+    means, units = means + shifts * units, np.sqrt(variances) * units
+    return Scaled(design, family, tuple(means.tolist()), tuple(units.tolist()))
 
 
 def rough_columns(data: SiteData, design: Design, family: str) -> Integers:

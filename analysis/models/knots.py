@@ -11,7 +11,7 @@ from shoal.analysis.columns.levels import decimals_of
 from shoal.analysis.columns.overlap import remember
 from shoal.analysis.columns.profile import Profiles
 from shoal.analysis.columns.quantiles import Bin, Distribution, Grid, Ranks, search
-from shoal.analysis.columns.rough import Source, measure_roughly
+from shoal.analysis.columns.rough import Source
 from shoal.analysis.errors import AnalysisError
 from shoal.analysis.expression import Expression
 from shoal.analysis.formula import Variable
@@ -27,7 +27,7 @@ _PARTS, _NATURAL_BINS = 16, 50
 def _distribution(
     study: Study, profiles: Profiles, value: Expression, pieces: int
 ) -> Steps[Distribution]:
-    grid = Grid.around((yield from measure_roughly(Source(value))), decimals_of(value, profiles))
+    grid = yield from Grid.around(Source(value), decimals_of(value, profiles))
     found = Distribution(Source(value), grid, tuple(value.columns))
 
     def is_crowded(distribution: Distribution) -> Callable[[Bin], bool]:

@@ -10,9 +10,9 @@ import numpy as np
 
 from shoal.analysis.columns.cells import cells_in, size_of
 from shoal.analysis.errors import AnalysisError
-from shoal.analysis.expression import NUMBER, TEXT
+from shoal.analysis.expression import NUMBER, TEXT, columns_of
 from shoal.analysis.json_form import JsonForm
-from shoal.analysis.models.design import Design
+from shoal.analysis.models.design import Design, axes_of
 from shoal.analysis.models.glm import mean_of
 from shoal.analysis.request import BINOMIAL, COX, MODELS
 from shoal.analysis.site_data import Rows
@@ -58,8 +58,7 @@ class Model(JsonForm):
         """The columns that a prediction needs."""
         design = self.design
         factors = [*design.factors, *design.strata * bool(self.horizons)]
-        values = [*(each.value for each in factors), *filter(None, [design.offset])]
-        return [*dict.fromkeys(name for each in values for name in each.columns)]
+        return columns_of([*(each.value for each in factors), *filter(None, [design.offset])])
 
     @cached_property
     def entries(self) -> dict[str, Entry]:
@@ -138,7 +137,7 @@ class Model(JsonForm):
         with np.errstate(all="ignore"):
             linear = self.linear_predictor(rows, place)
         # A mistyped category cannot be told from a rare one, so neither counts as "(other)".
-        for axis in (each.levels for each in self.design.factors if each.levels):
+        for axis in axes_of(self.design.factors):
             linear[replace(axis, rest=-1).cells(rows) < 0] = np.nan
         return np.where(np.isfinite(linear), linear, np.nan)
 

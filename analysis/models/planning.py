@@ -89,7 +89,7 @@ def plan_factor(study: Study, profiles: Profiles, variable: Variable) -> Steps[F
     is_stratum = variable in (study.request.parsed.strata or ())
     axis = levels.axis if is_stratum else (yield from _safe_levels(study, levels))
     present = yield from anywhere(study, people_in, axis.size, axes=(axis,))
-    axis = axis.moved(np.where(present, present.cumsum() - 1, -1).tolist())
+    axis = axis.only(present)
     if axis.size < 2 and not is_stratum:
         raise AnalysisError(f'"{variable.name}" has the same value in all usable rows')
     if variable.reference and not present[0]:

@@ -6,7 +6,7 @@ from functools import partial
 
 import numpy as np
 
-from shoal.analysis.columns.cells import Axis, people_in, rows_in
+from shoal.analysis.columns.cells import Axis, people_in, rows_in, size_of
 from shoal.analysis.columns.overlap import remember
 from shoal.analysis.columns.profile import Profiles, input_entries
 from shoal.analysis.errors import AnalysisError
@@ -15,7 +15,7 @@ from shoal.analysis.linear_algebra import logarithm, total
 from shoal.analysis.models.clearance import Clearance, clear
 from shoal.analysis.models.concealed import sum_concealed
 from shoal.analysis.models.cox import cox_scores, cox_share, hazards_at
-from shoal.analysis.models.design import Design
+from shoal.analysis.models.design import Design, axes_of
 from shoal.analysis.models.estimates import INTERCEPT, Coefficient, Effect, Estimates
 from shoal.analysis.models.event_times import EventTimes, exact_event_times, stepped_event_times
 from shoal.analysis.models.glm import glm_scores, glm_share, mean_of
@@ -270,9 +270,9 @@ def _pure_category(study: Study, design: Design, family: str) -> Steps[str]:
     # A count is a non-event if it is zero.
     status = outcome.levels or Axis(outcome.value, cuts=(1e-300,))
     terms = [term for term in design.terms if all(each.levels for each in term)]
-    tables = [(*(each.levels for each in term if each.levels), status) for term in terms]
+    tables = [(*axes_of(term), status) for term in terms]
     found = yield from together(
-        anywhere(study, people_in, math.prod(it.size for it in each), axes=each) for each in tables
+        anywhere(study, people_in, size_of(each), axes=each) for each in tables
     )
     for term, flags in zip(terms, found, strict=True):
         for cell, (has_others, has_events) in enumerate(flags.reshape(-1, 2).tolist()):

@@ -8,11 +8,12 @@ import numpy as np
 from shoal.analysis.columns.cells import Axis, cells_in, people_in, size_of
 from shoal.analysis.columns.overlap import SUMS, Wanted, near, open_sums
 from shoal.analysis.columns.quantiles import Distribution, Grid, Ranks, search
-from shoal.analysis.columns.rough import Source, measure_roughly
+from shoal.analysis.columns.rough import Source
 from shoal.analysis.columns.suppression import join_neighbours
 from shoal.analysis.fixed_point import MOMENTS_LENGTH, Moments, encode_moments
 from shoal.analysis.json_form import JsonForm
 from shoal.analysis.models.concordance import concordant_pairs
+from shoal.analysis.models.design import axes_of
 from shoal.analysis.models.glm import deviances, mean_of
 from shoal.analysis.models.model import Model
 from shoal.analysis.query import Steps, ask, both, integers, three, together
@@ -49,7 +50,7 @@ class Validation(JsonForm):
 def validate(study: Study, model: Model) -> Steps[Validation | None]:
     """Return the metrics, or None with a warning if there are too few rows."""
     outcome = model.design.outcome
-    classes = (outcome.levels,) if outcome.levels else ()
+    classes = axes_of([outcome])
     wanted, size = Wanted(SUMS, tuple(outcome.value.columns), rows=HELD_OUT), size_of(classes)
     # The totals of the fit and of the held-out rows add up.
     joined = replace(wanted, rows=USABLE if study.request.validation else HELD_OUT)
@@ -68,11 +69,7 @@ def validate(study: Study, model: Model) -> Steps[Validation | None]:
         )
         return None
     if model.family == COX:
-        sums = yield from ask(pair_counts, 3 * MOMENTS_LENGTH, model=model)
-        rows, concordant, comparable = (each.total for each in Moments.decode(sums))
-        return Validation(
-            int(rows), {"concordance": float(concordant / comparable)} if comparable else {}
-        )
+        return (yield from _within_sites(model, "concordance"))
     sums, (ranks, grid) = yield from both(
         open_sums(ask(error_moments, 3 * MOMENTS_LENGTH, model=model), wanted, joined),
         _rank_scores(study),
@@ -102,13 +99,18 @@ def _area(study: Study, model: Model, ranks: list[Moments]) -> Steps[dict[str, f
     study.warn(
         "the predictions could not be ranked across sites, so the AUROC compares within them"
     )
+    return (yield from _within_sites(model, "auroc")).metrics
+
+
+def _within_sites(model: Model, metric: str) -> Steps[Validation]:
+    """Return the share of concordant pairs among those within a site, under this name."""
     sums = yield from ask(pair_counts, 3 * MOMENTS_LENGTH, model=model)
-    _, concordant, comparable = (each.total for each in Moments.decode(sums))
-    return {"auroc": float(concordant / comparable)} if comparable else {}
+    rows, concordant, comparable = (each.total for each in Moments.decode(sums))
+    return Validation(int(rows), {metric: float(concordant / comparable)} if comparable else {})
 
 
 def _rank_scores(study: Study) -> Steps[tuple[Ranks, Grid]]:
-    grid = Grid.around((yield from measure_roughly(source := Source(SCORE, rows=HELD_OUT))), None)
+    grid = yield from Grid.around(source := Source(SCORE, rows=HELD_OUT), None)
     found = Distribution(source, grid, ())
     yield from search(
         study, [found], lambda each: lambda it: it.count * _BINS > Ranks(each.bins).count
@@ -126,7 +128,7 @@ def _calibrate(
             starts += [each.lower] * (int(passed / share) - len(starts))
         passed += each.count
     cuts = grid.cuts(sorted({*starts}))
-    classes = (model.design.outcome.levels,) if model.design.outcome.levels else ()
+    classes = axes_of([model.design.outcome])
 
     def axis(cells: list[int]) -> Axis:
         return Axis(SCORE, cuts=tuple(cuts[np.diff(cells) > 0].tolist()))

@@ -7,10 +7,17 @@ import numpy as np
 
 from shoal.analysis.columns.levels import YES_NO
 from shoal.analysis.errors import AnalysisError
-from shoal.analysis.expression import AMONG, COLUMN, COMPARISONS, MERGE, TEXT, Expression
+from shoal.analysis.expression import (
+    AMONG,
+    COLUMN,
+    COMPARISONS,
+    MERGE,
+    TEXT,
+    Expression,
+    columns_of,
+)
 from shoal.analysis.formula import Variable
-from shoal.analysis.identifiers import is_identifier
-from shoal.analysis.reading import entry_of
+from shoal.analysis.identifiers import identifier_fault, is_identifier
 from shoal.analysis.request import COLUMNS_MAX, STATS, Request
 from shoal.analysis.site_data import Rows
 from shoal.analysis.variables import BINARY, VALUE_MAX, evaluate
@@ -49,7 +56,7 @@ def checked_columns(request: Request) -> dict[str, Entry]:
         raise AnalysisError("the tables have too many cells; use fewer columns or groups")
     for each in request.conditions:
         _empty_column(request, each)
-    names = [*request.sources, *(name for each in domains for name in each.value.columns)]
+    names = [*request.sources, *columns_of(each.value for each in domains)]
     return {name: _entry(request, name) for name in names}
 
 
@@ -135,11 +142,11 @@ def _check_categories(part: Expression, source: Column) -> None:
 
 
 def _entry(request: Request, name: str) -> Entry:
-    entry = entry_of(request, name)
+    entry = request.entry(name)
     if entry is None:
         raise _undeclared(name, type="number", range=[0, 100])
     if _identifies(name, entry):
-        raise AnalysisError(f'the column "{name}" identifies people, and is never analysed')
+        raise AnalysisError(identifier_fault(name))
     if entry.kind is Kind.CATEGORY and not entry.categories:
         raise _undeclared(name, type="category", categories=["A", "B"])
     return entry

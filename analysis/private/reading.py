@@ -1,11 +1,11 @@
 """Read a table for a private analysis, so that no person changes another row or causes a fault."""
 
-from collections.abc import Mapping
 from dataclasses import replace
 
 import numpy as np
 
 from shoal.analysis.errors import AnalysisError
+from shoal.analysis.identifiers import identifier_fault
 from shoal.analysis.private.plan import checked_columns
 from shoal.analysis.request import SURVIVAL, Request
 from shoal.analysis.site_data import Rows
@@ -54,7 +54,7 @@ def notes_for_operator(source: str, request: Request) -> list[str]:
 
 
 def _read(source: str, request: Request, *, is_forgiving: bool) -> Table:
-    record, entries = record_column(source), dict(_entries(request))
+    record, entries = record_column(source), _entries(request)
     if not record and any(each.kind is Kind.IDENTIFIER for each in request.entries.values()):
         # The proposer must not choose who a person is, or the site's unit would lose its guarantee.
         raise TableError(
@@ -68,11 +68,11 @@ def _read(source: str, request: Request, *, is_forgiving: bool) -> Table:
         raise TableError(UNFIT, error.local) from None
     for name in entries:
         if table.columns[name].kind is Kind.IDENTIFIER:
-            raise TableError(f'the column "{name}" identifies people, and is never analysed')
+            raise TableError(identifier_fault(name))
     return table
 
 
-def _entries(request: Request) -> Mapping[str, Entry]:
+def _entries(request: Request) -> dict[str, Entry]:
     try:
         entries = checked_columns(request)
     except AnalysisError as error:

@@ -141,9 +141,8 @@ def _grid(domain: Domain, bins: int) -> tuple[list[float], list[float]]:
     step, half = round_step((high - low) / bins), Fraction(1, 2)
     places = range(math.floor(low / step + half), math.floor(high / step + half) + 1)
     edges = [low, *(step * (each + half) for each in places[:-1]), high]
-    return [within(float(step * it), domain.low, domain.high) for it in places], [
-        *map(float, edges)
-    ]
+    values = [within(float(step * it), domain.low, domain.high) for it in places]
+    return values, [*map(float, edges)]
 
 
 def _sizes(tables: Sequence[Noisy]) -> tuple[Floats, float]:

@@ -8,19 +8,13 @@ from itertools import pairwise
 
 from shoal.analysis.columns.cells import Axes
 from shoal.analysis.columns.groups import single_cell
-from shoal.analysis.columns.overlap import remember
+from shoal.analysis.columns.overlap import open_sums
 from shoal.analysis.columns.quantiles import Bin, Distribution, Grid, Ranks, find_extreme, search
-from shoal.analysis.columns.rough import (
-    Source,
-    is_dominated,
-    measure_roughly,
-    people_outside,
-    sorted_values,
-)
+from shoal.analysis.columns.rough import Source, is_dominated, people_outside, sorted_values
 from shoal.analysis.expression import Expression
 from shoal.analysis.fixed_point import MOMENTS_LENGTH, Moments, encode_moments
 from shoal.analysis.json_form import JsonForm
-from shoal.analysis.query import Steps, ask, both, three, together
+from shoal.analysis.query import Steps, ask, three, together
 from shoal.analysis.site_data import SiteData
 from shoal.analysis.study import Study
 from shoal.analysis.threshold import few
@@ -76,8 +70,7 @@ def describe_numbers(
     parts: int,
 ) -> Steps[tuple[list[Statistics], tuple[HistogramBin, ...]]]:
     """Return the statistics over all rows and in each group, and the histogram."""
-    rough = yield from measure_roughly(Source(value))
-    grid = Grid.around(rough, decimals)
+    grid = yield from Grid.around(Source(value), decimals)
     groups = {
         cell: Distribution(Source(value, single_cell(by, cell)), grid, tuple(value.columns))
         for cell, count in enumerate(counts)
@@ -106,14 +99,9 @@ def describe_numbers(
     hides_moments = any(dominated) or any(
         (yield from together(_has_strays(study, it) for it in found))
     )
-    sums, _ = yield from both(
-        ask(
-            exact_moments,
-            MOMENTS_LENGTH * len(found) * (not hides_moments),
-            sources=[it.source for it in found],
-        ),
-        remember(*(each.wanted for each in found)),
-    )
+    length = MOMENTS_LENGTH * len(found) * (not hides_moments)
+    opening = ask(exact_moments, length, sources=[each.source for each in found])
+    sums = yield from open_sums(opening, *(each.wanted for each in found))
     if hides_moments:
         study.warn(
             f'the mean and SD of "{value.name}" are hidden, because they would reveal the values '
@@ -125,17 +113,10 @@ def describe_numbers(
         for cell, own, ends in zip(groups, moments, extremes, strict=True)
     }
     pooled = Ranks(it for each in found for it in each.bins)
-    overall = _statistics(
-        study,
-        grid,
-        pooled,
-        None if hides_moments else sum(filter(None, moments), Moments()),
-        {
-            name: pick(it[name] for it in extremes)
-            for name, pick in (("min", min), ("max", max))
-            if extremes[0]
-        },
-    )
+    total = None if hides_moments else sum(filter(None, moments), Moments())
+    picks = {"min": min, "max": max}
+    outermost = {name: picks[name](it[name] for it in extremes) for name in extremes[0]}
+    overall = _statistics(study, grid, pooled, total, outermost)
     statistics = [overall, *(of_groups.get(cell, Statistics(0)) for cell in range(len(counts)))]
     return statistics, _histogram(grid, pooled)
 

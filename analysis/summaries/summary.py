@@ -3,10 +3,17 @@
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from shoal.analysis.columns.cells import Axes, Axis, people_in, rows_in
+from shoal.analysis.columns.cells import Axes, Axis, people_in
 from shoal.analysis.columns.groups import Groups, find_groups, unsafe_cells
 from shoal.analysis.columns.levels import Levels, decimals_of, levels_of
-from shoal.analysis.columns.overlap import COUNTS, SUMS, Wanted, near, open_sums, refusal
+from shoal.analysis.columns.overlap import (
+    COUNTS,
+    SUMS,
+    Wanted,
+    near,
+    open_counts,
+    refusal,
+)
 from shoal.analysis.columns.profile import Profiles
 from shoal.analysis.columns.quantiles import PARTS_MAX
 from shoal.analysis.columns.suppression import Shown, hide_cells
@@ -14,12 +21,12 @@ from shoal.analysis.errors import AnalysisError
 from shoal.analysis.formula import Variable
 from shoal.analysis.json_form import JsonForm
 from shoal.analysis.models.isolation import refuse_spikes
-from shoal.analysis.query import LENGTH_MAX, Steps, ask, three, together
+from shoal.analysis.query import LENGTH_MAX, Steps, three, together
 from shoal.analysis.study import Study
 from shoal.analysis.summaries.numeric_summary import HistogramBin, Statistics, describe_numbers
 from shoal.analysis.threshold import few
 from shoal.tables.dictionary import Kind
-from shoal.tables.table import Integers
+from shoal.tables.table import Integers, Mask
 
 
 @dataclass(frozen=True)
@@ -102,8 +109,7 @@ def _describe(
     if is_near.any():
         return None
     by: Axes = (shown.axis,) if shown else ()
-    wanted = Wanted(SUMS, subjects, (*by, present))
-    counts = (yield from open_sums(ask(rows_in, wanted.size, axes=wanted.axes), wanted)).tolist()
+    counts = (yield from open_counts(Wanted(SUMS, subjects, (*by, present)))).tolist()
     unit = profile.entry.unit if profile and profile.entry else ""
     is_text = profile and profile.kind is not Kind.NUMBER and not profile.categories
     if is_text or not any(counts):
@@ -127,15 +133,11 @@ def _shown_groups(
     study: Study, groups: Groups, present: Axis, subjects: tuple[str, ...]
 ) -> Steps[Shown | None]:
     """Hide the groups in which few people have a value."""
-    if not groups.axes:
-        return None
-    return (
-        yield from hide_cells(
-            groups.axes[0],
-            groups.rows,
-            lambda axis: unsafe_cells(study, Wanted(SUMS, subjects, (axis, present))),
-        )
-    )
+
+    def are_unsafe(axis: Axis) -> Steps[Mask]:
+        return unsafe_cells(study, Wanted(SUMS, subjects, (axis, present)))
+
+    return (yield from hide_cells(groups.axes[0], groups.rows, are_unsafe)) if groups.axes else None
 
 
 def _describe_categories(
@@ -145,8 +147,7 @@ def _describe_categories(
         shown = yield from hide_cells(
             axis, sizes, lambda merged: unsafe_cells(study, Wanted(COUNTS, subjects, (merged, *by)))
         )
-        wanted = Wanted(COUNTS, subjects, (shown.axis, *by))
-        counts = yield from open_sums(ask(rows_in, wanted.size, axes=wanted.axes), wanted)
+        counts = yield from open_counts(Wanted(COUNTS, subjects, (shown.axis, *by)))
         return shown, counts.reshape(shown.axis.size, -1)
 
     outer, totals = yield from counted(levels.axis, levels.sizes, ())

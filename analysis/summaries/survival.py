@@ -14,7 +14,7 @@ from shoal.analysis.columns.quantiles import Distribution, Grid, Ranks, find_ext
 from shoal.analysis.columns.rough import Source
 from shoal.analysis.errors import AnalysisError
 from shoal.analysis.json_form import JsonForm
-from shoal.analysis.models.design import Factor
+from shoal.analysis.models.design import Factor, axes_of
 from shoal.analysis.models.event_times import (
     exact_event_times,
     find_steps,
@@ -96,8 +96,7 @@ def estimate_survival(study: Study, profiles: Profiles, rows: int) -> Steps[Surv
         statistic = pooled_log_rank(*table)
     elif groups.size > 1:
         # The groups' steps differ, which a test of the curves would take for a real difference.
-        axes = tuple(each.levels for each in strata if each.levels)
-        statistic = yield from stratified_log_rank(outcome, groups.axes, axes)
+        statistic = yield from stratified_log_rank(outcome, groups.axes, axes_of(strata))
         names = ("site", *(each.name for each in strata))
     if groups.size > 1 and statistic is None:
         study.warn("there is no log-rank test, because a group is never at risk beside another")
@@ -121,22 +120,11 @@ def _exact_curves(
     for name, rows, risk, died, end in zip(
         groups.names, groups.rows, at_risk, events, ends, strict=True
     ):
-        survival, variances = (each[died > 0].tolist() for each in _product_limit(risk, died))
-        own = tuple(times[died > 0].tolist())
+        steps = (times, *_product_limit(risk, died))
+        own, survival, variances = (tuple(each[died > 0].tolist()) for each in steps)
         counts = tuple(map(int, risk[np.searchsorted(times, marks)]))
         curves.append(
-            Curve(
-                name,
-                rows,
-                int(died.sum()),
-                own,
-                own,
-                (*survival,),
-                (*variances,),
-                end,
-                True,
-                counts,
-            )
+            Curve(name, rows, int(died.sum()), own, own, survival, variances, end, True, counts)
         )
     return curves, marks, (at_risk, events)
 
@@ -150,8 +138,7 @@ def _stepped_curves(
     study: Study, profiles: Profiles, outcome: Factor, groups: Groups
 ) -> Steps[tuple[list[Curve], list[float]]]:
     """Combine the bins of each group's event times with those of its censoring times."""
-    assert outcome.levels
-    status = (outcome.levels,)
+    status = axes_of([outcome])
     cells = Wanted(COUNTS, tuple(outcome.value.columns), (*groups.axes, *status))
     grid, (are_few, are_filled), (are_near, are_rows_near) = yield from three(
         time_grid(study, profiles),
