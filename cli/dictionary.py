@@ -9,6 +9,7 @@ import typer
 from shoal.cli.options import AsJson, answer
 from shoal.node.common import errors
 from shoal.tables.dictionary import Entry, parse_dictionary, read_dictionary
+from shoal.tables.errors import printable
 from shoal.tables.source import MAPPING, options_of
 
 commands = typer.Typer(
@@ -120,7 +121,7 @@ def check(
     from shoal.tables.check import check_table
 
     facts = check_table(_source(table, mapping), _entries(dictionary))
-    answer(facts, [*map(_printable, _described(facts))], as_json=as_json)
+    answer(facts, [*map(printable, _described(facts))], as_json=as_json)
     if facts["faults"]:
         raise errors.UserError(f"these variables cannot be read: {', '.join(facts['faults'])}")
 
@@ -163,7 +164,3 @@ def _described(facts: Mapping[str, Any]) -> Iterator[str]:
 
 def _counts(counts: Mapping[str, int]) -> str:
     return ", ".join(f"{name[:40] or 'empty'} ({count:,})" for name, count in counts.items())
-
-
-def _printable(line: str) -> str:
-    return "".join(each if each.isprintable() else " " for each in line)

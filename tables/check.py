@@ -12,7 +12,7 @@ from shoal.tables.columns import read_column
 from shoal.tables.dictionary import Entry, Kind
 from shoal.tables.errors import TableError
 from shoal.tables.files import mapping_of
-from shoal.tables.read import explained_to_others, read_cells
+from shoal.tables.read import read_cells
 from shoal.tables.rule import Rule
 from shoal.tables.spelling import name_key
 from shoal.tables.table import Column, Mask
@@ -23,8 +23,7 @@ LISTED_MAX = 20
 
 def check_table(source: str, dictionary: Mapping[str, Entry]) -> dict[str, Any]:
     """Read a table as a job would, and report every variable as JSON; raises TableError."""
-    with explained_to_others():
-        stored = read_cells(source, [], dictionary, with_others=True)
+    stored = read_cells(source, [], dictionary, with_others=True)
     variables, faults = {}, {name: error.local for name, error in stored.faults.items()}
     is_complete = np.ones(len(stored.lines), np.bool_)
     for name, rule in stored.rules.items():
@@ -43,7 +42,6 @@ def check_table(source: str, dictionary: Mapping[str, Entry]) -> dict[str, Any]:
             "missing_as": dict(count_texts(stored.cells[name], is_missing).most_common(LISTED_MAX)),
             **_values(column, rule),
         }
-    used = {name_key(rule.own.column) for rule in stored.rules.values()}
     read = {*map(name_key, (*stored.rules, *stored.faults))}
     idle = [name for name in mapping_of(source).columns if name_key(name) not in read]
     stored.notes += (f'the mapping of "{name}" is unused: no such variable' for name in idle)
@@ -52,7 +50,7 @@ def check_table(source: str, dictionary: Mapping[str, Entry]) -> dict[str, Any]:
         "complete_rows": int(is_complete.sum()),
         "variables": variables,
         "faults": faults,
-        "unused_columns": [each for each in stored.header if each and name_key(each) not in used],
+        "unused_columns": stored.unused,
         "notes": stored.notes,
     }
 

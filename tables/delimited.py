@@ -41,7 +41,7 @@ def delimited_parts(path: Path, reading: Reading) -> list[Part]:
     """Return the table in a text file; raises TableError or InputError."""
     csv.field_size_limit(ROW_CHARACTERS_MAX)
     buffer = io.BytesIO()
-    with text_of_file(path, reading.mapping.encoding or None) as text:
+    with text_of_file(path, reading.mapping.encoding) as text:
         while block := text.read(_BLOCK):
             buffer.write(block.encode())
     content = buffer.getvalue()
@@ -52,7 +52,7 @@ def is_delimited(path: Path, reading: Reading) -> bool:
     """Return whether a file begins like a table, for extensions that do not tell."""
     if not is_text(path):
         return False
-    with text_of_file(path, reading.mapping.encoding or None) as text:
+    with text_of_file(path, reading.mapping.encoding) as text:
         content = "".join(text.readlines(HEAD_BYTES)).encode()
     return bool(content.strip()) and _Text(str(path), content, reading).looks_like_table
 

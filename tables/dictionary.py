@@ -9,7 +9,7 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Any
 
-from shoal.tables.errors import InputError
+from shoal.tables.errors import InputError, located
 from shoal.tables.spelling import number_spelling, tidy
 
 VARIABLES_MAX = 1000
@@ -51,10 +51,8 @@ def parse_dictionary(plain: Mapping[str, Any]) -> dict[str, Entry]:
     for name, settings in plain.items():
         if checked_text(name, "a variable's name") != name:
             raise InputError(f"the name {name!r} has surrounding spaces or combining accents")
-        try:
+        with located(f'the variable "{name}"'):
             entries[name] = _entry(settings)
-        except InputError as error:
-            raise InputError(f'the variable "{name}": {error}') from None
     if len(json.dumps(plain_dictionary(entries))) > DICTIONARY_BYTES_MAX:
         raise InputError(f"the dictionary exceeds {DICTIONARY_BYTES_MAX // 1024} KiB; shorten it")
     return entries
@@ -68,10 +66,8 @@ def plain_dictionary(entries: Mapping[str, Entry]) -> dict[str, Any]:
 def read_dictionary(path: str | Path) -> dict[str, Any]:
     """Return the validated plain form of a TOML file; raises InputError."""
     plain = read_toml(path)
-    try:
+    with located(path):
         return plain_dictionary(parse_dictionary(plain))
-    except InputError as error:
-        raise InputError(f"{path}: {error}") from None
 
 
 def read_toml(path: str | Path) -> dict[str, Any]:

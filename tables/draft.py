@@ -19,8 +19,8 @@ from shoal.tables.cells import Cells
 from shoal.tables.check import LISTED_MAX, count_texts
 from shoal.tables.columns import is_like_date, read_column
 from shoal.tables.dictionary import Entry, Kind, checked_text, plain_dictionary
-from shoal.tables.errors import InputError, TableError
-from shoal.tables.read import explained_to_others, read_cells
+from shoal.tables.errors import InputError, TableError, printable
+from shoal.tables.read import read_cells
 from shoal.tables.rule import Rule
 from shoal.tables.spelling import (
     ABSENT,
@@ -62,9 +62,7 @@ class Draft:
 
     def ask(self, name: str, question: str, settings: Any, *, is_guess: bool = False) -> None:
         """Add a question to the mapping. Only a likely answer takes effect without a change."""
-        self.mapping.append(
-            "# " + "".join(c if c.isprintable() else " " for c in f"{name}: {question}")
-        )
+        self.mapping.append(printable(f"# {name}: {question}"))
         if settings:
             self.mapping.append("# " * (not is_guess) + toml_line(name, settings))
         if name not in self.to_review:
@@ -73,11 +71,9 @@ class Draft:
 
 def draft_files(source: str, agreed: Mapping[str, Entry], *, lists_rare: bool = False) -> Draft:
     """Draft both files, or only the mapping onto an agreed dictionary; raises TableError."""
-    with explained_to_others():
-        stored = read_cells(source, [], agreed, with_others=True)
+    stored = read_cells(source, [], agreed, with_others=True)
     draft = Draft()
-    used = {name_key(rule.own.column) for rule in stored.rules.values()}
-    unused = {name_key(each): each for each in stored.header if name_key(each) not in used}
+    unused = {name_key(each): each for each in stored.unused}
     for name in stored.faults:
         similar = [unused[each] for each in get_close_matches(name_key(name), unused, 1)]
         draft.ask(name, "which single column holds it?", similar[0] if similar else "COLUMN")

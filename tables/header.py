@@ -2,7 +2,7 @@
 
 import math
 import re
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import chain, islice
 
@@ -117,6 +117,11 @@ def sample_lines(lines: Iterable[str]) -> list[str]:
         if size > SAMPLE_CHARACTERS and len(sample) >= HEAD_ROWS:
             break
     return sample
+
+
+def names_in(rows: Iterable[Mapping[str, object]]) -> tuple[str, ...]:
+    """Return the header of rows that name their own cells, and may omit some."""
+    return tuple(dict.fromkeys(chain.from_iterable(rows)))
 
 
 def filled(row: Texts) -> int:

@@ -16,7 +16,7 @@ from shoal.tables.dictionary import (
     checked_values,
     read_toml,
 )
-from shoal.tables.errors import InputError
+from shoal.tables.errors import InputError, located
 from shoal.tables.text_encoding import known_encoding
 
 
@@ -55,10 +55,8 @@ class SiteMapping:
 def read_mapping(path: str | Path) -> SiteMapping:
     """Read and validate a TOML file; raises InputError."""
     plain = read_toml(path)
-    try:
+    with located(path):
         return SiteMapping(**_checked(plain, SiteMapping))
-    except InputError as error:
-        raise InputError(f"{path}: {error}") from None
 
 
 def _checked(settings: Any, form: Any) -> dict[str, Any]:
@@ -79,10 +77,8 @@ def _columns(value: Any, what: str) -> dict[str, ColumnMapping]:
             raise InputError(
                 f"move {name} above [columns]; for a variable, write {name} = {{ column = ... }}"
             )
-        try:
+        with located(f'"{name}" under [columns]'):
             settings = _checked({"column": each} if isinstance(each, str) else each, ColumnMapping)
-        except InputError as error:
-            raise InputError(f'"{name}" under [columns]: {error}') from None
         columns[checked_text(name, "a variable's name")] = ColumnMapping(**settings)
     return columns
 

@@ -18,6 +18,7 @@ from shoal.tables.dictionary import VARIABLES_MAX, Entry, Kind
 from shoal.tables.errors import InputError, TableError
 from shoal.tables.files import files_of, mapping_of, parts_of
 from shoal.tables.grid import Reading, fault_in
+from shoal.tables.header import names_in
 from shoal.tables.mapping import ColumnMapping, SiteMapping
 from shoal.tables.rule import Rule
 from shoal.tables.source import FORMAT, NAMES, RECORD, listed, options_of
@@ -29,6 +30,18 @@ ROWS_MAX = 100_000_000
 NO_DICTIONARY: Mapping[str, Entry] = MappingProxyType({})
 # How R and pandas name the column of row numbers that they write.
 _ROW_INDEX = re.compile(r"|Unnamed: \d+|__index_level_\d+__")
+
+
+@contextmanager
+def _explained_to_others() -> Iterator[None]:
+    """Convert errors, whose messages may quote paths and values, to TableError."""
+    try:
+        yield
+    except (InputError, OSError, pa.ArrowException) as error:
+        shared = (
+            "the table or its mapping cannot be read; `shoal dictionary check` at the site says why"
+        )
+        raise TableError(shared, " ".join(str(error).split())) from None
 
 
 def read_table(
@@ -54,10 +67,7 @@ def read_table(
         is_forgiving: Read each cell of the dictionary's variables on its own, and as missing if it
             does not fit. The decimal mark is the mapping's, or else a point.
     """
-    with explained_to_others():
-        stored = read_cells(
-            source, names, dictionary, with_others=with_others, is_forgiving=is_forgiving
-        )
+    stored = read_cells(source, names, dictionary, with_others, is_forgiving=is_forgiving)
     columns, faults = dict[str, Column](), dict(stored.faults)
     for name in faults:
         if name in names or dictionary:
@@ -80,7 +90,7 @@ def _read_forgivingly(parts: Sequence[Cells], rule: Rule) -> Column:
     return read_column([replace(each, mark=own.decimal) for each in parts], rule)
 
 
-def table_of(rows: Any, dictionary: Mapping[str, Entry], *, strict: bool = False) -> Table:
+def table_of(rows: Any, dictionary: Mapping[str, Entry]) -> Table:
     """Read the variables from a data frame or a list of dictionaries; raises TableError.
 
     Each cell is read without regard to the other rows.
@@ -90,14 +100,14 @@ def table_of(rows: Any, dictionary: Mapping[str, Entry], *, strict: bool = False
         rows = [*rows]
         if not all(isinstance(row, Mapping) for row in rows):
             raise TableError("each row must map the names of columns to their values")
-    keys = [*rows.columns] if is_frame else [*{key: None for row in rows for key in row}]
+    keys = [*rows.columns] if is_frame else [*names_in(rows)]
     header, columns = [tidy(str(key)) for key in keys], {}
     for name, entry in dictionary.items():
         if is_frame:
             cells = _frame_cells(rows[keys[_place(name, header, dictionary, "the input")]])
         else:
             cells = _row_cells(rows, name, dict(zip(keys, header, strict=True)), dictionary)
-        rule = Rule(name, entry, is_strict=strict, is_cellwise=True)
+        rule = Rule(name, entry, is_strict=False, is_cellwise=True)
         columns[name] = read_column([replace(cells, mark=".")], rule)
     return Table(columns, np.arange(1, len(rows) + 1))
 
@@ -110,7 +120,7 @@ def record_column(source: str) -> str:
 def fingerprint(source: str) -> str:
     """Return a hash of a source's content, mapping and options, but not its path."""
     options = options_of(source)
-    with explained_to_others():
+    with _explained_to_others():
         described = [repr(mapping_of(source)), *map(options.get, (FORMAT, NAMES, RECORD))]
         for path in files_of(source):
             with path.open("rb") as file:
@@ -130,16 +140,23 @@ class Stored:
     notes: list[str] = field(default_factory=list)
     header: Sequence[str] = ()
 
+    @property
+    def unused(self) -> list[str]:
+        """The named columns of the first file that no variable reads."""
+        used = {name_key(rule.own.column) for rule in self.rules.values()}
+        return [each for each in self.header if each and name_key(each) not in used]
 
+
+@_explained_to_others()
 def read_cells(
     source: str,
     names: Sequence[str],
     dictionary: Mapping[str, Entry],
-    *,
     with_others: bool,
+    *,
     is_forgiving: bool = False,
 ) -> Stored:
-    """Return the columns that `read_table` interprets; raises TableError or InputError."""
+    """Return the columns that `read_table` interprets; raises TableError."""
     mapping, record = mapping_of(source), record_column(source)
     names = [*dict.fromkeys(names)]
     if with_others and dictionary:
@@ -178,18 +195,6 @@ def read_cells(
         if name not in stored.faults:
             stored.rules[name] = Rule(name, entry, own, mapping.date_format, files=files)
     return stored
-
-
-@contextmanager
-def explained_to_others() -> Iterator[None]:
-    """Convert errors, whose messages may quote paths and values, to TableError."""
-    try:
-        yield
-    except (InputError, OSError, pa.ArrowException) as error:
-        shared = (
-            "the table or its mapping cannot be read; `shoal dictionary check` at the site says why"
-        )
-        raise TableError(shared, " ".join(str(error).split())) from None
 
 
 def _key_in(name: str, keys: Collection[str]) -> str:

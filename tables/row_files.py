@@ -10,7 +10,7 @@ import numpy as np
 from shoal.tables.cells import Cells, Part, cells_of_objects, text_of
 from shoal.tables.errors import InputError
 from shoal.tables.grid import Reading, fault_in, grid_part
-from shoal.tables.header import SAMPLE_ROWS, HeaderFinder
+from shoal.tables.header import SAMPLE_ROWS, HeaderFinder, names_in
 from shoal.tables.json_tables import tables_in
 from shoal.tables.json_values import (
     EXPORT_CHARACTERS_MAX,
@@ -71,9 +71,9 @@ def _candidates(sheets: Mapping[str, Grid], reading: Reading) -> list[str]:
 
 def json_parts(path: Path, reading: Reading) -> list[Part]:
     """Return the tables in a JSON or JSON Lines file; raises TableError or InputError."""
-    with text_of_file(path, reading.mapping.encoding or None) as text:
+    with text_of_file(path, reading.mapping.encoding) as text:
         may_be_list = not has_list_per_line(text.readlines(HEAD_BYTES))
-    with text_of_file(path, reading.mapping.encoding or None) as text:
+    with text_of_file(path, reading.mapping.encoding) as text:
         rows = [*json_values(path, text, EXPORT_CHARACTERS_MAX, may_be_list=may_be_list)]
     tables = {}
     if len(rows) == 1 and isinstance(whole := rows[0][1], dict):
@@ -101,8 +101,7 @@ def _json_part(name: str, numbered: Sequence[tuple[int, Any]], reading: Reading)
     for line, row in numbered:
         if not isinstance(row, dict):
             raise InputError(f"{name}:{line}: {NOT_A_ROW}")
-    # An object may omit its missing values.
-    keys = [*{key: None for row in rows for key in row}]
+    keys = names_in(rows)
 
     def read(places: Sequence[int]) -> tuple[Integers, list[Cells]]:
         columns = (cells_of_objects([row.get(keys[at]) for row in rows]) for at in places)

@@ -6,7 +6,7 @@ from functools import cached_property
 from typing import Any
 
 from shoal.tables.dictionary import Entry
-from shoal.tables.errors import TableError
+from shoal.tables.errors import TableError, printable
 from shoal.tables.mapping import ColumnMapping
 from shoal.tables.spelling import whole_spelling
 from shoal.tables.table import Integers
@@ -65,5 +65,5 @@ class Rule:
             if 0 <= row < len(lines):
                 place = f"line {lines[row]} of {name}"
             row -= len(lines)
-        shown = "".join(each if each.isprintable() else " " for each in value[:60])
+        shown = printable(value[:60])
         return TableError(f"{fault}; {advice}", f'{fault}: "{shown}" on {place}; {advice}')

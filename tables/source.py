@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from fnmatch import fnmatchcase
 from pathlib import Path
 
-from shoal.tables.errors import InputError
+from shoal.tables.errors import inaccessible
 
 FILES, ENCODING, RECORD, FORMAT = "files", "encoding", "record", "format"
 NAMES, MAPPING, STRAYS = "names", "mapping", "strays"
@@ -58,7 +58,7 @@ def files_in(directory: Path, patterns: Sequence[str]) -> list[Path]:
     """
 
     def fail(error: OSError) -> None:
-        raise InputError(f"{error.filename}: {error.strerror}; check its permissions")
+        raise inaccessible(error)
 
     def matches(path: Path) -> bool:
         name = path.relative_to(directory).as_posix()

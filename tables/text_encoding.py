@@ -18,7 +18,7 @@ from typing import BinaryIO, TextIO
 
 import xopen
 
-from shoal.tables.errors import InputError
+from shoal.tables.errors import InputError, printable
 
 HEAD_BYTES = 64 * 1024
 EXCERPT_CHARACTERS = 40
@@ -110,7 +110,6 @@ def _describe_decode_error(path: Path, encoding: str) -> str:
             except UnicodeDecodeError as error:
                 begin = max(0, error.start - EXCERPT_CHARACTERS // 2)
                 excerpt = line[begin : begin + EXCERPT_CHARACTERS].decode("cp1252", "replace")
-                text = "".join(each if each.isprintable() else " " for each in excerpt).strip()
                 cause = (
                     "not UTF-8, unlike the lines above; correct this line"
                     if has_utf8
@@ -118,7 +117,7 @@ def _describe_decode_error(path: Path, encoding: str) -> str:
                 )
                 return (
                     f"{path}:{number}: {cause}. In cp1252 (Windows, Western Europe) this line "
-                    f'reads "{text}"'
+                    f'reads "{printable(excerpt).strip()}"'
                 )
     return (
         f"{path}: its text does not match its byte-order mark or the encoding that you named; "

@@ -248,11 +248,8 @@ def flatten_chatgpt(row: Row) -> Row:
         role = (message.get("author") or {}).get("role")
         is_hidden = (message.get("metadata") or {}).get("is_visually_hidden_from_conversation")
         text = "" if is_hidden else _visible_text(content.get("parts") or ())
-        if (
-            role in ("user", ASSISTANT)
-            and message.get("recipient", "all") == "all"
-            and text.strip()
-        ):
+        is_tool_call = message.get("recipient", "all") != "all"
+        if role in ("user", ASSISTANT) and text.strip() and not is_tool_call:
             found.append({"role": role, "content": text})
         node = nodes.pop(node.get("parent"), None)
     return {MESSAGES: found[::-1]}

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Any, NamedTuple
 
-from shoal.tables.header import SAMPLE_ROWS
+from shoal.tables.header import SAMPLE_ROWS, names_in
 from shoal.training.data.column_names import (
     COMPLETION,
     CONTEXT,
@@ -94,7 +94,7 @@ class DocumentColumns:
 
         Raises NoColumns if that fails.
         """
-        names = _names(rows)
+        names = names_in(rows)
         for name in self.selected.values() if rows else ():
             find_column(name, names)
         if not rows or self.selected:
@@ -124,7 +124,7 @@ class DocumentColumns:
     def text_and_label(self, rows: Sequence[Row], by_content: bool) -> tuple[str, str] | None:
         """Return the column that is read as plain text, and a column of labels beside it."""
         self.detect(rows[:HEAD_ROWS])
-        names = _names(rows)
+        names = names_in(rows)
         text = self._roles(names).get(TEXT) if rows else None
         if text is None or _is_messages(cell(rows[0], text)):
             return None
@@ -205,7 +205,7 @@ class ExampleColumns(NamedTuple):
 
     def detect(self, rows: Sequence[Row]) -> tuple[str, str, str]:
         """Return the input and target columns, and a note if they are guessed; raises NoColumns."""
-        names = _names(rows)
+        names = names_in(rows)
         inputs, target = named = self.by_name(names)
         used = ("", "id", *map(plain, named))
         others = [name for name in names if plain(name) not in used]
@@ -267,7 +267,7 @@ def _is_sentence(text: str) -> bool:
 
 def require_text(rows: Sequence[Row], option: str) -> None:
     """Raise NoColumns for a table of numbers, which may have a column of labels."""
-    names = _names(rows)
+    names = names_in(rows)
     words = [name for name in names if not all(is_number(row.get(name)) for row in rows)]
     if len(names) > 1 and (
         not words or (len(words) == 1 and categorical(rows, words) and len(names) > 2)
@@ -285,10 +285,6 @@ def pick_column(selected: str | None, defaults: Iterable[str], names: Sequence[s
     columns = {plain(name): name for name in reversed(names)}
     candidates = (columns.get(name + ending) for name in defaults for ending in ("", "s"))
     return next(filter(None, candidates), "")
-
-
-def _names(rows: Sequence[Row]) -> tuple[str, ...]:
-    return tuple(dict.fromkeys(name for row in rows for name in row))
 
 
 def _add_context(question: list[Message], contexts: Sequence[Any]) -> None:

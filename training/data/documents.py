@@ -15,6 +15,7 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import Self
 
+from shoal.tables.errors import inaccessible
 from shoal.tables.header import SAMPLE_ROWS
 from shoal.tables.json_values import BLOCK_CHARACTERS
 from shoal.tables.source import DOCUMENTATION, RECORD, STRAYS, suffix_of
@@ -104,9 +105,7 @@ class FileDocuments(DataSource):
         try:
             return [(str(path), (stat := path.stat()).st_size, stat.st_mtime_ns) for path in files]
         except OSError as error:
-            raise TrainingError(
-                f"{error.filename}: {error.strerror}; check its permissions"
-            ) from None
+            raise inaccessible(error) from None
 
     def __iter__(self) -> Iterator[Document]:
         return (document for _, document in self.with_splits())
@@ -117,10 +116,8 @@ class FileDocuments(DataSource):
         total, done, reported = sum(sizes.values()), 0, time.monotonic()
         grouping = self.grouping(self.report)
         for path, size in sizes.items():
-            file, of_file = (
-                self.open(path, self._columns().select, self.report),
-                splits.get(path, ""),
-            )
+            file = self.open(path, self._columns().select, self.report)
+            of_file = splits.get(path, "")
             for of_table, document in self._read_or_skip(file, grouping, of_file):
                 split = of_file or of_table
                 if is_named(record := record_of(document)):

@@ -97,11 +97,7 @@ class ExampleReader:
         self._media, self._arrange = columns.media, columns.arrange
         self._has_passages = columns.has_passages
         self._columns = ExampleColumns(
-            parsed.columns,
-            parsed.label,
-            columns.inputs,
-            columns.target,
-            self._has_passages,
+            parsed.columns, parsed.label, columns.inputs, columns.target, columns.has_passages
         )
 
     def __iter__(self) -> Iterator[Example]:

@@ -78,7 +78,7 @@ def partition(
                 f"the partition {scheme!r} needs a different value for each of the {members} "
                 f"members, but the data has only {len(groups)}; use fewer members"
             )
-        parts = whole_groups(groups, [1.0] * members, random)
+        parts = _whole_groups(groups, members, random)
     return [sorted(part) for part in parts]
 
 
@@ -90,14 +90,13 @@ def group_indices(labels: Sequence[Hashable]) -> list[list[int]]:
     return [*rows.values()]
 
 
-def whole_groups(
-    groups: Sequence[list[int]], shares: Sequence[float], random: np.random.Generator
+def _whole_groups(
+    groups: Sequence[list[int]], members: int, random: np.random.Generator
 ) -> list[list[int]]:
-    """Give each group, in random order, to the member that has the fewest rows for its share."""
-    parts: list[list[int]] = [[] for _ in shares]
+    """Give each group, in random order, to the member that has the fewest rows."""
+    parts: list[list[int]] = [[] for _ in range(members)]
     for number in random.permutation(len(groups)):
-        member = min(range(len(parts)), key=lambda each: len(parts[each]) / shares[each])
-        parts[member].extend(groups[number])
+        min(parts, key=len).extend(groups[number])
     return parts
 
 

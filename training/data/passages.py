@@ -3,9 +3,9 @@
 import math
 import re
 from collections.abc import Iterable, Sequence
-from itertools import chain
 from typing import Any
 
+from shoal.tables.header import names_in
 from shoal.training.data.column_names import plain
 from shoal.training.data.columns import pick_column
 from shoal.training.data.conversations import parse_list
@@ -27,7 +27,7 @@ IRRELEVANT = object()
 
 def relevance_column(rows: Sequence[Row]) -> str:
     """Return the column that says whether a row's passage answers its query, or ""."""
-    names = [*dict.fromkeys(chain(*rows))]
+    names = names_in(rows)
     ambiguous = filter(None, (pick_column(None, [each], names) for each in AMBIGUOUS))
     binary = (name for name in ambiguous if _is_binary([row.get(name) for row in rows]))
     return pick_column(None, RELEVANCE, names) or next(binary, "")
@@ -46,7 +46,7 @@ def passages_in(cell: Any) -> list[Any]:
 
 def negative_columns(rows: Sequence[Row], used: Sequence[str]) -> list[str]:
     """Return the columns with wrong passages. Those with their ids or scores do not count."""
-    names = (name for name in dict.fromkeys(chain(*rows)) if NEGATIVE.fullmatch(plain(name)))
+    names = (name for name in names_in(rows) if NEGATIVE.fullmatch(plain(name)))
     return [
         name
         for name in names

@@ -10,10 +10,10 @@ import re
 import unicodedata
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
-from itertools import chain
 from pathlib import Path
 from typing import Any
 
+from shoal.tables.header import names_in
 from shoal.training.data.columns import cell, find_column
 from shoal.training.data.conversations import as_seen
 from shoal.training.data.published_splits import VALIDATION, named_split
@@ -92,7 +92,7 @@ class Grouping:
         """Check that the first rows of a table have the column of IDs, if one is needed."""
         try:
             if self.column and first:
-                find_column(self.column, tuple(dict.fromkeys(chain(*first))))
+                find_column(self.column, names_in(first))
         except NoColumns as error:
             raise TrainingError(
                 f"{table}: {error}; ?record= must name the column of IDs, or be ?record=folder:1 "

@@ -50,7 +50,7 @@ from shoal.training.data.layout import (
 )
 from shoal.training.data.published_splits import TRAIN, named_split
 from shoal.training.data.report import NoColumns, Report, Unreadable
-from shoal.training.errors import TrainingError
+from shoal.training.errors import TrainingError, one_line
 
 Row = dict[str, Any]
 # Rows with their line or row numbers.
@@ -467,8 +467,7 @@ def _dataset_rows(file: DataFile) -> Rows:
     try:
         dataset = datasets.load_from_disk(str(directory))
     except Exception as error:  # The library has no narrower exception.
-        reason = " ".join(str(error).split())[:300]
-        raise TrainingError(f"{directory}: not a readable dataset: {reason}") from None
+        raise TrainingError(f"{directory}: not a readable dataset: {one_line(error)}") from None
     if isinstance(dataset, datasets.DatasetDict):
         if TRAIN not in dataset:
             names = ", ".join(map(str, list(dataset)[:8]))

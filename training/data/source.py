@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Self, TypeVar
 
+from shoal.tables.errors import inaccessible
 from shoal.tables.source import (
     ENCODING,
     FILES,
@@ -139,9 +140,7 @@ class DataSource:
                     "or builtin:I/N"
                 )
         except OSError as error:
-            raise TrainingError(
-                f"{error.filename}: {error.strerror}; check its permissions"
-            ) from None
+            raise inaccessible(error) from None
         if not self.path.is_dir():
             if advice := ADVICE.get(suffix_of(self.path)):
                 raise TrainingError(f"{self.path}: {advice}")

@@ -6,6 +6,7 @@ from contextlib import suppress
 from itertools import chain, islice
 from typing import Any
 
+from shoal.tables.header import names_in
 from shoal.tables.source import FORMAT, options_of
 from shoal.training.data.column_names import LABEL, NAMES, TEXT, is_identifier
 from shoal.training.data.columns import PURPOSES, guess_label, pick_column
@@ -135,7 +136,7 @@ def _has_unnamed_labels(source: str) -> bool:
     found = []
 
     def look(rows: Sequence[Row], _: DataSource) -> Layout:
-        names = [name for name in dict.fromkeys(chain(*rows)) if not is_identifier(name)]
+        names = [name for name in names_in(rows) if not is_identifier(name)]
         text = pick_column(None, NAMES[TEXT], names)
         found.append(guess_label(rows, [name for name in names if name != text], text))
         return Layout(len, len)

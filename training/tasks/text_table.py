@@ -11,6 +11,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
+from shoal.tables.header import names_in
 from shoal.training.data.column_names import (
     COMPLETION,
     LABEL,
@@ -60,7 +61,7 @@ class TextTable:
     """The first rows of a table. All methods may raise NoColumns."""
 
     def __init__(self, rows: Sequence[Row], source: DataSource) -> None:
-        self._rows, self._names = rows, tuple(dict.fromkeys(name for row in rows for name in row))
+        self._rows, self._names = rows, names_in(rows)
         self._texts = self._selected(source.columns.get(TEXT) or source.columns.get(PROMPT))
         self._targets = self._selected(source.label or source.columns.get(COMPLETION))
         taken = {*map(plain, (*self._texts, *self._targets))}
