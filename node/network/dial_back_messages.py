@@ -1,33 +1,22 @@
 """Messages of the service `Look` (proto/look.proto), converted to checked values."""
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
 
 import grpc
 
-from shoal.node.common.errors import PeerError
-from shoal.node.network.limited_channel import StrictChannel
+from shoal.node.network.limited_channel import screened
 from shoal.node.network.link_messages import ADDRESS_BYTES_MAX, SEQUENCE_MAX
-from shoal.node.network.message_screen import Screen, sound
+from shoal.node.network.message_screen import Screen, require, sound
 from shoal.proto import look_pb2
 from shoal.proto.look_pb2_grpc import LookStub
 
-if TYPE_CHECKING:
-    from shoal.proto.look_pb2_grpc import LookAsyncStub
-
-BACK = "/shoal.v1.Look/Back"
 # A request is empty: any field in it is refused as unknown.
 LOOK_BYTES_MAX = 16
 LOOK_REPLY_BYTES_MAX = 1024
 LOOK_WORD_BYTES_MAX = 64
-LOOKS = Screen(look_pb2.LookRequest, look_pb2.LookRequest.FromString, bytes_max=LOOK_BYTES_MAX)
+LOOKS = Screen(look_pb2.LookRequest, bytes_max=LOOK_BYTES_MAX)
 # Newer nodes may add fields, since the reply is used to tell versions apart.
-LOOK_REPLIES = Screen(
-    look_pb2.LookReply,
-    look_pb2.LookReply.FromString,
-    bytes_max=LOOK_REPLY_BYTES_MAX,
-    unknown_max=16,
-)
+LOOK_REPLIES = Screen(look_pb2.LookReply, bytes_max=LOOK_REPLY_BYTES_MAX, unknown_max=16)
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,15 +50,14 @@ def parse_looked_back(reply: look_pb2.LookReply) -> LookedBack:
         (reply.version, LOOK_WORD_BYTES_MAX),
         (reply.address, ADDRESS_BYTES_MAX),
     ):
-        if len(text.encode()) > limit or not text.isprintable():
-            raise PeerError(
-                "malformed-message",
-                "the peer's reply to a reachability check has an invalid result code",
-            )
-    if max(reply.received_us, reply.answered_us) > SEQUENCE_MAX:
-        raise PeerError(
-            "malformed-message", "the peer's reply to a reachability check has an invalid timestamp"
+        require(
+            len(text.encode()) <= limit and text.isprintable(),
+            "the peer's reply to a reachability check has an invalid result code",
         )
+    require(
+        max(reply.received_us, reply.answered_us) <= SEQUENCE_MAX,
+        "the peer's reply to a reachability check has an invalid timestamp",
+    )
     return LookedBack(
         outcome=reply.outcome,
         address=reply.address,
@@ -82,7 +70,6 @@ def parse_looked_back(reply: look_pb2.LookReply) -> LookedBack:
 
 async def ask_to_look_back(channel: grpc.aio.Channel, deadline_s: float) -> LookedBack:
     """Request a dial-back over the channel; raises AioRpcError, or PeerError for a bad reply."""
-    strict: Any = StrictChannel(channel, {BACK: LOOK_REPLIES})
-    stub: LookAsyncStub = LookStub(strict)
+    stub = LookStub(screened(channel, LOOK_REPLIES))
     reply = await stub.Back(look_pb2.LookRequest(), timeout=deadline_s)
     return parse_looked_back(sound(reply))

@@ -10,9 +10,10 @@ import grpc
 from shoal.consensus.ledger.ledger import MEMBERS_MAX
 from shoal.node.common.errors import PeerError, UnreachableError
 from shoal.node.network.authorization import Gate
-from shoal.node.network.job_messages import (
-    DATA_BYTES_MAX,
-    REPORTS_MAX,
+from shoal.node.network.job_messages import DATA_BYTES_MAX, REPORTS_MAX, jobs_stub
+from shoal.node.network.message_screen import sound
+from shoal.proto import jobs_pb2_grpc
+from shoal.proto.jobs_pb2 import (
     FileRequest,
     JobBytes,
     PushReply,
@@ -21,10 +22,7 @@ from shoal.node.network.job_messages import (
     ReportsRequest,
     SitesReply,
     SitesRequest,
-    jobs_stub,
 )
-from shoal.node.network.message_screen import sound
-from shoal.proto import jobs_pb2_grpc
 
 CALL_S = 10.0
 # A file may be awaited this long, and each of its pieces may take as long again.

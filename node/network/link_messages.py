@@ -1,11 +1,11 @@
-"""Messages of a link, converted between protobuf and checked values; only this file sees `_pb2`.
+"""Messages of a link, converted between protobuf and checked values.
 
 Every bound on the content of a frame is a constant and a check here; those of bulk transfers are in
 transfer_messages.py.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from functools import lru_cache
 from typing import NamedTuple, TypeAlias
 
@@ -14,7 +14,7 @@ from shoal.gossip.relay.relay import ANNOUNCED_MAX
 from shoal.node.common.errors import PeerError
 from shoal.node.identity.signed_statements import BOOT_STATEMENT_BYTES
 from shoal.node.network.liveness_messages import make_liveness, parse_liveness
-from shoal.node.network.message_screen import Screen
+from shoal.node.network.message_screen import Screen, require
 from shoal.proto import mesh_pb2
 
 PROTOCOL_VERSION = 12
@@ -42,7 +42,6 @@ FRAME_BYTES_MAX = CONSENSUS_FRAME_BYTES_MAX + 16 * CONSENSUS_MESSAGES_MAX
 Frame: TypeAlias = mesh_pb2.LinkFrame
 FRAMES = Screen(
     Frame,
-    Frame.FromString,
     bytes_max=FRAME_BYTES_MAX,
     counts={
         "LinkFrame.consensus": CONSENSUS_MESSAGES_MAX,
@@ -151,12 +150,6 @@ LinkMessage: TypeAlias = (
     | Pong
     | Message
 )
-
-
-def require(condition: bool, what: str) -> None:
-    """Raise PeerError("malformed-message") with `what` unless the condition holds."""
-    if not condition:
-        raise PeerError("malformed-message", what)
 
 
 def parse_reference(reference: mesh_pb2.DeltaReference, *, id_required: bool) -> Reference:
@@ -278,17 +271,8 @@ def size_of(message: LinkMessage, frame: Frame) -> int:
 def make_frame(message: LinkMessage) -> Frame:
     """Encode `message` as a frame."""
     match message:
-        case Hello(protocol, mesh_id, node_id, nonce, address, join_address):
-            return Frame(
-                hello=mesh_pb2.Hello(
-                    protocol=protocol,
-                    mesh_id=mesh_id,
-                    node_id=node_id,
-                    nonce=nonce,
-                    address=address,
-                    join_address=join_address,
-                )
-            )
+        case Hello():
+            return Frame(hello=mesh_pb2.Hello(**asdict(message)))
         case Proof(signature, boot):
             return Frame(proof=mesh_pb2.Proof(signature=signature, boot=boot))
         case Announced(deltas):
@@ -302,15 +286,10 @@ def make_frame(message: LinkMessage) -> Frame:
                 frame.sent.deltas.add(reference=make_reference(asked), blob=blob, is_large=is_large)
             return frame
         case SummaryMessage(height, members):
-            return Frame(
-                summary=mesh_pb2.Summary(
-                    committed_height=height,
-                    members=[
-                        mesh_pb2.MemberSummary(member=member, contiguous=upto, bitmap=bitmap)
-                        for member, (upto, bitmap) in sorted(members.items())
-                    ],
-                )
-            )
+            frame = Frame(summary=mesh_pb2.Summary(committed_height=height))
+            for member, (upto, bitmap) in sorted(members.items()):
+                frame.summary.members.add(member=member, contiguous=upto, bitmap=bitmap)
+            return frame
         case ConsensusMessages(messages):
             return Frame(consensus=messages)
         case Ping(stamp):

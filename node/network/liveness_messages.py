@@ -15,44 +15,37 @@ from shoal.gossip.liveness.messages import (
     Rumour,
     Suspicion,
 )
-from shoal.node.common.errors import PeerError
+from shoal.node.network.message_screen import require
 from shoal.proto import mesh_pb2
 
 _KINDS = {int(kind): kind for kind in Kind}
 
 
-def _require(condition: bool, what: str) -> None:
-    if not condition:
-        raise PeerError("malformed-message", what)
-
-
 def _alive(word: mesh_pb2.AliveWord) -> Alive:
-    _require(len(word.member) == ID_BYTES, "a member id is not 32 bytes")
-    _require(1 <= word.incarnation <= COUNTER_MAX, "an incarnation is out of range")
-    _require(len(word.signature) == SIGNATURE_BYTES, "a signature is not 64 bytes")
+    require(len(word.member) == ID_BYTES, "a member id is not 32 bytes")
+    require(1 <= word.incarnation <= COUNTER_MAX, "an incarnation is out of range")
+    require(len(word.signature) == SIGNATURE_BYTES, "a signature is not 64 bytes")
     return Alive(word.member, word.incarnation, word.signature)
 
 
 def _suspicion(word: mesh_pb2.SuspicionWord) -> Suspicion:
     for member in (word.accuser, word.subject):
-        _require(len(member) == ID_BYTES, "a member id is not 32 bytes")
-    _require(word.incarnation <= COUNTER_MAX, "an incarnation is out of range")
+        require(len(member) == ID_BYTES, "a member id is not 32 bytes")
+    require(word.incarnation <= COUNTER_MAX, "an incarnation is out of range")
     signed = SIGNATURE_BYTES if word.incarnation else 0
-    _require(
-        len(word.word) == signed, "the subject's signature in a suspicion has the wrong length"
-    )
-    _require(len(word.signature) == SIGNATURE_BYTES, "a signature is not 64 bytes")
+    require(len(word.word) == signed, "the subject's signature in a suspicion has the wrong length")
+    require(len(word.signature) == SIGNATURE_BYTES, "a signature is not 64 bytes")
     return Suspicion(word.accuser, word.subject, word.incarnation, word.word, word.signature)
 
 
 def parse_liveness(frame: mesh_pb2.Liveness) -> Message:
     """Check a message of failure detection; raises PeerError."""
-    _require(frame.kind in _KINDS, "a probe has an unknown type")
-    _require(frame.nonce <= COUNTER_MAX, "a nonce is out of range")
-    _require(len(frame.member) in (0, ID_BYTES), "a member id is not 32 bytes")
-    _require(len(frame.signature) in (0, SIGNATURE_BYTES), "a signature is not 64 bytes")
+    require(frame.kind in _KINDS, "a probe has an unknown type")
+    require(frame.nonce <= COUNTER_MAX, "a nonce is out of range")
+    require(len(frame.member) in (0, ID_BYTES), "a member id is not 32 bytes")
+    require(len(frame.signature) in (0, SIGNATURE_BYTES), "a signature is not 64 bytes")
     records = len(frame.alive) + len(frame.suspicions)
-    _require(records <= RUMOURS_MAX, "a message has too many liveness records")
+    require(records <= RUMOURS_MAX, "a message has too many liveness records")
     rumours: list[Rumour] = [_alive(word) for word in frame.alive]
     rumours += [_suspicion(word) for word in frame.suspicions]
     return Message(_KINDS[frame.kind], frame.nonce, frame.member, frame.signature, tuple(rumours))

@@ -9,7 +9,7 @@ The structure comes from the message's descriptor, so it always matches the sche
 repeated fields are given separately.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Generic, TypeVar
 
@@ -79,7 +79,6 @@ class Screen(Generic[M]):
     def __init__(
         self,
         kind: type[M],
-        parse: Callable[[bytes], M],
         *,
         bytes_max: int,
         counts: Mapping[str, int] | None = None,
@@ -91,8 +90,9 @@ class Screen(Generic[M]):
         if a repeated field is missing in `counts`.
         """
         self.bytes_max = bytes_max
-        self._parse = parse
+        self._parse = kind.FromString
         descriptor: Any = kind.DESCRIPTOR
+        self.descriptor: Descriptor = descriptor
         self._shape = _shape_of(descriptor, counts or {}, unknown_max)
 
     def read(self, data: bytes) -> M:
@@ -126,6 +126,12 @@ def sound(received: M | PeerError) -> M:
     if isinstance(received, PeerError):
         raise received
     return received
+
+
+def require(condition: bool, what: str) -> None:
+    """Raise PeerError("malformed-message") with `what` unless the condition holds."""
+    if not condition:
+        raise PeerError("malformed-message", what)
 
 
 def _walk(data: bytes, at: int, end: int, shape: _Shape) -> None:

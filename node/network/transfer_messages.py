@@ -19,9 +19,8 @@ from shoal.node.network.link_messages import (
     Reference,
     make_reference,
     parse_reference,
-    require,
 )
-from shoal.node.network.message_screen import Screen, sound
+from shoal.node.network.message_screen import Screen, require, sound
 from shoal.proto import mesh_pb2
 
 CERTIFICATE_BYTES_MAX = 4096
@@ -40,20 +39,18 @@ JOIN_BYTES_MAX = OPERATION_BYTES_MAX + 16
 RECALLED_VOTES_MAX = 16
 RECALL_BYTES_MAX = HELD_BYTES_MAX + (1 << 12)
 
-FETCHES = Screen(mesh_pb2.FetchRequest, mesh_pb2.FetchRequest.FromString, bytes_max=FETCH_BYTES_MAX)
-JOINS = Screen(mesh_pb2.JoinRequest, mesh_pb2.JoinRequest.FromString, bytes_max=JOIN_BYTES_MAX)
+FETCHES = Screen(mesh_pb2.FetchRequest, bytes_max=FETCH_BYTES_MAX)
+JOINS = Screen(mesh_pb2.JoinRequest, bytes_max=JOIN_BYTES_MAX)
 # An empty message, since the caller is the one who leaves.
-FAREWELLS = Screen(mesh_pb2.FarewellRequest, mesh_pb2.FarewellRequest.FromString, bytes_max=0)
-RECALLS = Screen(mesh_pb2.RecallRequest, mesh_pb2.RecallRequest.FromString, bytes_max=0)
+FAREWELLS = Screen(mesh_pb2.FarewellRequest, bytes_max=0)
+RECALLS = Screen(mesh_pb2.RecallRequest, bytes_max=0)
 RECALL_REPLIES = Screen(
     mesh_pb2.RecallReply,
-    mesh_pb2.RecallReply.FromString,
     bytes_max=RECALL_BYTES_MAX,
     counts={"RecallReply.votes": RECALLED_VOTES_MAX},
 )
 CHUNKS = Screen(
     mesh_pb2.Chunk,
-    mesh_pb2.Chunk.FromString,
     bytes_max=MESSAGE_BYTES_MAX,
     counts={"GenesisHeader.files": GENESIS_FILES_MAX, "Contacts.contacts": CONTACTS_MAX},
 )

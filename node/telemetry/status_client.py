@@ -19,7 +19,7 @@ from shoal.node.common.addresses import split_address, split_peer
 from shoal.node.common.errors import PeerError, UnreachableError, UserError
 from shoal.node.common.owner import read_token
 from shoal.node.common.refusal import last_refusal
-from shoal.node.network.limited_channel import StrictChannel
+from shoal.node.network.limited_channel import screened
 from shoal.node.network.message_screen import Screen, sound
 from shoal.node.network.status_service import BEARER, BRIEF_METADATA, TOKEN_METADATA
 from shoal.node.settings.node_settings import CONFIG_NAME, load_settings
@@ -43,7 +43,6 @@ STATUS_BYTES_MAX = 4 << 20
 # Replies may come from untrusted nodes. Reasons and kinds are a few dozen fixed words.
 STATUSES = Screen(
     StatusReply,
-    StatusReply.FromString,
     bytes_max=STATUS_BYTES_MAX,
     counts={
         "StatusReply.checkpoints": 64,
@@ -80,17 +79,8 @@ STATUSES = Screen(
     unknown_max=64,
 )
 EXPLANATIONS = Screen(
-    ExplainReply,
-    ExplainReply.FromString,
-    bytes_max=STATUS_BYTES_MAX,
-    counts={"ExplainReply.members": 1024},
-    unknown_max=64,
+    ExplainReply, bytes_max=STATUS_BYTES_MAX, counts={"ExplainReply.members": 1024}, unknown_max=64
 )
-_SCREENS: dict[str, Screen[Any]] = {
-    "/shoal.v1.Inspect/Status": STATUSES,
-    "/shoal.v1.Inspect/Watch": STATUSES,
-    "/shoal.v1.Inspect/Explain": EXPLANATIONS,
-}
 
 # Ignore proxies in the environment; replies are small.
 _CHANNEL_OPTIONS = [
@@ -149,9 +139,7 @@ def _as_member(target: str, member: Path) -> grpc.aio.Channel:
 
 
 def _stub(channel: grpc.aio.Channel) -> "InspectAsyncStub":
-    strict: Any = StrictChannel(channel, _SCREENS)
-    stub: InspectAsyncStub = inspect_pb2_grpc.InspectStub(strict)
-    return stub
+    return inspect_pb2_grpc.InspectStub(screened(channel, STATUSES, EXPLANATIONS))
 
 
 def credentials(address: str, home: Path | None = None) -> tuple[tuple[str, str], ...]:

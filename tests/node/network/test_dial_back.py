@@ -15,7 +15,6 @@ from shoal.node.identity.identity import Identity
 from shoal.node.network.channels import open_channel
 from shoal.node.network.dial_back import LOOK_EVERY_S, LOOKS_AT_ONCE_MAX, LOOKS_OPEN_MAX, DialBack
 from shoal.node.network.dial_back_messages import (
-    BACK,
     LOOKS,
     LookedBack,
     ask_to_look_back,
@@ -38,6 +37,7 @@ from tests.abuse.tls_table import (
 from tests.node.event_loop import played, played_plainly
 
 HOUR_S = 3600.0
+BACK = "/shoal.v1.Look/Back"
 
 
 class Plain(asyncio.Protocol):

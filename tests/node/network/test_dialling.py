@@ -10,7 +10,6 @@ import pytest
 from shoal.node.common.counters import Meters
 from shoal.node.network.channels import Channels
 from shoal.node.network.nat_relay import NatRelay
-from shoal.node.network.nat_relay_messages import CONNECT
 from shoal.node.network.tunnels import Tunnels
 from tests.node.event_loop import played_plainly
 from tests.support.mesh import any_address, until
@@ -120,4 +119,4 @@ async def test_a_cancelled_tunnel_does_not_try_the_next_relay():
             await tunnels.close()
             writer.close()
         await channels.close()
-        assert set(peer.methods) == {CONNECT}
+        assert set(peer.methods) == {"/shoal.v1.Carry/Connect"}
