@@ -1,6 +1,14 @@
-"""Tell the cancellation of a task from the errors of its gRPC calls, which can hide or mimic it."""
+"""Cancel tasks, and tell a cancellation from the errors of gRPC calls, which can mimic it."""
 
 import asyncio
+from typing import Any
+
+
+async def cancel_and_wait(*tasks: asyncio.Future[Any]) -> None:
+    """Cancel tasks and wait for their end, ignoring their errors."""
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)
 
 
 def raise_if_cancelled() -> None:

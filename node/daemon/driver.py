@@ -23,6 +23,7 @@ from shoal.consensus.pbft.effects import (
 from shoal.gossip.delta import DeltaReference
 from shoal.gossip.liveness.messages import Message, ProbeReceived
 from shoal.gossip.relay import relay_events as relay
+from shoal.node.common.cancellation import cancel_and_wait
 from shoal.node.common.counters import Meters
 from shoal.node.common.errors import PeerError
 from shoal.node.daemon.message_capture import NOBODY, Capture, Direction
@@ -218,16 +219,13 @@ class Driver:
     async def close(self) -> None:
         """Stop timers and calls; after this nothing here uses the database."""
         self._early, self._has_ended = None, True
-        calls = [*self._calls]
         for timer in self._timers.values():
             timer.cancel()
-        for call in calls:
-            call.cancel()
         if self._capture is not None:
             # Links are closed later, so messages may still arrive.
             self._capture.close()
             self._capture = None
-        await asyncio.gather(*calls, return_exceptions=True)
+        await cancel_and_wait(*self._calls)
 
     # --- effects --------------------------------------------------------------------------------
 

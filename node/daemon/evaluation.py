@@ -15,6 +15,7 @@ from typing import Any
 
 import structlog
 
+from shoal.node.common.cancellation import cancel_and_wait
 from shoal.node.daemon.questions import Questions
 from shoal.node.daemon.round_facts import RoundFacts
 from shoal.node.daemon.trainer import TrainerProcess, TrainingFailed
@@ -165,5 +166,4 @@ class Evaluation:
     async def close(self) -> None:
         """Cancel the current evaluation."""
         if self._task is not None:
-            self._task.cancel()
-            await asyncio.gather(self._task, return_exceptions=True)
+            await cancel_and_wait(self._task)

@@ -10,6 +10,7 @@ import re
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 
+from shoal.node.common.cancellation import cancel_and_wait
 from shoal.node.common.errors import UnreachableError
 from shoal.node.jobs.board import Board
 from shoal.node.jobs.draft import job_address
@@ -55,6 +56,4 @@ async def gateway(board: Board, job: Job, port: int) -> AsyncIterator[str]:
         yield f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
     finally:
         server.close()
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(*tasks)

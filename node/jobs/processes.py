@@ -11,6 +11,8 @@ from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+from shoal.node.common.cancellation import cancel_and_wait
+
 STOP_S = 20.0
 
 
@@ -67,6 +69,4 @@ async def first_of(*work: Awaitable[Any]) -> Any:
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         return next(each for each in tasks if each.done()).result()
     finally:
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(*tasks)

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 import grpc
 
+from shoal.node.common.cancellation import cancel_and_wait
 from shoal.node.common.proxy import Proxy, connect_target
 from shoal.node.identity.admitted_peers import AdmittedPeers
 from shoal.node.identity.certificates import Leaf, host_name, issue_leaf, trust_anchor
@@ -156,9 +157,7 @@ class Channels:
 
     async def close(self) -> None:
         """Close all channels."""
-        for task in self._closing:
-            task.cancel()
-        await asyncio.gather(*self._closing, return_exceptions=True)
+        await cancel_and_wait(*self._closing)
         for each in self._open.values():
             await each.channel.close()
         self._open.clear()

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple, Protocol
 import grpc
 
 from shoal.consensus.ledger.ledger import MEMBERS_MAX
+from shoal.node.common.cancellation import cancel_and_wait, raise_if_cancelled
 from shoal.node.common.errors import PeerError, UnreachableError
 from shoal.node.network.authorization import Gate
 from shoal.node.network.job_messages import DATA_BYTES_MAX, REPORTS_MAX, jobs_stub
@@ -152,9 +153,7 @@ async def _carry(
     try:
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
     finally:
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(*tasks)
 
 
 @contextmanager
@@ -167,8 +166,7 @@ def _as_unreachable() -> Iterator[None]:
         raise UnreachableError(str(error) or "no answer in time") from None
     except asyncio.CancelledError:
         # gRPC also raises this in the calls of a channel that is closed.
-        if (task := asyncio.current_task()) and task.cancelling():
-            raise
+        raise_if_cancelled()
         raise UnreachableError("the connection was closed") from None
 
 

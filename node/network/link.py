@@ -7,6 +7,7 @@ from typing import Any, Protocol
 
 import structlog
 
+from shoal.node.common.cancellation import cancel_and_wait
 from shoal.node.common.counters import Meters
 from shoal.node.common.errors import PeerError
 from shoal.node.identity.identity import short
@@ -115,11 +116,9 @@ class Link:
                     task.result()
         finally:
             self.cut()
-            for task in tasks:
-                task.cancel()
             self.deltas.close()
             # A cancellation here must propagate, or the dialling task would never end.
-            await asyncio.gather(*tasks, return_exceptions=True)
+            await cancel_and_wait(*tasks)
 
     async def _read(
         self, on_message: Callable[[LinkMessage | None], None], blame: Callable[[str], None]

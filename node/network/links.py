@@ -20,7 +20,7 @@ import grpc
 import structlog
 
 from shoal.consensus.recall import SeenVotes
-from shoal.node.common.cancellation import raise_if_cancelled
+from shoal.node.common.cancellation import cancel_and_wait, raise_if_cancelled
 from shoal.node.common.counters import Meters
 from shoal.node.common.errors import PeerError
 from shoal.node.common.proxy import Proxy
@@ -224,9 +224,7 @@ class Links:
 
     async def close(self) -> None:
         """Stop dialling and close every channel."""
-        for task in self._dialers.values():
-            task.cancel()
-        await asyncio.gather(*self._dialers.values(), return_exceptions=True)
+        await cancel_and_wait(*self._dialers.values())
         self._dialers.clear()
         await self.tunnels.close()
         await self._channels.close()
@@ -280,9 +278,7 @@ class Links:
             await asyncio.wait((holding, looking), return_when=asyncio.FIRST_COMPLETED)
             return looking.done() or holding.result()
         finally:
-            holding.cancel()
-            looking.cancel()
-            await asyncio.gather(holding, looking, return_exceptions=True)
+            await cancel_and_wait(holding, looking)
 
     def _dialled(self) -> list[bytes]:
         """The neighbours that answer at their address."""

@@ -14,6 +14,7 @@ from typing import Any
 
 import grpc
 
+from shoal.node.common.cancellation import cancel_and_wait
 from shoal.node.common.counters import Meters
 from shoal.node.common.errors import PeerError
 from shoal.node.common.token_bucket import TokenBucket
@@ -153,10 +154,7 @@ class NatRelay:
                     yield piece
         finally:
             line.ended.set()
-            tasks = passing, ended, coming
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+            await cancel_and_wait(passing, ended, coming)
 
 
 class CarryServicer(carry_pb2_grpc.CarryServicer):

@@ -18,7 +18,7 @@ import grpc
 import structlog
 
 from shoal.node.common.addresses import is_wildcard, split_address
-from shoal.node.common.cancellation import raise_if_cancelled
+from shoal.node.common.cancellation import cancel_and_wait, raise_if_cancelled
 from shoal.node.common.errors import PeerError
 from shoal.node.common.signals import Signal, Watch
 from shoal.node.identity.identity import short
@@ -147,9 +147,7 @@ class Tunnels:
             await asyncio.sleep(0)
         for server in self._servers.values():
             server.close()
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_and_wait(*self._tasks)
 
     def _in_order(self, member: bytes) -> list[bytes]:
         """The candidate relays for a member, in an order that is the same on every node."""
@@ -226,8 +224,7 @@ class Tunnels:
                     yield sound(reply).data
                     reply = await call.read()
             finally:
-                passing.cancel()
-                await asyncio.gather(passing, return_exceptions=True)
+                await cancel_and_wait(passing)
 
         try:
             return await self._join((member, relay_id), replies(), writer)

@@ -17,6 +17,7 @@ import structlog
 from shoal.consensus.errors import ConsensusError
 from shoal.gossip.chunks.chunks import chunk_address
 from shoal.gossip.errors import GossipError
+from shoal.node.common.cancellation import cancel_and_wait
 from shoal.node.common.counters import Meters
 from shoal.node.common.errors import PeerError
 from shoal.node.common.progress import report_progress
@@ -102,10 +103,7 @@ class ChunkFetch:
                 await self._wait(self._plan.wake_at(now))
                 self._raise_bugs()
         finally:
-            tasks = [*self._asking, *self._flights.values(), *self._called_off]
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+            await cancel_and_wait(*self._asking, *self._flights.values(), *self._called_off)
         if self._lost:
             raise self._failure(self._lost[0])
 
