@@ -6,6 +6,7 @@ unfinished handshakes together are bounded too, for callers with many addresses.
 """
 
 import ipaddress
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -37,7 +38,7 @@ HOSTS_MAX = 4096
 @dataclass(slots=True)
 class _Host:
     buckets: dict[str, TokenBucket] = field(default_factory=dict)
-    open: dict[str, int] = field(default_factory=dict)
+    open: Counter[str] = field(default_factory=Counter)
 
 
 class Admission:
@@ -61,7 +62,7 @@ class Admission:
             raise PeerError(
                 "busy", f"{self._open[kind]} calls of this type are already open; try again later"
             )
-        if host.open.get(kind, 0) >= limit.open_max:
+        if host.open[kind] >= limit.open_max:
             raise PeerError(
                 "busy",
                 f"{limit.open_max} calls from this address are already open; try again later",
@@ -73,7 +74,7 @@ class Admission:
                 "again later",
             )
         wait_s = bucket.take(1, now)
-        host.open[kind] = host.open.get(kind, 0) + 1
+        host.open[kind] += 1
         self._open[kind] += 1
         try:
             yield wait_s

@@ -8,9 +8,7 @@ version.
 
 import time
 from collections.abc import Callable
-from typing import Any, Protocol
-
-import grpc
+from typing import Any
 
 from shoal import __version__
 from shoal.node.common.errors import PeerError
@@ -79,22 +77,19 @@ class DialBack:
         return True
 
 
-class Listed(Protocol):
-    """The part of the node that dial-backs need."""
-
-    def address_of(self, member: bytes) -> str:
-        """Return a member's address in the ledger, "" if there is none."""
-
-
 class LookServicer(look_pb2_grpc.LookServicer):
     """The service that a member's operator may call on other members."""
 
     def __init__(
-        self, listed: Listed, admitted: AdmittedPeers, gate: Gate, proxy: Proxy | None
+        self,
+        address_of: Callable[[bytes], str],
+        admitted: AdmittedPeers,
+        gate: Gate,
+        proxy: Proxy | None,
     ) -> None:
         self._admitted = admitted
         self._gate = gate
-        self._lookout = DialBack(listed.address_of, admitted.now, proxy)
+        self._lookout = DialBack(address_of, admitted.now, proxy)
 
     async def Back(self, request: look_pb2.LookRequest, context: Any) -> look_pb2.LookReply:
         """Dial the caller back; the gate turns a PeerError into a refusal."""
@@ -118,14 +113,3 @@ class LookServicer(look_pb2_grpc.LookServicer):
                 answered=self._admitted.now(),
             )
         )
-
-
-def serve_looks(
-    server: grpc.aio.Server,
-    listed: Listed,
-    admitted: AdmittedPeers,
-    gate: Gate,
-    proxy: Proxy | None,
-) -> None:
-    """Register the service; `server` is the members' port, behind the gate."""
-    look_pb2_grpc.add_LookServicer_to_server(LookServicer(listed, admitted, gate, proxy), server)

@@ -129,11 +129,6 @@ class JobsServicer(jobs_pb2_grpc.JobsServicer):
             await _carry(context.read, context.write, streams)
 
 
-def serve_jobs(server: grpc.aio.Server, host: JobHost, gate: Gate) -> None:
-    """Register the service; `server` is the members' port, behind the gate."""
-    jobs_pb2_grpc.add_JobsServicer_to_server(JobsServicer(host, gate), server)
-
-
 async def _carry(
     read: Callable[[], Awaitable[Any]], write: Callable[[Any], Awaitable[None]], streams: Streams
 ) -> None:

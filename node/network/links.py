@@ -170,18 +170,15 @@ class Links:
         """Return the same channel, for other services."""
         return self._channels.to(peer, self._place(peer, address))
 
-    def _place(self, peer: bytes, address: str = "") -> str:
+    def _place(self, peer: bytes, address: str) -> str:
         record = self.record(peer)
         last = record.address if record.tunnel is not None else ""
         return record.tunnel or last or address or record.address
 
-    def send(self, peer: bytes, message: LinkMessage) -> bool:
-        """Queue `message` for `peer`; False if there is no link."""
-        links = self._links.get(peer)
-        if not links:
-            return False
-        links[0].queue.put(message)
-        return True
+    def send(self, peer: bytes, message: LinkMessage) -> None:
+        """Queue `message` for `peer` if there is a link."""
+        if links := self._links.get(peer):
+            links[0].queue.put(message)
 
     def send_all(self, peers: Iterable[bytes], message: LinkMessage) -> None:
         """Queue `message` for each of `peers` that has a link."""
@@ -348,9 +345,7 @@ class Links:
         if self._limits.strike(peer, reason, asyncio.get_running_loop().time()):
             log.warning("peer.cut-off", peer=short(peer), why=reason)
 
-    async def serve(
-        self, stream: Stream, caller: Presented, proved: Callable[[], None] = lambda: None
-    ) -> None:
+    async def serve(self, stream: Stream, caller: Presented, proved: Callable[[], None]) -> None:
         """Hold a link that a neighbour dialled, until it ends; raises PeerError to refuse it.
 
         caller: the id proved by TLS; proved: called once the handshake is complete.

@@ -192,8 +192,3 @@ class CarryServicer(carry_pb2_grpc.CarryServicer):
         async with aclosing(replies):
             async for piece in replies:
                 yield Piece(data=piece)
-
-
-def serve_nat_relay(server: grpc.aio.Server, nat_relay: NatRelay, gate: Gate) -> None:
-    """Register the service; `server` is the members' port, behind the gate."""
-    carry_pb2_grpc.add_CarryServicer_to_server(CarryServicer(nat_relay, gate), server)

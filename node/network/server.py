@@ -8,7 +8,7 @@ unencrypted.
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from typing import Any, NoReturn, TypeVar
 
 import grpc
@@ -26,12 +26,12 @@ from shoal.node.identity.boots import PROOF_METADATA
 from shoal.node.network.address_limits import Admission
 from shoal.node.network.authorization import Gate
 from shoal.node.network.checked_stubs import StrictServer
-from shoal.node.network.dial_back import serve_looks
-from shoal.node.network.job_service import JobHost, serve_jobs
+from shoal.node.network.dial_back import LookServicer
+from shoal.node.network.job_service import JobHost, JobsServicer
 from shoal.node.network.link_messages import MESSAGE_BYTES_MAX
 from shoal.node.network.links import Links
 from shoal.node.network.message_screen import sound
-from shoal.node.network.nat_relay import serve_nat_relay
+from shoal.node.network.nat_relay import CarryServicer
 from shoal.node.network.server_backend import Backend
 from shoal.node.network.status_service import InspectServicer, ListJobs
 from shoal.node.network.transfer_messages import (
@@ -52,7 +52,11 @@ from shoal.node.network.transfer_messages import (
     parse_fetch,
 )
 from shoal.node.network.transfers import BEST_METADATA, INVITATION_METADATA, chunks
-from shoal.proto import inspect_pb2, inspect_pb2_grpc, mesh_pb2, mesh_pb2_grpc
+from shoal.proto import inspect_pb2, mesh_pb2, mesh_pb2_grpc
+from shoal.proto.carry_pb2_grpc import add_CarryServicer_to_server
+from shoal.proto.inspect_pb2_grpc import add_InspectServicer_to_server
+from shoal.proto.jobs_pb2_grpc import add_JobsServicer_to_server
+from shoal.proto.look_pb2_grpc import add_LookServicer_to_server
 
 log = structlog.get_logger()
 
@@ -265,29 +269,27 @@ class MeshServicer(mesh_pb2_grpc.MeshServicer):
         self._meters.rejected[reason] += 1
 
 
+async def _only_for_members(context: Any) -> NoReturn:
+    await _abort(context, grpc.StatusCode.PERMISSION_DENIED, "this port is only for joining nodes")
+
+
 class JoinServicer(MeshServicer):
     """The service for joining nodes."""
 
     async def Link(self, request_iterator: Any, context: Any) -> None:  # type: ignore[override]
         """Refuse: links are for members, on their own port."""
         self._refuse("not-a-member")
-        await _abort(
-            context, grpc.StatusCode.PERMISSION_DENIED, "this port is only for joining nodes"
-        )
+        await _only_for_members(context)
 
     async def Farewell(
         self, request: mesh_pb2.FarewellRequest, context: Any
     ) -> mesh_pb2.FarewellReply:
         """Refuse: only members can leave."""
-        await _abort(
-            context, grpc.StatusCode.PERMISSION_DENIED, "this port is only for joining nodes"
-        )
+        await _only_for_members(context)
 
     async def Recall(self, request: mesh_pb2.RecallRequest, context: Any) -> mesh_pb2.RecallReply:
         """Refuse: only members have signed anything."""
-        await _abort(
-            context, grpc.StatusCode.PERMISSION_DENIED, "this port is only for joining nodes"
-        )
+        await _only_for_members(context)
 
     async def _answer(self, want: Want, context: Any) -> AsyncIterator[mesh_pb2.Chunk]:
         # Deltas are for members, and those of committed cuts also for holders of an invitation.
@@ -339,16 +341,17 @@ class Server:
         mesh_pb2_grpc.add_MeshServicer_to_server(mesh, self._members)
         join = JoinServicer(backend, links, meters, gate)
         mesh_pb2_grpc.add_MeshServicer_to_server(join, self._newcomers)
-        serve_looks(self._members, backend, links.admitted, gate, links.proxy)
-        serve_nat_relay(self._members, links.nat_relay, gate)
+        look = LookServicer(backend.address_of, links.admitted, gate, links.proxy)
+        add_LookServicer_to_server(look, self._members)
+        add_CarryServicer_to_server(CarryServicer(links.nat_relay, gate), self._members)
         if jobs is not None:
-            serve_jobs(self._members, jobs, gate)
+            add_JobsServicer_to_server(JobsServicer(jobs, gate), self._members)
         for server, status, brief, listing, needed in (
             (self._members, backend.status_for_others, backend.brief_status, None, None),
             (self._local, backend.status, backend.status, list_jobs, token),
         ):
             inspect = InspectServicer(status, brief, backend.explain, listing, needed)
-            inspect_pb2_grpc.add_InspectServicer_to_server(inspect, server)
+            add_InspectServicer_to_server(inspect, server)
         self._health = HealthServicer()
         health_pb2_grpc.add_HealthServicer_to_server(self._health, self._local)
         self._inspect = inspect_pb2.DESCRIPTOR.services_by_name["Inspect"].full_name
@@ -369,25 +372,11 @@ class Server:
         An address that this machine does not have yet is tried again until it does: the network
         may come later. Raises UserError if a port is taken.
         """
-        # Credentials can be used for only one attempt.
-        admitted = self._admitted
-        await self._listen(
-            self._members,
-            "listen",
-            listen,
-            lambda it: it.add_secure_port(listen, admitted.mutual_credentials()),
-        )
+        await self._listen(self._members, "listen", listen, self._admitted.mutual_credentials)
         if join:
-            await self._listen(
-                self._newcomers,
-                "join",
-                join,
-                lambda it: it.add_secure_port(join, admitted.join_credentials()),
-            )
+            await self._listen(self._newcomers, "join", join, self._admitted.join_credentials)
         if inspect:
-            await self._listen(
-                self._local, "inspect", inspect, lambda it: it.add_insecure_port(inspect)
-            )
+            await self._listen(self._local, "inspect", inspect, None)
         for service in ("", self._inspect):
             await self._health.set(service, health_pb2.HealthCheckResponse.SERVING)
 
@@ -396,41 +385,38 @@ class Server:
         server: grpc.aio.Server,
         setting: str,
         address: str,
-        bind: Callable[[grpc.aio.Server], int],
+        credentials: Callable[[], grpc.ServerCredentials] | None,
     ) -> None:
-        try:
-            bind(server)
-        except RuntimeError:
-            why = await asyncio.to_thread(try_port, address)
-            if why in MAY_PASS:
-                log.warning("node.cannot-listen", setting=setting, address=address, why=why.value)
-                later = self._listen_later(server, setting, address, bind)
-                self._later.append(asyncio.create_task(later, name=f"listen {address}"))
-                return
+        async def attempt() -> bool:
+            try:
+                if credentials is None:
+                    server.add_insecure_port(address)
+                else:
+                    # Credentials can be used for only one attempt.
+                    server.add_secure_port(address, credentials())
+            except RuntimeError:
+                return False
+            await server.start()
+            self._started.append(server)
+            return True
+
+        async def keep_trying() -> None:
+            while True:
+                await asyncio.sleep(LISTEN_AGAIN_S)
+                if await asyncio.to_thread(try_port, address) is Port.FREE and await attempt():
+                    log.info("node.listens-now", setting=setting, address=address)
+                    return
+
+        if await attempt():
+            return
+        if (why := await asyncio.to_thread(try_port, address)) not in MAY_PASS:
             await self.stop()
             raise UserError(
                 f"cannot listen on {address}: the port is in use; stop the other process, or "
                 f"change {setting} in the [node] section of node.toml"
-            ) from None
-        await server.start()
-        self._started.append(server)
-
-    async def _listen_later(
-        self,
-        server: grpc.aio.Server,
-        setting: str,
-        address: str,
-        bind: Callable[[grpc.aio.Server], int],
-    ) -> None:
-        while True:
-            await asyncio.sleep(LISTEN_AGAIN_S)
-            if await asyncio.to_thread(try_port, address) is Port.FREE:
-                with suppress(RuntimeError):
-                    bind(server)
-                    break
-        await server.start()
-        self._started.append(server)
-        log.info("node.listens-now", setting=setting, address=address)
+            )
+        log.warning("node.cannot-listen", setting=setting, address=address, why=why.value)
+        self._later.append(asyncio.create_task(keep_trying(), name=f"listen {address}"))
 
     async def stop(self) -> None:
         """Report NOT_SERVING to health checks, then close."""

@@ -163,7 +163,7 @@ class Tunnels:
                 self._spawn(self._answer(relay_id, sound(summons)))
         except (grpc.aio.AioRpcError, PeerError) as error:
             log.debug("carry.not-waiting", carrier=short(relay_id), why=_why(error))
-        # The relay is gone, or runs a version without this service.
+        # The relay is gone, or has refused.
         await asyncio.sleep(PAUSE_S if relay_id in self._dialled() else 0)
         self._waits.pop(relay_id, None)
         self._wait_ended.notify()
