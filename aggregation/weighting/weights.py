@@ -34,9 +34,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from statistics import median_low
 from typing import NamedTuple
 
-# Weights are ratios, so their scale is free: this many bits keep the rounding error below fp64's.
 from shoal.gossip.terms import STEP_FACTOR_MAX
 
+# Weights are ratios, so their scale is free: this many bits keep the rounding error below fp64's.
 RATIO_BITS = 96
 CAP_MEMBERS = 3
 # Bounds the influence of a Byzantine node that claims to be slow.

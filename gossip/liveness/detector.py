@@ -22,7 +22,7 @@ import math
 import random
 from typing import TypeAlias
 
-from shoal.gossip.liveness.detector_state import DetectorSettings, DetectorState, Effect
+from shoal.gossip.liveness.detector_state import DetectorState, Effect
 from shoal.gossip.liveness.dissemination import Dissemination
 from shoal.gossip.liveness.messages import (
     Heard,
@@ -51,23 +51,18 @@ class Detector:
         me: bytes,
         mesh_id: bytes,
         incarnation: int,
-        settings: DetectorSettings,
+        patience: float,
         rng: random.Random,
         sign: Sign,
         verify: Verify,
     ) -> None:
         """`incarnation` is above all that this key ever used (messages.first_incarnation)."""
-        self._state = DetectorState(me, mesh_id, settings, rng, sign, verify)
+        self._state = DetectorState(me, mesh_id, patience, rng, sign, verify)
         self._probes = Probes(self._state)
         self._dissemination = Dissemination(self._state, incarnation, self._probes.probe)
         self._probes.dissemination = self._dissemination
         # When the next Tick is due; one every TICK_S is enough, however early that is.
         self.due_at = math.inf
-
-    @property
-    def health_factor(self) -> int:
-        """The multiplier for this node's deadlines, from 1 (healthy) to 9 (often late itself)."""
-        return self._state.health.factor
 
     def state(self, member: bytes) -> State:
         """This node's verdict on `member`; ALIVE for a non-member, which is not probed."""

@@ -18,23 +18,6 @@ LARGE_PATIENCE = 3.0
 LARGE_DEADLINE_MIN_S = 2.0
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class DetectorSettings:
-    """How often and how widely to probe.
-
-    patience: multiplies every deadline; interval_s and probes: a node probes `probes` members per
-    interval, so each member of a small mesh is probed that often on average;
-    relays: how many members are asked for an indirect probe; fanout: how many receive news at
-    once.
-    """
-
-    patience: float = 1.0
-    interval_s: float = 1.0
-    probes: int = 3
-    relays: int = 3
-    fanout: int = 4
-
-
 @dataclass(slots=True)
 class DetectorState:
     """One node's view. `sign(bytes)` signs with its key, `verify(key, bytes, signature)` checks.
@@ -47,7 +30,8 @@ class DetectorState:
 
     me: bytes
     mesh_id: bytes
-    settings: DetectorSettings
+    # The setting that multiplies every deadline.
+    base_patience: float
     rng: random.Random
     sign: Sign
     verify: Verify
@@ -81,7 +65,7 @@ class DetectorState:
     @property
     def patience(self) -> float:
         """The multiplier for the time until a verdict."""
-        return self.settings.patience * (self.slowdown if self.is_large else 1.0)
+        return self.base_patience * (self.slowdown if self.is_large else 1.0)
 
     def may_send(self, messages: int) -> bool:
         """Charge indirect probes to their budget; False if they have to wait."""
@@ -91,7 +75,7 @@ class DetectorState:
         """How long to wait for a member's answer at present."""
         learned = self.cases[member].round_trips.deadline_s()
         least = LARGE_DEADLINE_MIN_S if self.is_large else 0.0
-        return self.settings.patience * self.slowdown * max(learned, least)
+        return self.base_patience * self.slowdown * max(learned, least)
 
     def prove_alive(self, case: MemberState) -> None:
         """Clear all evidence against this member."""

@@ -29,6 +29,8 @@ from shoal.gossip.liveness.timeouts import SILENCE_MIN_S, Budget
 # work that Byzantine nodes can cause.
 REFUTE_S = 0.5
 CHECK_S = 0.5
+# In a small mesh, this many neighbours receive news at once.
+FANOUT = 4
 # In a large mesh, a neighbour gets at most FLOOD_MESSAGES messages of records every FLOOD_S.
 FLOOD_S, FLOOD_MESSAGES = 1.0, 4
 # Every member verifies confirmed suspicions through the same few hubs. So it waits until one probe
@@ -105,14 +107,14 @@ class Dissemination:
         return min(due, self._flood_at) if has_news and state.linked else due
 
     def flush(self) -> None:
-        """Send new records to `fanout` neighbours now; other messages carry them to the rest."""
+        """Send new records to FANOUT neighbours now; other messages carry them to the rest."""
         state = self._state
         if not state.linked:
             return
         if state.is_large:
             self._flood()
             return
-        fanout = min(state.settings.fanout, len(state.linked))
+        fanout = min(FANOUT, len(state.linked))
         if self._news and self._budget.take(fanout, state.awake, state.health.factor):
             self._news = False
             for peer in state.rng.sample(sorted(state.linked), fanout):

@@ -138,7 +138,6 @@ class Opinion:
     heard_s: float | None = None
     silent_s: float = 0.0
     deadline_s: float = 0.0
-    round_trip_s: float | None = None
     relays: tuple[tuple[bytes, str], ...] = ()
     accusers: tuple[bytes, ...] = ()
     needed: int = 0

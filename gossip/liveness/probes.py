@@ -11,13 +11,16 @@ member's neighbours have suspected it for a while.
 """
 
 import math
-from collections.abc import Callable
 
 from shoal.gossip.liveness.detector_state import DetectorState
 from shoal.gossip.liveness.dissemination import CHECK_S, Dissemination
 from shoal.gossip.liveness.messages import Kind, Message, State, answer_bytes
 from shoal.gossip.liveness.suspicion import MemberState, Probe
 
+# A node of a small mesh probes this often, and so each member is probed as often on average.
+PROBES_PER_S = 3
+# The members that are asked for an indirect probe.
+RELAYS = 3
 # A member that has never answered gets this long to start before its silence counts.
 GRACE_S = 10.0
 # How often such a member is probed until it answers.
@@ -47,18 +50,18 @@ class Probes:
         # The members that have probed this node since its last turn, and whether it took that turn.
         self._probed_by: set[bytes] = set()
         self._has_probed = False
-        self._handlers: dict[Kind, Callable[[bytes, Message], None]] = {
-            Kind.PROBE: self._on_probe,
-            Kind.ACK: self._on_ack,
-            Kind.ASK: self._on_ask,
-            Kind.ANSWER: self._on_answer,
-        }
 
     def receive(self, peer: bytes, message: Message) -> None:
         """Handle a neighbour's probe or answer, without the attached records."""
-        handler = self._handlers.get(message.kind)
-        if handler is not None:
-            handler(peer, message)
+        match message.kind:
+            case Kind.PROBE:
+                self._on_probe(peer, message)
+            case Kind.ACK:
+                self._on_ack(peer, message)
+            case Kind.ASK:
+                self._on_ask(peer, message)
+            case Kind.ANSWER:
+                self._on_answer(peer, message)
 
     def due_awake(self) -> float:
         """When `tick` has something to do next, in seconds awake."""
@@ -114,7 +117,7 @@ class Probes:
 
     def _routine_probe(self) -> None:
         state = self._state
-        pause_s = SWEEP_S if state.is_large else state.settings.interval_s / state.settings.probes
+        pause_s = SWEEP_S if state.is_large else 1 / PROBES_PER_S
         # A slow node, or one with slow peers, probes less often.
         pause_s = max(pause_s * state.health.factor, state.round_trips.latest_s)
         # Jitter, so that nodes that start together do not keep probing in step.
@@ -192,7 +195,7 @@ class Probes:
             # The subject or this node is a hub. If the hubs are slow, asking them slows them more.
             self._fail(case, flight)
             return
-        if not state.may_send(state.settings.relays):
+        if not state.may_send(RELAYS):
             return
         # In a large mesh, only the hubs are likely to have a link to a given member.
         is_remote = state.is_large and subject not in state.hubs
@@ -204,7 +207,7 @@ class Probes:
         if subject not in state.hubs:
             able.sort(key=lambda peer: peer not in state.hubs)
         flight.asked_awake = state.awake
-        flight.relays = dict.fromkeys(able[: state.settings.relays], "")
+        flight.relays = dict.fromkeys(able[:RELAYS], "")
         for relay in flight.relays:
             self.dissemination.send(relay, Message(Kind.ASK, flight.nonce, subject))
         if not flight.relays:

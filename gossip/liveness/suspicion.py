@@ -104,16 +104,15 @@ class MemberState:
         self.heard_at, self.verify_at = awake, math.inf
         self.own = self.unanswered_at = self.reset_at = self.flight = None
 
-    def raise_to(self, incarnation: int, word: bytes) -> bool:
-        """Store a new incarnation, which voids older suspicions; False if it is not new."""
+    def raise_to(self, incarnation: int, word: bytes) -> None:
+        """Store a new incarnation, which voids older suspicions."""
         if incarnation <= self.incarnation and (self.word or incarnation < self.incarnation):
-            return False
+            return
         if boot_of(incarnation) != boot_of(self.incarnation):
             # A new process: stalls of the previous one do not predict its behaviour.
             self.false_silences = ()
         self.incarnation, self.word = incarnation, word
         self.accusers.clear()
-        return True
 
     def is_informative(self, suspicion: Suspicion) -> bool:
         """Whether this suspicion adds anything to those already stored."""
@@ -192,7 +191,6 @@ class MemberState:
             heard_s=None if self.heard_at is None else awake - self.heard_at,
             silent_s=0.0 if own is None else awake - own.since,
             deadline_s=patience * self.round_trips.deadline_s() if own is None else own.deadline_s,
-            round_trip_s=self.round_trips.median_s,
             relays=own.relays if own is not None else (),
             accusers=tuple(sorted(self.accusers)),
             needed=needed,

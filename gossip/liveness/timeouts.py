@@ -70,11 +70,6 @@ class RoundTrips:
         return self._samples[-1] if self._samples else 0.0
 
     @property
-    def median_s(self) -> float | None:
-        """The median; None before the first sample."""
-        return median(self._samples) if self._samples else None
-
-    @property
     def usual_s(self) -> float | None:
         """Median + K x MAD, above nearly all round trips; None before SAMPLES_MIN samples."""
         if self._usual_s is None and self._elsewhere is not None:

@@ -27,7 +27,6 @@ from shoal.consensus.recall import Recall
 from shoal.consensus.replica import Replica
 from shoal.gossip.liveness import messages as probes
 from shoal.gossip.liveness.detector import Detector
-from shoal.gossip.liveness.detector_state import DetectorSettings
 from shoal.gossip.liveness.timeouts import TICK_S
 from shoal.gossip.relay.relay import Relay, RelaySettings
 from shoal.gossip.relay.relay_events import Announced, LinkDown, LinkUp, SummaryReceived, Tick
@@ -98,7 +97,7 @@ class Member:
             me=me,
             mesh_id=model.mesh_id,
             incarnation=probes.first_incarnation(boot),
-            settings=DetectorSettings(patience=gossip.patience),
+            patience=gossip.patience,
             rng=rng,
             sign=identity.sign,
             verify=verify,

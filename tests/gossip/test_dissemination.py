@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from shoal.gossip.liveness.broadcast_queue import QUEUED_MAX
 from shoal.gossip.liveness.detector import Detector, Event
-from shoal.gossip.liveness.detector_state import DetectorSettings, Effect
+from shoal.gossip.liveness.detector_state import Effect
 from shoal.gossip.liveness.messages import (
     RUMOURS_MAX,
     Alive,
@@ -57,7 +57,7 @@ class Bench:
             me=ME,
             mesh_id=MESH,
             incarnation=FIRST,
-            settings=DetectorSettings(),
+            patience=1.0,
             rng=random.Random(1),
             sign=lambda data: sign_as(ME, data),
             verify=verify,
@@ -257,7 +257,7 @@ def test_a_process_that_stood_still_accuses_nobody() -> None:
         effects = bench.wait(3, answering=EVERYBODY)
         bench.wait(6, answering=EVERYBODY)
         assert not [e for e in effects if isinstance(e, Changed) and e.opinion.state is State.DEAD]
-    assert bench.detector.health_factor > 1 or all(
+    assert bench.detector._state.health.factor > 1 or all(
         bench.detector.state(member) is State.ALIVE for member in (A, B, C, D)
     )
 
