@@ -10,7 +10,7 @@ import asyncio
 import gc
 import json
 import signal
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import closing, nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -85,11 +85,6 @@ BUDGET_IN_NODE = (
     "the home directory is not writable, so other nodes will not know the privacy budget that this "
     "one spends; set policy.budget_directory to a directory that they share"
 )
-ENDLESS = (
-    "--until-done needs a run with an end, but this mesh trains until it is "
-    "stopped. Start the node without it, or create a mesh with `shoal init "
-    "--epochs N`, or with an exact strategy and --rounds N"
-)
 
 
 def run(
@@ -129,7 +124,6 @@ class Opened:
     """A node built from its directory, not running yet; the owner must close its database."""
 
     node: Node
-    genesis: Genesis
     model: SharedModel
     database: Database
     # The privacy budget spent, as last reported by the training process.
@@ -191,7 +185,7 @@ async def open_node(settings: Settings) -> Opened:
     except BaseException:
         await database.close()
         raise
-    return Opened(node, genesis, model, database, spent)
+    return Opened(node, model, database, spent)
 
 
 def _first_ledger(genesis: Genesis) -> Ledger:
@@ -227,61 +221,54 @@ async def run_node(
 ) -> int:
     """Build a node from its directory, run it, and close everything in order."""
     opened = await open_node(settings)
+    node, database, state = opened.node, opened.database, opened.node.state
+    genesis, model = state.genesis, opened.model
     try:
-        settings = await with_migrated_data(settings, opened.genesis, opened.database, opened.spent)
+        settings = await with_migrated_data(settings, genesis, database, opened.spent)
         keep_settings(settings.node.directory)
         forget(settings.node.directory)
         log.info(
             "node.starting",
             version=__version__,
-            id=short(opened.node.state.node_id),
-            mesh=opened.genesis.mesh_id.hex()[:16],
-            height=opened.model.height,
-            boot=opened.database.boots,
-            byzantine_tolerance=opened.node.member.replica.inspect().faults_tolerated,
+            id=short(state.node_id),
+            mesh=genesis.mesh_id.hex()[:16],
+            height=model.height,
+            boot=database.boots,
+            byzantine_tolerance=node.member.replica.inspect().faults_tolerated,
         )
-        if not opened.genesis.job:
-            for warning in backup_warnings(settings.node.directory, opened.node.state.node_id):
+        if not genesis.job:
+            for warning in backup_warnings(settings.node.directory, state.node_id):
                 log.warning("identity.no-backup", why=warning)
         # Exclude loaded modules from collection: scanning them would block the loop.
         gc.freeze()
         release_memory()
-        parameters = opened.model.schema.weights.layout.total
         trainer = None
         configuration: Mapping[str, Any] = {}
         if child is not None:
-            trainer = TrainerProcess(child, parameters)
+            trainer = TrainerProcess(child, model.schema.weights.layout.total)
             steps = opened.spent.get("steps", [])
-            rule = opened.model.rule
-            mu = rule.strategy.proximal_mu if isinstance(rule, ExactRule) else 0.0
-            prepare = partial(worker_configuration, settings, opened.genesis, steps, mu)
+            mu = model.rule.strategy.proximal_mu if isinstance(model.rule, ExactRule) else 0.0
+            prepare = partial(worker_configuration, settings, genesis, steps, mu)
             configuration = await aside(prepare, None)
-            if opened.genesis.budget is not None:
-                configuration = {**configuration, "account": _account(opened.node, trainer)}
-        node = opened.node
-        async with recording(node.state, opened.database.boots, trackers or {}) as recorder:
+            if genesis.budget is not None:
+                configuration = {**configuration, "account": _account(node, trainer)}
+        ends = [partial(_reach_end, node, epochs, program, until_done=until_done)]
+        if program is not None:
+            ends.append(partial(_watch, program, state))
+        async with recording(state, database.boots, trackers or {}) as recorder:
             node.rows.readers.append(recorder.tell)
-            await _serve(
-                node,
-                settings,
-                trainer,
-                configuration,
-                until_done=until_done,
-                epochs=epochs,
-                program=program,
-            )
+            await _serve(node, trainer, configuration, ends)
         if run_end.has_ended(node.status()):
-            await _trim(opened)
+            await _trim(model, database)
     finally:
-        await opened.database.close()
+        await database.close()
     return OK
 
 
-async def _trim(opened: Opened) -> None:
+async def _trim(model: SharedModel, database: Database) -> None:
     """Keep only the deltas that rebuild the last checkpoint; the checkpoints have the others."""
-    height = opened.model.height
-    await opened.database.trim(min([height, *opened.model.rule.looks_back_to(height - 1)]))
-    await opened.model.deltas.remove_old_files()
+    await database.trim(min([model.height, *model.rule.looks_back_to(model.height - 1)]))
+    await model.deltas.remove_old_files()
 
 
 def newest_state(
@@ -382,16 +369,13 @@ def place_of_residual(train: TrainSettings, genesis: Genesis) -> str:
 
 async def _serve(
     node: Node,
-    settings: Settings,
     trainer: TrainerProcess | None,
     configuration: Mapping[str, Any],
-    *,
-    until_done: bool,
-    epochs: float | None,
-    program: "Popen[bytes] | None",
+    ends: Sequence[Callable[[], Awaitable[object]]],
 ) -> None:
+    """Listen and work until a signal, an error, or the return of one of `ends`."""
     list_jobs = node.jobs.listing(asyncio.get_running_loop()) if node.jobs else None
-    places = settings.node
+    places = node.state.settings.node
     token = renew_token(places.directory)
     server = Server(node, node.links, node.meters, node.jobs, list_jobs, token)
     join, inspect, prometheus = places.join_listen, places.inspect_listen, places.metrics_listen
@@ -417,13 +401,9 @@ async def _serve(
             # Voting does not wait for the trainer, which can take many seconds to load.
             await trainer.start(configuration)
         work = asyncio.create_task(node.run(trainer), name="node")
-        stop = asyncio.create_task(stopping.wait(), name="signals")
-        end = _reach_end(node, settings, until_done=until_done, epochs=epochs, program=program)
-        ends = {work, stop, asyncio.create_task(end, name="end")}
-        if program is not None:
-            ends.add(asyncio.create_task(_watch(program, node.state), name="program"))
-        await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
-        for each in ends - {work}:
+        stops = [asyncio.ensure_future(end()) for end in (stopping.wait, *ends)]
+        await asyncio.wait([work, *stops], return_when=asyncio.FIRST_COMPLETED)
+        for each in stops:
             if each.done():
                 each.result()
             each.cancel()
@@ -445,12 +425,7 @@ async def _serve(
 
 
 async def _reach_end(
-    node: Node,
-    settings: Settings,
-    *,
-    until_done: bool,
-    epochs: float | None,
-    program: "Popen[bytes] | None",
+    node: Node, epochs: float | None, program: "Popen[bytes] | None", *, until_done: bool
 ) -> None:
     """Return when the node should stop by itself, which is never without `until_done`."""
     if epochs is not None:
@@ -458,23 +433,22 @@ async def _reach_end(
     if not until_done:
         await asyncio.Event().wait()
     checkpoints = Watch(node.state.checkpoint_written)
-    is_job = bool(node.state.genesis.job)
+    is_job, directory = bool(node.state.genesis.job), node.state.settings.node.directory
     reply = await run_end.until_done(
         node.status,
         checkpoints,
-        endless=ENDLESS,
         others_train=node.state.has_training_neighbour,
         # A site that misses the end of a job can still get it later (jobs/supervisor.py).
         may_hurry=lambda: is_job and program is not None and program.poll() is not None,
     )
     lines = run_end.run_summary(
         reply,
-        settings.node.directory,
+        directory,
         generates_text=node.state.genesis.workload.generates_text,
         problems=node.state.facts.problems,
     )
     if is_job:
-        keep_outcome(settings.node.directory, [*lines], as_plain(reply.validation))
+        keep_outcome(directory, [*lines], as_plain(reply.validation))
     else:
         print("\n".join(lines), flush=True)
 

@@ -5,8 +5,6 @@ from collections.abc import Collection
 from shoal.node.member.cut_history import Account, CutHistory
 from shoal.proto.inspect_pb2 import ExplainReply, Waited
 
-__all__ = ["ExplainReply", "explain_reply"]
-
 NEVER = -1.0
 
 

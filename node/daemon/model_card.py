@@ -18,12 +18,12 @@ from shoal.node.common.terminal import printable
 from shoal.node.daemon.attendance import attendance
 from shoal.node.daemon.disclosed_status import disclosed_status
 from shoal.node.daemon.node_state import NodeState
-from shoal.node.daemon.status import StatusReply, status_reply
+from shoal.node.daemon.status import status_reply
 from shoal.node.jobs.site import Attendance
 from shoal.node.settings.disclosures import Disclosed
 from shoal.node.storage.genesis import Genesis
 from shoal.node.telemetry.harm_text import checkpoint_name, difference_text, is_set_aside
-from shoal.node.telemetry.status_client import CheckpointReply
+from shoal.node.telemetry.status_client import CheckpointReply, StatusReply
 from shoal.node.telemetry.validation_text import (
     SUMMED,
     metric_title,

@@ -36,7 +36,7 @@ from shoal.node.daemon.attendance import record_attendance
 from shoal.node.daemon.best_checkpoint import BestCheckpoint
 from shoal.node.daemon.disclosed_status import disclosed_status
 from shoal.node.daemon.driver import Driver
-from shoal.node.daemon.explain_reply import ExplainReply, explain_reply
+from shoal.node.daemon.explain_reply import explain_reply
 from shoal.node.daemon.mesh_validation import STORED, MeshValidation
 from shoal.node.daemon.message_capture import open_capture
 from shoal.node.daemon.model_card import keep_model_card
@@ -56,7 +56,7 @@ from shoal.node.daemon.screening import Screening
 from shoal.node.daemon.shared_model import SharedModel
 from shoal.node.daemon.shared_text import share_text
 from shoal.node.daemon.state_log import log_state
-from shoal.node.daemon.status import StatusReply, status_reply
+from shoal.node.daemon.status import status_reply
 from shoal.node.daemon.trainer import TrainerProcess, TrainingFailed
 from shoal.node.daemon.worker import NodeWorker
 from shoal.node.identity.admitted_peers import AdmittedPeers
@@ -85,6 +85,7 @@ from shoal.node.storage.genesis import Genesis
 from shoal.node.storage.served_genesis import ServedGenesis
 from shoal.node.telemetry.learning_state import collapsed
 from shoal.node.telemetry.run_events import Rows
+from shoal.node.telemetry.status_client import ExplainReply, StatusReply
 from shoal.training.privacy.settings import SHARED_DATA_CONFLICT, coarse
 
 log = structlog.get_logger()

@@ -7,8 +7,8 @@ import structlog
 
 from shoal.gossip.relay.topology import is_large
 from shoal.node.common.signals import scaled
-from shoal.node.daemon.status import StatusReply
 from shoal.node.telemetry.mesh_state import MeshState, mesh_state
+from shoal.node.telemetry.status_client import StatusReply
 
 log = structlog.get_logger()
 

@@ -20,6 +20,7 @@ from shoal.gossip.delta import COUNTER_MAX
 from shoal.gossip.liveness.messages import Opinion
 from shoal.node.common.owner import mode_warnings
 from shoal.node.daemon import harm_status
+from shoal.node.daemon.member_scores import metric_messages
 from shoal.node.daemon.node_state import NodeState
 from shoal.node.daemon.rounds.slow_members import named
 from shoal.node.identity.key_backup import backup_warnings
@@ -35,8 +36,6 @@ from shoal.proto import inspect_pb2
 from shoal.proto.inspect_pb2 import StatusReply
 from shoal.recipe.next_round import warmup_end
 from shoal.recipe.run_plan import CHECKPOINTS
-
-__all__ = ["StatusReply", "status_reply"]
 
 RELAYS_SHOWN = 16
 # Duplicates and late messages of honest peers, which are normal and not counted.
@@ -170,10 +169,7 @@ def _training(state: NodeState) -> inspect_pb2.Training:
         residual_norm=facts.residual_norm,
         by_program=settings.train.program,
         unit=state.unit,
-        metrics=[
-            inspect_pb2.Metric(name=n, value=value)
-            for n, value in other_metrics(facts.metrics | facts.held_out_metrics).items()
-        ],
+        metrics=metric_messages(other_metrics(facts.metrics | facts.held_out_metrics)),
         metrics_height=facts.held_out_height,
         round_steps=state.trainer.steps_done if state.trainer is not None else 0,
         fallbacks=state.trainer.fallbacks if state.trainer is not None else (),

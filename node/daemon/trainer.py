@@ -112,7 +112,6 @@ class TrainerProcess:
         self.ready: dict[str, Any] = {}
         # Whether members share one dataset (shared_text.py); set by `shard_tokens`.
         self.shares_text = False
-        # A user program's number of examples, as of its last round.
         # A user program's weight in its last round.
         self.program_weight: Weight | None = None
         # Steps completed in the current round.

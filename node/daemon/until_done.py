@@ -9,11 +9,11 @@ from shoal.node.common.signals import Watch, scaled
 from shoal.node.common.terminal import printable
 from shoal.node.daemon.model_card import CARD
 from shoal.node.daemon.node_state import NodeState
-from shoal.node.daemon.status import StatusReply
 from shoal.node.storage.checkpoint_dirs import BEST
 from shoal.node.telemetry.harm_text import harm_lines
 from shoal.node.telemetry.learning_state import loss_warning, no_gain, skipped_text
 from shoal.node.telemetry.run_context import VALIDATION
+from shoal.node.telemetry.status_client import StatusReply
 from shoal.node.telemetry.validation_text import (
     COLLECTING,
     EXCHANGED,
@@ -38,21 +38,24 @@ COLLECT_S = 60.0
 LINGER_S = 1.5
 # A program may exit a moment before the node learns that the run is complete.
 OWED_CHECKS = 4
+ENDLESS = (
+    "--until-done needs a run with an end, but this mesh trains until it is "
+    "stopped. Start the node without it, or create a mesh with `shoal init "
+    "--epochs N`, or with an exact strategy and --rounds N"
+)
 
 
 async def until_done(
     status: Callable[[], StatusReply],
     checkpoints: Watch,
     *,
-    endless: str,
     others_train: Callable[[], bool] = lambda: True,
     may_hurry: Callable[[], bool] = lambda: False,
 ) -> StatusReply:
     """Wait until the run has ended and the other members no longer need this node.
 
     Returns the last status. Raises UserError if training has failed and no other member trains, or
-    with the message `endless` if the run has no end. `may_hurry` says that nothing on this
-    machine needs the node any more.
+    if the run has no end. `may_hurry` says that nothing on this machine needs the node any more.
     """
     loop = asyncio.get_running_loop()
     since, seen = loop.time(), -1
@@ -60,7 +63,7 @@ async def until_done(
     while True:
         reply = status()
         if not (reply.run.length or reply.HasField("privacy")):
-            raise UserError(endless)
+            raise UserError(ENDLESS)
         members = reply.consensus.members
         if not _has_failed(reply) or has_ended(reply) or others_train():
             trained_at = loop.time()

@@ -18,8 +18,6 @@ from shoal.consensus.ledger.epochs import join_links
 from shoal.gossip.delta import Delta, make_delta
 from shoal.gossip.liveness.messages import Kind, Message
 from shoal.node.common.counters import Meters
-from shoal.node.daemon.explain_reply import ExplainReply
-from shoal.node.daemon.status import StatusReply
 from shoal.node.identity.identity import Identity
 from shoal.node.network.link_messages import Announced, ConsensusMessages, LinkMessage
 from shoal.node.network.server import Server
@@ -29,6 +27,7 @@ from shoal.node.replication.retention import Retention
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.genesis import load_genesis
 from shoal.node.storage.served_genesis import ServedGenesis
+from shoal.node.telemetry.status_client import ExplainReply, StatusReply
 from tests.support.tls import make_links
 
 FRAME_HEADER_BYTES = 16

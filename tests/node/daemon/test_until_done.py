@@ -52,13 +52,11 @@ def test_it_returns_after_some_quiet_and_not_before(monkeypatch: pytest.MonkeyPa
     replies[1].run.done = False
     replies[2].peers[0].committed_height = 3
     reply = asyncio.run(
-        until_done.until_done(
-            lambda: replies.pop(0) if replies[1:] else replies[0], Watch(), endless=""
-        )
+        until_done.until_done(lambda: replies.pop(0) if replies[1:] else replies[0], Watch())
     )
     assert reply.checkpoints[-1].height == 3
-    with pytest.raises(UserError, match="no end"):
-        asyncio.run(until_done.until_done(example_reply, Watch(), endless="no end"))
+    with pytest.raises(UserError, match="needs a run with an end"):
+        asyncio.run(until_done.until_done(example_reply, Watch()))
 
 
 def test_failed_training_is_an_error_for_the_only_member_and_otherwise_a_note() -> None:
@@ -68,7 +66,7 @@ def test_failed_training_is_an_error_for_the_only_member_and_otherwise_a_note() 
     assert note in until_done.run_summary(reply, Path("node0"))
     reply.run.done, reply.consensus.members = False, 1
     with pytest.raises(UserError, match="training failed: out of memory"):
-        asyncio.run(until_done.until_done(lambda: reply, Watch(), endless=""))
+        asyncio.run(until_done.until_done(lambda: reply, Watch()))
 
 
 def test_a_failed_node_stays_only_while_a_neighbour_trains(tmp_path, monkeypatch):
@@ -88,7 +86,7 @@ def test_a_failed_node_stays_only_while_a_neighbour_trains(tmp_path, monkeypatch
             others_train = node.state.has_training_neighbour
             await until(lambda: node.state.has_failed and node.state.has_stopped, nodes)
             end = asyncio.create_task(
-                until_done.until_done(node.status, Watch(), endless="", others_train=others_train)
+                until_done.until_done(node.status, Watch(), others_train=others_train)
             )
             await asyncio.sleep(0.5)
             assert not end.done()
