@@ -170,7 +170,8 @@ class BestCheckpoint:
 
     async def restore(self, database: Database) -> None:
         """Load what was stored before this start."""
-        self.losses = _parsed(await database.get_meta(FOUND))
+        losses = json.loads(await database.get_meta(FOUND) or b"{}").items()
+        self.losses = {int(height): each for height, each in losses}
         self._sizes = json.loads(await database.get_meta(SIZES) or b"{}")
         weights = json.loads(await database.get_meta(WEIGHTS) or b"{}").items()
         self._pooling = self._pooling._replace(weights={who: Weight(*it) for who, it in weights})
@@ -306,13 +307,8 @@ class BestCheckpoint:
 
 
 def _reported(reply: StatusReply) -> dict[int, float]:
-    return {each.height: each.held_out_loss for each in reply.checkpoints} | {
-        0: reply.run.loss_before
-    }
-
-
-def _parsed(stored: bytes | None) -> Losses:
-    return {int(height): each for height, each in json.loads(stored or b"{}").items()}
+    losses = {each.height: each.held_out_loss for each in reply.checkpoints}
+    return losses | {0: reply.run.loss_before}
 
 
 def _merged(parts: Iterable[Losses]) -> Losses:

@@ -114,8 +114,7 @@ class MemberScores:
         self.version += self._scores[member].keys() != known.keys()
 
     def _read(self, message: inspect_pb2.Score) -> Score:
-        means = {each.name: each.value for each in message.metrics}
-        if "loss" not in means or means != bounded(means):
+        if not (means := valid_means(message)):
             raise PeerError("bad-score", "a metric is missing, misnamed or out of range")
         if self._is_builtin and not 0 <= means.get("accuracy", 0) <= 1:
             raise PeerError("bad-score", "the accuracy is not between 0 and 1")
@@ -135,6 +134,12 @@ class MemberScores:
             labels[OTHER_LABELS if number < len(others) else self._labels[each.label]] = counts
         weight = Weight(message.data_size, message.basis)
         return Score(means, message.count, labels, message.generated, weight)
+
+
+def valid_means(message: inspect_pb2.Score) -> dict[str, float]:
+    """Return the metrics of a peer's message; none if one is missing, misnamed or out of range."""
+    means = {each.name: each.value for each in message.metrics}
+    return means if "loss" in means and means == bounded(means) else {}
 
 
 def metric_messages(metrics: Mapping[str, float]) -> list[inspect_pb2.Metric]:

@@ -455,19 +455,11 @@ class MeshValidation:
         members, stage = state.member.replica.ledger.members, self._stage(last)
         newest, best = state.model.height, state.best.height or 0
         absent, summed = self._absent(last), self.secure.totals(last)
-        inputs: tuple[object, ...] = (
-            self.scores.version,
-            newest,
-            best,
-            stage,
-            len(members),
-            absent,
-            bool(summed),
-        )
-        inputs += (bool(state.best.summed),)
+        inputs: tuple[object, ...] = self.scores.version, newest, best, stage, len(members), absent
+        inputs += bool(summed), bool(state.best.summed)
         if inputs == self._summarised:
             return
-        self._summarised = inputs
+        self._summarised, is_collected = inputs, stage in (COLLECTED, EXCHANGED)
         summary = inspect_pb2.Validation(
             stage=stage,
             mesh_members=len(members),
@@ -479,8 +471,7 @@ class MeshValidation:
         first = state.model.terms.restored.height
         groups = {key: each for key, each in groups.items() if key.height >= first}
         if self.secure.sums:
-            is_over = stage in (COLLECTED, EXCHANGED)
-            summary.secure_sum = SUMMED if summed else OVERDUE if is_over else PENDING
+            summary.secure_sum = SUMMED if summed else OVERDUE if is_collected else PENDING
         # A later checkpoint may only have changed the members.
         final = [h for h in state.checkpoints if last and state.root(h) == state.root(last)]
         of_best = inspect_pb2.Validation()
@@ -506,7 +497,7 @@ class MeshValidation:
         was_collected = state.validation.stage in (COLLECTED, EXCHANGED)
         state.validation, state.best_validation = summary, of_best if of_best.members else None
         state.validation_changed.notify()
-        if stage in (COLLECTED, EXCHANGED) and not was_collected and summary.members:
+        if is_collected and not was_collected and summary.members:
             metrics = {f"validation_{each.name}": round(each.value, 4) for each in summary.metrics}
             sizes = {"count": summary.count, "members": summary.members}
             log.info("mesh.evaluated", height=summary.height, **sizes, **metrics)

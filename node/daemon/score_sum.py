@@ -19,7 +19,13 @@ from shoal.aggregation.sums.groups import MEMBERS_MIN, Group, summands_min
 from shoal.aggregation.sums.messages import GROUP_MAX
 from shoal.aggregation.sums.sum import Sum
 from shoal.aggregation.weighting.basis import Weight
-from shoal.node.daemon.member_scores import TOKENS_MAX, ScoreKey, bounded, metric_messages
+from shoal.node.daemon.member_scores import (
+    TOKENS_MAX,
+    ScoreKey,
+    bounded,
+    metric_messages,
+    valid_means,
+)
 from shoal.node.identity.identity import Identity
 from shoal.proto import inspect_pb2
 from shoal.proto.inspect_pb2 import MaskedScore
@@ -287,8 +293,7 @@ def _totals(message: MaskedScore) -> dict[ScoreKey, Score]:
     """Return the result in a member's message, or nothing if it is not valid."""
     totals = {}
     for each in message.totals:
-        means = {metric.name: metric.value for metric in each.metrics}
-        if "loss" not in means or means != bounded(means):
+        if not (means := valid_means(each)):
             return {}
         score = Score(means, each.count, generated=each.generated, weight=Weight(0, each.basis))
         totals[ScoreKey(each.height, each.full)] = score
