@@ -17,8 +17,6 @@ leaves an incomplete record, at which readers stop.
 
 import struct
 import zlib
-from collections.abc import Iterator
-from dataclasses import dataclass
 from enum import IntEnum
 from pathlib import Path
 
@@ -27,12 +25,10 @@ from shoal.node.common.clock import now_ms
 from shoal.node.settings.node_settings import Settings
 
 FOLDER = "capture"
-# A consensus message has at most 1 MiB; a longer record is invalid.
-BODY_BYTES_MAX = 2 << 20
 
-_FRAME = struct.Struct(">II")
-_BODY = struct.Struct(">QB32s")
-_DECIDED = struct.Struct(">QQ32s")
+FRAME = struct.Struct(">II")
+BODY = struct.Struct(">QB32s")
+DECISION = struct.Struct(">QQ32s")
 NOBODY = bytes(32)
 
 
@@ -45,26 +41,6 @@ class Direction(IntEnum):
     DECIDED = 4
 
 
-@dataclass(frozen=True, slots=True)
-class Captured:
-    """One record."""
-
-    time_ms: int
-    direction: Direction
-    peer: bytes
-    data: bytes
-
-
-@dataclass(frozen=True, slots=True)
-class CapturedDecision:
-    """The data of a DECIDED record."""
-
-    sequence: int
-    epoch: int
-    digest: bytes
-    certificate: bytes
-
-
 class Capture:
     """Appends records to one file."""
 
@@ -75,12 +51,12 @@ class Capture:
 
     def write(self, direction: Direction, peer: bytes, data: bytes) -> None:
         """Append one record; the system has it when this returns."""
-        body = _BODY.pack(now_ms(), direction, peer) + data
-        self._file.write(_FRAME.pack(len(body), zlib.crc32(body)) + body)
+        body = BODY.pack(now_ms(), direction, peer) + data
+        self._file.write(FRAME.pack(len(body), zlib.crc32(body)) + body)
 
     def decided(self, certificate: Certificate) -> None:
         """Append a decision and its certificate."""
-        facts = _DECIDED.pack(certificate.sequence, certificate.epoch, certificate.digest)
+        facts = DECISION.pack(certificate.sequence, certificate.epoch, certificate.digest)
         self.write(Direction.DECIDED, NOBODY, facts + certificate.to_bytes())
 
     def close(self) -> None:
@@ -93,30 +69,3 @@ def open_capture(settings: Settings, boot: int) -> Capture | None:
     if not settings.consensus.capture:
         return None
     return Capture(settings.node.directory / FOLDER / f"{boot:06}.bin")
-
-
-def captures_of(directory: Path) -> list[Path]:
-    """Return the records in a node's directory, oldest first."""
-    return sorted((directory / FOLDER).glob("*.bin"))
-
-
-def read_capture(path: Path) -> Iterator[Captured]:
-    """Yield the records of one file, up to the first incomplete or damaged one."""
-    with path.open("rb") as file:
-        while len(header := file.read(_FRAME.size)) == _FRAME.size:
-            size, crc = _FRAME.unpack(header)
-            if not _BODY.size <= size <= BODY_BYTES_MAX:
-                return
-            body = file.read(size)
-            if len(body) != size or zlib.crc32(body) != crc:
-                return
-            time_ms, direction, peer = _BODY.unpack_from(body)
-            yield Captured(time_ms, Direction(direction), peer, body[_BODY.size :])
-
-
-def read_decision(data: bytes) -> CapturedDecision:
-    """Parse a DECIDED record; raises ValueError if it is too short."""
-    if len(data) < _DECIDED.size:
-        raise ValueError("a consensus decision in the capture file is truncated")
-    sequence, epoch, digest = _DECIDED.unpack_from(data)
-    return CapturedDecision(sequence, epoch, digest, data[_DECIDED.size :])

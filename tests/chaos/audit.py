@@ -41,16 +41,11 @@ from shoal.consensus.pbft.messages import (
     decode,
     sealed_bytes,
 )
-from shoal.node.daemon.message_capture import (
-    Captured,
-    Direction,
-    captures_of,
-    read_capture,
-    read_decision,
-)
+from shoal.node.daemon.message_capture import Direction
 from shoal.node.identity.identity import Identity, verify
 from shoal.node.identity.key_backup import KEY_NAME
 from shoal.node.storage.genesis import Genesis, parse_document
+from tests.support.captures import Captured, captures_of, read_capture, read_decision
 
 # (signer's key, what kind of statement, epoch, view, sequence): who signs this twice lies.
 Question = tuple[bytes, str, int, int, int]

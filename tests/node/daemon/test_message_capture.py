@@ -11,17 +11,9 @@ import pytest
 
 from shoal.consensus.ledger.certificate import Certificate, parse_certificate
 from shoal.consensus.ledger.votes import VoteKind
-from shoal.node.daemon.message_capture import (
-    NOBODY,
-    Capture,
-    Captured,
-    Direction,
-    captures_of,
-    open_capture,
-    read_capture,
-    read_decision,
-)
+from shoal.node.daemon.message_capture import NOBODY, Capture, Direction, open_capture
 from shoal.node.settings.node_settings import ConsensusSettings, NodeSettings, Settings
+from tests.support.captures import Captured, captures_of, read_capture, read_decision
 from tests.support.mesh import found_mesh, running, until
 
 PEER = bytes(range(32))
