@@ -37,6 +37,8 @@ class Result(JsonForm):
     flow: tuple[FlowStep, ...] = ()
     # What the sums revealed.
     disclosures: tuple[str, ...] = ()
+    # Raise this whenever an analysis asks other questions. Only results of the current format are
+    # computed again from their stored sums.
     format: int = 2
 
     def tables(self) -> dict[str, list[tables.Row]]:

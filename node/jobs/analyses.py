@@ -114,12 +114,13 @@ def finished(site: Site, job: Job) -> Finished:
 
 def verified_result(directory: Path, trust: bytes | None) -> tuple[dict[str, Any], list[str]]:
     """Verify an analysis, and return the proof as JSON and as text; raises Refused."""
-    from shoal.node.stored.older_results import is_older
+    from shoal.analysis.result import Result
+    from shoal.node.storage.result_reading import read_result
 
     agreement, digest = verify_result(directory, trust)
     is_stored = (directory / "sums").is_dir()
     try:
-        has_sums = is_stored and not is_older(json.loads((directory / RESULT_FILE).read_bytes()))
+        has_sums = is_stored and read_result(directory).format == Result.format
         what = Request.from_json(agreement.proposal["body"]["analysis"]).describe()
         is_same = not has_sums or _recomputed(directory) == (directory / RESULT_FILE).read_bytes()
     except (AnalysisError, PeerError, OSError, ValueError) as error:

@@ -4,6 +4,7 @@ Each line of results.jsonl was written by commit 0bcafc76 for `patients()`: the 
 first row of each of its tables, and its predictions and metrics for `patients(60, 1)`.
 """
 
+import hashlib
 import json
 import shutil
 from pathlib import Path
@@ -14,10 +15,12 @@ import pytest
 import shoal
 from shoal.analysis.errors import AnalysisError
 from shoal.analysis.evaluation import evaluate_model
+from shoal.analysis.in_process import run_in_process
 from shoal.analysis.presentation.report import html_report
+from shoal.analysis.request import Request
 from shoal.cli.main import main
 from shoal.node.storage.result_reading import read_result
-from tests.analysis.cohort import cohort
+from tests.analysis.cohort import cohort, write_sites
 from tests.analysis.test_prediction import exported
 
 RELEASED = Path(__file__).parents[1] / "data" / "released"
@@ -90,3 +93,20 @@ def test_an_older_result_is_verified_without_its_sums(tmp_path, capsys):
     assert shoal.load(copy).columns == ["age", "sex"]
     (copy / "result.json").write_bytes((copy / "result.json").read_bytes() + b" ")
     assert main(["verify", str(copy)]) == 4
+
+
+def test_other_questions_need_another_format(tmp_path):
+    """`shoal verify` would refuse stored results, whose sums answer the old questions."""
+    asked, sites = set(), write_sites(cohort(), tmp_path)
+
+    def note(query, *rest):
+        asked.update(each.function.__name__ for each in query.questions)
+
+    for request in (
+        Request("stats", by="stage"),
+        Request("fit", "ill ~ age + stage", family="binomial"),
+        Request("survival", "Surv(time, died) ~ stage"),
+    ):
+        result = run_in_process(request, sites, observe=note)
+    digest = hashlib.sha256(" ".join(sorted(asked)).encode()).hexdigest()
+    assert (result.format, digest[:8]) == (2, "9dd0295e")
