@@ -7,7 +7,6 @@ for, and never decompresses. What the layout implies (the number of tensors and 
 either not sent or must agree.
 """
 
-import math
 import zlib
 from dataclasses import dataclass
 from functools import lru_cache
@@ -137,20 +136,6 @@ def parse_frame(data: bytes, layout: Layout, *, kept_per_chunk: int | None = Non
         magnitude_bytes=magnitude_bytes,
         body=memoryview(data)[counts_end:body_end],
     )
-
-
-def tensor_norms(frame: Frame) -> list[float]:
-    """L2 norm of each tensor of the delta, from what the header declares.
-
-    The arithmetic is Python's own fp64 in a fixed order, so every machine gets the same bits.
-    """
-    norms = []
-    for centroids, counts in zip(frame.centroids.tolist(), frame.counts.tolist(), strict=True):
-        square = 0.0
-        for centroid, count in zip(centroids, counts, strict=True):
-            square += count * (centroid * centroid)
-        norms.append(math.sqrt(square))
-    return norms
 
 
 def max_gap_bytes(layout: Layout, kept: int) -> int:

@@ -256,7 +256,7 @@ def step_factor(usual_steps: int, steps: int) -> float:
 def message_norms(message: SparseDelta | Frame) -> NDArray[np.float64]:
     """L2 norm of each tensor of a message from declared centroids and counts: float64 [T].
 
-    The same bits as compression.frame.tensor_norms, without a Python loop over the tensors.
+    The arithmetic is fp64 in a fixed order, so every machine gets the same bits.
     """
     centroids = message.centroids.astype(np.float64)
     squares = message.counts.astype(np.float64) * (centroids * centroids)

@@ -14,10 +14,10 @@ from shoal.compression.frame import (
     FrameError,
     max_frame_bytes,
     parse_frame,
-    tensor_norms,
 )
 from shoal.compression.layout import Layout
 from shoal.compression.select import select
+from shoal.gossip.terms import message_norms
 from tests.support.deltas import tensor_ids
 
 # Two tensors, 64 of 4096 kept: 79 + 1 values. Magnitudes start at byte 16, lo before hi; counts
@@ -59,14 +59,14 @@ def test_the_header_tells_the_norms_without_decompressing() -> None:
     assert np.array_equal(frame.counts, delta.counts)
     assert frame.counts.sum(axis=1).tolist() == LAYOUT.kept_per_tensor(64).tolist()
     values = delta.values().astype(np.float64)
-    for tensor, norm in enumerate(tensor_norms(frame)):
+    for tensor, norm in enumerate(message_norms(frame)):
         assert norm == pytest.approx(np.linalg.norm(values[tensor_ids(delta) == tensor]))
 
 
 def test_norms_are_plain_fp64_arithmetic() -> None:
     frame = parse_frame(FRAME, LAYOUT)
     for centroids, counts, norm in zip(
-        frame.centroids.tolist(), frame.counts.tolist(), tensor_norms(frame), strict=True
+        frame.centroids.tolist(), frame.counts.tolist(), message_norms(frame), strict=True
     ):
         square = 0.0
         for centroid, count in zip(centroids, counts, strict=True):

@@ -9,8 +9,9 @@ import numpy as np
 import pytest
 
 from shoal.compression.codec import SparseDelta, decode, encode
-from shoal.compression.frame import FrameError, parse_frame, tensor_norms
+from shoal.compression.frame import FrameError, parse_frame
 from shoal.compression.layout import Layout
+from shoal.gossip.terms import message_norms
 
 README = Path(__file__).parents[2] / "compression" / "README.md"
 BLOCKS = re.findall(r"```json\n(.*?)```", README.read_text(), re.DOTALL)
@@ -42,7 +43,7 @@ def test_accepted_vectors(vector: dict[str, Any]) -> None:
     received = decode(data, delta.layout)
     for name in ("indices", "codes", "centroids", "counts"):
         assert np.array_equal(getattr(received, name), getattr(delta, name)), name
-    assert tensor_norms(parse_frame(data, delta.layout)) == vector["norms"]
+    assert message_norms(parse_frame(data, delta.layout)).tolist() == vector["norms"]
 
 
 @pytest.mark.parametrize("vector", REFUSED, ids=lambda vector: vector["name"])

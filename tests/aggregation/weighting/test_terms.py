@@ -18,7 +18,7 @@ from shoal.aggregation.rules.rule import Roster
 from shoal.aggregation.weighting.contributions import GAIN, contribution_of, first_terms
 from shoal.aggregation.weighting.gain import Contribution
 from shoal.compression.codec import encode
-from shoal.compression.frame import parse_frame, tensor_norms
+from shoal.compression.frame import parse_frame
 from shoal.compression.layout import CHUNK
 from shoal.gossip.errors import DeltaError, GossipError
 from shoal.gossip.schema import TENSORS_MAX
@@ -190,7 +190,7 @@ def test_norms_come_from_the_header_and_are_those_of_the_values() -> None:
     delta = hashed_delta("norms")
     frame = parse_frame(encode(delta), SCHEMA.layout)
     declared = message_norms(delta)
-    assert declared.tolist() == tensor_norms(frame) == message_norms(frame).tolist()
+    assert declared.tolist() == message_norms(frame).tolist()
     ends = np.cumsum(delta.counts.sum(axis=1))[:-1]
     for norm, values in zip(declared, np.split(delta.values(), ends), strict=True):
         assert norm == pytest.approx(float(np.linalg.norm(values.astype(np.float64))), rel=1e-12)
