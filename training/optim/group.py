@@ -134,10 +134,18 @@ class Leader:
     @contextmanager
     def together(self, command: str, **arguments: Any) -> Iterator[None]:
         """Make the other ranks execute the same command as the enclosed block."""
-        with self._explained():
-            for process in self._ranks:
-                self._write(process, {"cmd": command, **arguments})
+        for process in self._ranks:
+            self._write(process, {"cmd": command, **arguments})
+        try:
             yield
+        except RuntimeError:
+            # Delay the error of a collective operation, since _watch knows why a rank has ended.
+            for process in self._ranks:
+                with suppress(subprocess.TimeoutExpired):
+                    process.wait(END_S)
+                    # _watch ends this process once it has noticed too.
+                    threading.Event().wait(END_S)
+            raise
 
     def mean(self, total: torch.Tensor) -> torch.Tensor:
         """Return the mean over the ranks of the losses that each has summed since the last call."""
@@ -150,19 +158,6 @@ class Leader:
         with suppress(BrokenPipeError):  # It has ended; _watch reports it.
             process.stdin.write(json.dumps(dict(command)).encode() + b"\n")
             process.stdin.flush()
-
-    @contextmanager
-    def _explained(self) -> Iterator[None]:
-        """Delay the error of a collective operation, since _watch knows why a rank has ended."""
-        try:
-            yield
-        except RuntimeError:
-            for process in self._ranks:
-                with suppress(subprocess.TimeoutExpired):
-                    process.wait(END_S)
-                    # _watch ends this process once it has noticed too.
-                    threading.Event().wait(END_S)
-            raise
 
     def _watch(self, rank: int, process: "subprocess.Popen[bytes]") -> None:
         why = ""

@@ -9,7 +9,6 @@ loaded, which takes seconds.
 """
 
 import os
-import signal
 import threading
 from collections.abc import Mapping
 from functools import cache, partial
@@ -24,21 +23,14 @@ from shoal.training.process import (
     release_memory,
     transformers_lock,
 )
-from shoal.training.worker.command_loop import CommandLoop, Inbox, Outbox, read_commands
+from shoal.training.worker.command_loop import CommandLoop, Inbox, Outbox, serve_parent
 from shoal.training.worker.shared_vectors import SharedVectors
 
 
 def main() -> NoReturn:
     """Read the configuration, send "ready", and train until stopped."""
-    # On Ctrl-C the node closes our stdin.
-    signal.signal(signal.SIGINT, signal.SIG_IGN)
     keep_memory()
-    outbox, inbox = Outbox.on_stdout(), Inbox()
-    threading.Thread(target=read_commands, args=(inbox,), name="commands", daemon=True).start()
-    try:
-        _serve(inbox, outbox)
-    except Exception as error:
-        outbox.fail(error)
+    serve_parent(_serve)
 
 
 def _serve(inbox: Inbox, outbox: Outbox) -> NoReturn:

@@ -7,6 +7,7 @@ applied between two steps, even during a round.
 import json
 import math
 import os
+import signal
 import sys
 import threading
 import time
@@ -17,7 +18,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, NoReturn, Protocol, Self, TypeVar
+from typing import Any, NoReturn, Protocol, TypeVar
 
 from shoal.training.errors import FallbackWarning, TrainingError, is_out_of_memory
 from shoal.training.optim.schedule import Schedule
@@ -105,11 +106,6 @@ class Outbox:
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
         self._lock = threading.Lock()
-
-    @classmethod
-    def on_stdout(cls) -> Self:
-        """Take over this process's stdout; other output goes to stderr."""
-        return cls(take_stdout())
 
     def send(self, event: str, **values: Any) -> None:
         """Send one event. If the node is gone, the end of its commands stops the sender."""
@@ -261,11 +257,16 @@ class CommandLoop:
     def _of_file(
         self, compute: Callable[[Path | None], T], path: str | None, default: T
     ) -> tuple[T, float]:
+        """Run an evaluation and return its result and duration in seconds."""
+        start = time.perf_counter()
         try:
-            return self._pause(lambda: compute(None if path is None else Path(path)))
+            result = compute(None if path is None else Path(path))
         except FileNotFoundError:
             # The checkpoint was deleted because newer ones exist.
             return default, 0.0
+        took_s = time.perf_counter() - start
+        self._evaluating_s += took_s
+        return result, round(took_s, 6)
 
     def _screen(self, tag: str, path: str, size: int, seed: int) -> None:
         step = self._vectors[EVALUATE_IN][:size]
@@ -279,19 +280,22 @@ class CommandLoop:
     def _forget(self) -> None:
         self._session.forget_training()
 
-    def _pause(self, compute: Callable[[], T]) -> tuple[T, float]:
-        """Run an evaluation and return its result and duration in seconds."""
-        start = time.perf_counter()
-        result = compute()
-        took_s = time.perf_counter() - start
-        self._evaluating_s += took_s
-        return result, round(took_s, 6)
 
+def serve_parent(serve: Callable[[Inbox, Outbox], NoReturn]) -> NoReturn:
+    """Serve the commands on stdin, until an error or the end of input ends this process."""
+    # On Ctrl-C the parent closes our stdin.
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    outbox, inbox = Outbox(take_stdout()), Inbox()
 
-def read_commands(inbox: Inbox) -> None:
-    """Queue the commands from stdin; the end of input ends this process at any time."""
-    queue_commands(inbox, os.dup(0))
-    os._exit(0)
+    def read() -> None:
+        queue_commands(inbox, os.dup(0))
+        os._exit(0)
+
+    threading.Thread(target=read, name="commands", daemon=True).start()
+    try:
+        serve(inbox, outbox)
+    except Exception as error:
+        outbox.fail(error)
 
 
 def queue_commands(inbox: Inbox, descriptor: int) -> None:

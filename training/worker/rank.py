@@ -5,26 +5,14 @@ closed.
 """
 
 import os
-import signal
-import threading
 from typing import NoReturn
 
 from shoal.training.process import limit_threads
-from shoal.training.worker.command_loop import Inbox, Outbox, read_commands
+from shoal.training.worker.command_loop import Inbox, Outbox, serve_parent
 
 
-def main() -> NoReturn:
-    """Train as rank 0 commands; after an error, report it and end."""
-    signal.signal(signal.SIGINT, signal.SIG_IGN)
-    outbox, inbox = Outbox.on_stdout(), Inbox()
-    threading.Thread(target=read_commands, args=(inbox,), name="commands", daemon=True).start()
-    try:
-        _follow(inbox)
-    except Exception as error:
-        outbox.fail(error)
-
-
-def _follow(inbox: Inbox) -> NoReturn:
+def _follow(inbox: Inbox, outbox: Outbox) -> NoReturn:
+    """Train as rank 0 commands."""
     configuration = inbox.next()
     del configuration["cmd"]
     rank, rendezvous = int(configuration.pop("rank")), str(configuration.pop("meeting"))
@@ -66,4 +54,4 @@ def _follow(inbox: Inbox) -> NoReturn:
 
 
 if __name__ == "__main__":
-    main()
+    serve_parent(_follow)
