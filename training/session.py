@@ -61,13 +61,12 @@ class TrainingSession:
         self,
         config: SessionConfig,
         loaded: tuple[Workload, Data] | None = None,
-        clock: Callable[[], float] = time.perf_counter,
         *,
         rank: int = 0,
     ) -> None:
         """`loaded` is the result of `read_data`, or None to read it here. `rank` is the index of
         this process among those that share each batch."""
-        self._config, self._clock = config, clock
+        self._config = config
         self.workload, self._all_data = loaded or read_data(config)
         if STRAYS in options_of(config.data or ""):
             fall_back(f"because of ?{STRAYS}=keep, ?record= may not apply to all of the data")
@@ -105,14 +104,13 @@ class TrainingSession:
         options: dict[str, Any] = config.model_dump(include={"weight_decay", "muon_scale"})
         if config.privacy is not None:
             self.trainer = self._private_trainer(config.privacy, schedule, options)
-            self.trainer.proximal_mu = config.proximal_mu
-            return
-        if config.processes == 1 and model.device.type == "cpu":
-            model.add_gradients_in_place()
-        self.trainer = LocalTrainer(model, sampler, schedule, seed=config.seed, **options)
+        else:
+            if config.processes == 1 and model.device.type == "cpu":
+                model.add_gradients_in_place()
+            self.trainer = LocalTrainer(model, sampler, schedule, seed=config.seed, **options)
+            self.trainer.optimiser.set_momentum(config.recipe.momentum)
+            self.workload.adjust_optimiser(model, self.trainer.optimiser)
         self.trainer.proximal_mu = config.proximal_mu
-        self.trainer.optimiser.set_momentum(config.recipe.momentum)
-        self.workload.adjust_optimiser(model, self.trainer.optimiser)
 
     def _private_trainer(
         self, privacy: Privacy, schedule: Schedule, options: dict[str, Any]
@@ -181,7 +179,7 @@ class TrainingSession:
         resized = self.trainer.sampler.resized
         if resized and order.batch and order.batch != self.step_tokens:
             self.trainer.sampler = resized(order.batch)
-        started = self._clock()
+        started = time.perf_counter()
         spending = None
         if isinstance(self.trainer, BudgetedTrainer):
             spending = self.trainer.spend(order.steps)
@@ -212,7 +210,7 @@ class TrainingSession:
             loss=loss,
             steps=order.steps,
             tokens=order.steps * self.step_tokens,
-            seconds=self._clock() - started,
+            seconds=time.perf_counter() - started,
             spent=None if spending is None else spending.result(),
         )
 

@@ -7,7 +7,7 @@ bound.
 
 from collections.abc import Iterable, Sequence
 from functools import cache
-from typing import Any, NamedTuple, Self
+from typing import Any, NamedTuple
 
 from shoal.training.errors import TrainingError
 from shoal.training.privacy.settings import Privacy
@@ -115,33 +115,21 @@ class Budget:
     """Tracks how much of its privacy budget this node has spent."""
 
     def __init__(
-        self,
-        privacy: Privacy,
-        rate: float,
-        noise: float,
-        earlier: Sequence[Steps],
-        limits: Sequence[Limit] = (),
+        self, privacy: Privacy, records: int, earlier: Sequence[Steps], limits: Sequence[Limit] = ()
     ) -> None:
-        """`earlier` holds the steps of all previous runs of this node.
+        """`earlier` holds the steps of all previous runs. Raises like `require_records`.
 
         The first of `limits` is that of this mesh, whose steps count towards the stated epsilon.
         """
+        require_records(privacy, records)
         self._privacy, self._limits = privacy, limits or [Limit((), privacy.epsilon)]
-        self.rate, self.noise = rate, noise
+        self.rate = rate = privacy.sampling_rate(records)
+        same = [noise for before, noise, _ in earlier if before == rate]
+        self.noise = noise = same[-1] if same else noise_for(privacy, rate)
         self._spent = [Steps(*each) for each in earlier]
         if not self._spent or self._spent[-1][:2] != (rate, noise):
             self._spent.append(Steps(rate, noise, 0))
         self.steps_left = min(map(self._find_left, self._limits))
-
-    @classmethod
-    def of(
-        cls, privacy: Privacy, records: int, earlier: Sequence[Steps], limits: Sequence[Limit] = ()
-    ) -> Self:
-        """Return the budget of a node with this many records; raises like `require_records`."""
-        require_records(privacy, records)
-        rate = privacy.sampling_rate(records)
-        same = [noise for before, noise, _ in earlier if before == rate]
-        return cls(privacy, rate, same[-1] if same else noise_for(privacy, rate), earlier, limits)
 
     @property
     def spent(self) -> list[Steps]:

@@ -48,7 +48,7 @@ class BudgetedTrainer(LocalTrainer):
         `log` knows what other nodes have spent on the same data; None for public data.
         """
         self._privacy, self._random, self._log = privacy, SecureRandom(), log
-        self.budget = log.open(records, spent) if log else Budget.of(privacy, records, spent)
+        self.budget = log.open(records, spent) if log else Budget(privacy, records, spent)
         # The records are drawn from secret random numbers, never from the seed.
         sampler = Sampler(lambda _: self._random.draw(records, self.budget.rate), step_tokens)
         super().__init__(model, sampler, schedule, weight_decay=weight_decay, muon_scale=muon_scale)

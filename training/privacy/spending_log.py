@@ -59,9 +59,9 @@ class SpendingLog:
     def preview(self, records: int) -> Budget:
         """Return the budget that a new node would have on this data, and record nothing."""
         if not (self._directory / FILE_NAME).exists():
-            return Budget.of(self._privacy, records, [])
+            return Budget(self._privacy, records, [])
         with self._transaction() as database:
-            return Budget.of(self._privacy, records, [], self._limits_in(database))
+            return Budget(self._privacy, records, [], self._limits_in(database))
 
     def open(self, records: int, earlier: Sequence[Steps]) -> Budget:
         """Return this node's budget, and reserve it for as long as this process runs.
@@ -77,7 +77,7 @@ class SpendingLog:
                 # The steps were also spent on records that have been removed since.
                 data = data._replace(hashes=np.union1d(data.hashes, np.frombuffer(row[0], "<u8")))
                 earlier = max(earlier, _parsed(row[1]), key=lambda n: sum(s.made for s in n))
-            budget = Budget.of(self._privacy, records, earlier, self._limits_in(database))
+            budget = Budget(self._privacy, records, earlier, self._limits_in(database))
             values = (node, self._account.mesh, data.location, data.hashes.tobytes())
             database.execute("INSERT OR REPLACE INTO data VALUES (?, ?, ?, ?)", values)
             self._write(database, budget)

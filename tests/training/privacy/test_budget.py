@@ -48,11 +48,11 @@ def test_the_noise_is_the_least_that_lasts() -> None:
 
 
 def test_a_budget_goes_on_where_it_was() -> None:
-    first = Budget.of(PRIVACY, 1000, [])
+    first = Budget(PRIVACY, 1000, [])
     first.charge(60)
     assert first.state().steps_left == 40
 
-    again = Budget.of(PRIVACY, 1000, first.state().steps)
+    again = Budget(PRIVACY, 1000, first.state().steps)
 
     assert again.noise == first.noise and again.steps_left == 40
     again.charge(40)
@@ -64,7 +64,7 @@ def test_a_budget_goes_on_where_it_was() -> None:
 def test_what_other_records_have_cost_counts() -> None:
     before = Steps(0.05, noise_for(PRIVACY, 0.05), 50)
 
-    budget = Budget.of(PRIVACY, 500, [before])
+    budget = Budget(PRIVACY, 500, [before])
 
     # Twice the rate and so more noise.
     assert budget.noise > before.noise
@@ -77,9 +77,9 @@ def test_too_few_and_too_many_records_are_refused() -> None:
     with pytest.raises(
         TrainingError, match="49 records, fewer than the mesh's DP batch size of 50"
     ):
-        Budget.of(PRIVACY, 49, [])
+        Budget(PRIVACY, 49, [])
     with pytest.raises(TrainingError, match="is too large to protect"):
-        Budget.of(PRIVACY, 100_000, [])
+        Budget(PRIVACY, 100_000, [])
 
 
 def test_single_records_cannot_be_counted() -> None:

@@ -2,6 +2,7 @@
 
 import shutil
 from dataclasses import replace
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -115,10 +116,11 @@ def test_equal_seeds_repeat_each_other_and_other_seeds_do_not() -> None:
     assert (one - other).abs().max() > 1e-3
 
 
-def test_a_report_says_what_was_done() -> None:
-    ticks = iter([10.0, 12.5])
+def test_a_report_says_what_was_done(monkeypatch: pytest.MonkeyPatch) -> None:
+    clock = SimpleNamespace(perf_counter=iter([10.0, 12.5]).__next__)
+    monkeypatch.setattr("shoal.training.session.time", clock)
     config = SessionConfig.from_json(tiny_settings(batch=2, sequence=16))
-    session = TrainingSession(config, clock=lambda: next(ticks))
+    session = TrainingSession(config)
     session.rebase(torch.from_numpy(tiny_weights()))
     delta = torch.empty(session.parameters)
     report = session.run_round(order(4, steps=3), delta, before_step=lambda: None)
