@@ -19,11 +19,10 @@ from shoal.node.storage.results import open_fit
 from shoal.recipe.recipe import Recipe
 from shoal.serving.model_files import NO_GGUF, read_configuration
 from shoal.training.compress import low_rank
-from shoal.training.lm.generation_settings import GENERATION_CONFIG
 from shoal.training.lm.model import LanguageModel
 from shoal.training.lm.tokenizer import Tokenizer, load_tokenizer
 from shoal.training.lora import require_base
-from shoal.training.models.config import LOCAL, MODEL_WEIGHTS
+from shoal.training.models.config import GENERATION_CONFIG, LOCAL, MODEL_WEIGHTS
 from shoal.training.models.flat_model import shared_tensors
 from shoal.training.models.weights_file import load_weights
 from shoal.training.settings import WorkloadSettings

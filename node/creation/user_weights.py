@@ -24,7 +24,6 @@ from shoal.training.client.compatibility import describe
 from shoal.training.client.local import Local, patterns_of, require_matches
 from shoal.training.client.plain_names import plain_name
 from shoal.training.client.tensor_names import named_tensors, saved_name, unwrapped
-from shoal.training.lm.generation_settings import GENERATION_CONFIG
 from shoal.training.lm.plan import with_tokenizer
 from shoal.training.lm.tokenizer_files import has_tokenizer, model_files
 from shoal.training.lora import require_base
@@ -33,6 +32,7 @@ from shoal.training.models.config import (
     ADAPTER_CONFIG,
     ADAPTER_WEIGHTS,
     BY_PROGRAMS,
+    GENERATION_CONFIG,
     LOCAL,
     as_trained,
     name_in_files,

@@ -16,8 +16,9 @@ from numpy.typing import NDArray
 from shoal.node.common.errors import UserError
 from shoal.node.verify.verify import Proof
 from shoal.serving.model_files import NO_GGUF, TURNED
-from shoal.training.lm.chat_template import PLAIN_TEMPLATE, TOKENIZER_CONFIG
+from shoal.training.lm.chat_template import PLAIN_TEMPLATE
 from shoal.training.lm.tokenizer import TOKENIZER_FILE, Tokenizer
+from shoal.training.models.config import TOKENIZER_CONFIG
 
 if TYPE_CHECKING:
     from gguf import GGUFWriter

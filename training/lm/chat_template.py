@@ -11,10 +11,9 @@ from typing import Any
 
 from shoal.training.data.conversations import ASSISTANT, Conversation, Message
 from shoal.training.errors import TrainingError
+from shoal.training.models.config import TEMPLATE, TOKENIZER_CONFIG
 from shoal.training.process import transformers_lock
 
-TEMPLATE = "chat_template.jinja"
-TOKENIZER_CONFIG = "tokenizer_config.json"
 # Ends a turn in a chat without a template.
 PLAIN_CHAT_STOP = "\nuser:"
 # A template that is equivalent to `plain_chat`, for programs that require one.

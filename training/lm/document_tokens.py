@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import Any, Protocol, Self
 
 from shoal.training.errors import TrainingError
+from shoal.training.models.config import GENERATION_CONFIG, TOKENIZER_CONFIG, end_tokens
 
 KEY = "document_tokens"
 TOKENS_MAX = 16
@@ -64,7 +65,7 @@ class DocumentTokens:
         """
         if tokenizer.end:
             return cls(tokenizer.begin, tokenizer.end)
-        stops = [*_stop_tokens(config), *_stop_tokens(_json(files, "generation_config.json"))]
+        stops = [*end_tokens(config), *end_tokens(_json(files, GENERATION_CONFIG))]
         eos = _end_of_text(tokenizer, files)
         if eos is not None and (not stops or eos in stops):
             return cls(tokenizer.begin, (eos,))
@@ -78,20 +79,13 @@ class DocumentTokens:
 
 
 def _end_of_text(tokenizer: Vocabulary, files: Mapping[str, bytes]) -> int | None:
-    for name in ("tokenizer_config.json", "special_tokens_map.json"):
+    for name in (TOKENIZER_CONFIG, "special_tokens_map.json"):
         for key in ("eos_token", "sep_token"):
             token = _json(files, name).get(key)
             text = token.get("content") if isinstance(token, dict) else token
             if isinstance(text, str) and (found := tokenizer.id_of(text)) is not None:
                 return found
     return None
-
-
-def _stop_tokens(config: Mapping[str, Any]) -> list[int]:
-    """The end tokens in a configuration, including those of a multimodal model's text part."""
-    stops, text = config.get("eos_token_id"), config.get("text_config")
-    own = [each for each in (stops if isinstance(stops, list) else [stops]) if type(each) is int]
-    return own + (_stop_tokens(text) if isinstance(text, Mapping) else [])
 
 
 def _json(files: Mapping[str, bytes], name: str) -> dict[str, Any]:

@@ -5,12 +5,13 @@ every value is checked. Keys that are not listed here are ignored.
 """
 
 import json
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple, Self
 
-GENERATION_CONFIG = "generation_config.json"
+from shoal.training.models.config import GENERATION_CONFIG, end_tokens
+
 FILE_BYTES_MAX = 1 << 20
 COUNT_MAX = (1 << 31) - 1
 PENALTIES = (0.01, 100)
@@ -65,7 +66,7 @@ class GenerationSettings:
         otherwise: end tokens if neither file has any.
         Raises ValueError with the first invalid key.
         """
-        ends = {*_tokens(content, "eos_token_id"), *_ends(config)} or {*otherwise}
+        ends = {*_tokens(content, "eos_token_id"), *end_tokens(config)} or {*otherwise}
         drawing = {
             name: value
             for name, (least, most) in DRAWING.items()
@@ -118,15 +119,6 @@ def _read(path: Path) -> dict[str, Any]:
     if not isinstance(content, dict):
         raise ValueError("the file is not a JSON object")
     return content
-
-
-def _ends(config: Mapping[str, Any]) -> Iterator[int]:
-    """The end tokens in config.json, including those of a multimodal model's text part."""
-    named = config.get("eos_token_id")
-    ends = named if isinstance(named, list) else [named]
-    yield from (token for token in ends if type(token) is int)
-    if isinstance(part := config.get("text_config"), dict):
-        yield from _ends(part)
 
 
 def _rules(content: Mapping[str, Any], known: int) -> Rules:

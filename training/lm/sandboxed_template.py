@@ -15,7 +15,8 @@ from jinja2.sandbox import ImmutableSandboxedEnvironment
 
 from shoal.training.data.conversations import Message
 from shoal.training.errors import TrainingError
-from shoal.training.lm.chat_template import TEMPLATE, TOKENIZER_CONFIG, Render, TemplateRefusal
+from shoal.training.lm.chat_template import Render, TemplateRefusal
+from shoal.training.models.config import TEMPLATE, TOKENIZER_CONFIG
 
 DEFAULT = "default"
 

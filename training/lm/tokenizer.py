@@ -20,8 +20,9 @@ import numpy as np
 import numpy.typing as npt
 
 from shoal.training.errors import TrainingError
-from shoal.training.lm.chat_template import TEMPLATE, TOKENIZER_CONFIG, Render, open_template
+from shoal.training.lm.chat_template import Render, open_template
 from shoal.training.lm.document_tokens import DocumentTokens
+from shoal.training.models.config import TEMPLATE, TOKENIZER_CONFIG
 
 # Separates documents, and ends the text of a byte-level model.
 SEPARATOR = "\0"
@@ -246,14 +247,19 @@ def load_tokenizer(directory: Path | None, config: Mapping[str, Any] | None = No
         return ByteTokenizer()
     path = directory / TOKENIZER_FILE
     try:
-        if path.stat().st_size > TOKENIZER_FILE_BYTES_MAX:
-            raise TrainingError(f"{path}: a tokenizer file may be at most 64 MiB")
-        data = path.read_bytes()
+        data = read_tokenizer_file(path)
     except OSError as error:
         raise TrainingError(
             f"{path}: {error.strerror}; the tokenizer's directory must contain this file"
         ) from None
     return open_tokenizer(data, str(path), DocumentTokens.agreed(config or {}))
+
+
+def read_tokenizer_file(path: Path) -> bytes:
+    """Raises OSError, and TrainingError if the file is too large."""
+    if path.stat().st_size > TOKENIZER_FILE_BYTES_MAX:
+        raise TrainingError(f"{path}: a tokenizer file may be at most 64 MiB")
+    return path.read_bytes()
 
 
 def open_tokenizer(data: bytes, path: str, delimiters: DocumentTokens | None = None) -> Tokenizer:

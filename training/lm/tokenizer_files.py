@@ -9,10 +9,9 @@ import tempfile
 from pathlib import Path
 
 from shoal.training.errors import TrainingError, one_line
-from shoal.training.lm.tokenizer import TOKENIZER_FILE, TOKENIZER_FILE_BYTES_MAX
+from shoal.training.lm.tokenizer import TOKENIZER_FILE, read_tokenizer_file
+from shoal.training.models.config import GENERATION_CONFIG, TEMPLATE, TOKENIZER_CONFIG
 
-TOKENIZER_CONFIG = "tokenizer_config.json"
-TEMPLATE = "chat_template.jinja"
 # Directory in which transformers stores additional named templates.
 MORE_TEMPLATES = "additional_chat_templates"
 NAMES = (
@@ -21,7 +20,7 @@ NAMES = (
     "special_tokens_map.json",
     "added_tokens.json",
     TEMPLATE,
-    "generation_config.json",
+    GENERATION_CONFIG,
 )
 
 
@@ -75,14 +74,8 @@ def has_tokenizer(directory: Path) -> bool:
 
 
 def _read(directory: Path) -> dict[str, bytes]:
-    files = {}
-    for name in NAMES:
-        path = directory / name
-        if path.is_file():
-            if path.stat().st_size > TOKENIZER_FILE_BYTES_MAX:
-                raise TrainingError(f"{path}: a tokenizer file may be at most 64 MiB")
-            files[name] = path.read_bytes()
-    return files
+    paths = (directory / name for name in NAMES)
+    return {path.name: read_tokenizer_file(path) for path in paths if path.is_file()}
 
 
 def _converted(directory: Path) -> dict[str, bytes]:

@@ -12,6 +12,8 @@ MODEL_WEIGHTS = "model.safetensors"
 ADAPTER_WEIGHTS = "adapter_model.safetensors"
 ADAPTER_CONFIG = "adapter_config.json"
 GENERATION_CONFIG = "generation_config.json"
+TOKENIZER_CONFIG = "tokenizer_config.json"
+TEMPLATE = "chat_template.jinja"
 MASKED_SUFFIX = "ForMaskedLM"
 # Names the tensors that members share without training them (flat_model.py).
 KEPT_TENSORS = "kept_tensors"
@@ -97,6 +99,13 @@ def labels_of(config: Mapping[str, Any]) -> tuple[str, ...]:
     """Return a classifier's labels in the order of its outputs."""
     by_number = config.get("id2label", {})
     return tuple(str(by_number[number]) for number in sorted(by_number, key=int))
+
+
+def end_tokens(config: Mapping[str, Any]) -> list[int]:
+    """Return the end tokens in a configuration, with those of a multimodal model's text part."""
+    named, text = config.get("eos_token_id"), config.get("text_config")
+    own = [each for each in (named if isinstance(named, list) else [named]) if type(each) is int]
+    return own + (end_tokens(text) if isinstance(text, Mapping) else [])
 
 
 def is_masked_lm(config: Mapping[str, Any]) -> bool:

@@ -5,11 +5,10 @@ from collections.abc import Collection, Sequence
 from typing import Any
 
 from shoal.training.errors import TrainingError
-from shoal.training.models.config import GENERATION_CONFIG
+from shoal.training.models.config import GENERATION_CONFIG, TOKENIZER_CONFIG
 
 # The configuration key with the source and the target language.
 LANGUAGES = "shoal_languages"
-TOKENIZER_CONFIG = "tokenizer_config.json"
 CODES_SHOWN = 6
 
 

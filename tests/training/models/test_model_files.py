@@ -7,8 +7,8 @@ import pytest
 from transformers import AutoConfig, AutoTokenizer
 
 from shoal.training.lm.tokenizer import ByteTokenizer
-from shoal.training.lm.tokenizer_files import TOKENIZER_CONFIG, model_files
-from shoal.training.models.config import as_trained
+from shoal.training.lm.tokenizer_files import model_files
+from shoal.training.models.config import TOKENIZER_CONFIG, as_trained
 
 SCALED = {"rope_type": "linear", "factor": 2.0, "rope_theta": 5e5}
 
