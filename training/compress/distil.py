@@ -11,13 +11,11 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple
 
-import numpy as np
 import torch
 from torch.nn import functional
 
 from shoal.training.lm.corpus import Corpus
 from shoal.training.lm.model import LanguageModel
-from shoal.training.lm.packing import Packed
 from shoal.training.optim.local_steps import LocalTrainer
 from shoal.training.optim.schedule import Schedule
 
@@ -42,19 +40,12 @@ class Distilled(NamedTuple):
     seconds: float
 
 
-def divergence(
-    student: LanguageModel,
-    teacher: LanguageModel,
-    batch: torch.Tensor | Packed,
-    random: np.random.Generator | None,
-    part: int,
-    parts: int,
-) -> torch.Tensor:
-    """Return the mean divergence of a batch, with a gradient for the student; the other arguments
-    are those of LanguageModel.loss."""
+def divergence(student: LanguageModel, teacher: LanguageModel, *batch: Any) -> torch.Tensor:
+    """Return the mean divergence, with a gradient for the student. `batch` holds the arguments of
+    LanguageModel.loss."""
     with torch.no_grad():
-        targets = _predictions(teacher, batch, random, part, parts)
-    predictions = _predictions(student, batch, random, part, parts)
+        targets = _predictions(teacher, *batch)
+    predictions = _predictions(student, *batch)
     return functional.kl_div(predictions, targets, log_target=True, reduction="batchmean")
 
 

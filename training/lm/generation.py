@@ -13,7 +13,7 @@ from shoal.training.data.conversations import Message, Question
 from shoal.training.errors import TrainingError, fall_back, one_line
 from shoal.training.lm.chat_template import PLAIN_CHAT_STOP, TemplateRefusal, plain_chat
 from shoal.training.lm.model import LanguageModel
-from shoal.training.lm.tokenizer import Tokenizer
+from shoal.training.lm.tokenizer import Tokenizer, common_length
 from shoal.training.models.inspection import evaluating
 
 ANSWER_TOKENS = 32
@@ -99,7 +99,9 @@ def continued(
     nothing: list[list[int]] = [[] for _ in prompts]
     if not length:
         return nothing
-    prefix = _common_prefix([each for each in prompts if each])
+    # The common prefix, such as the system message, must leave each prompt its last token.
+    starts = [each[:-1] for each in prompts if each]
+    prefix = starts[0][: common_length(starts)]
     ends = sorted({*tokenizer.special, *tokenizer.document_end})
     padding = next(iter(tokenizer.document_end), 0)
     input_ids = torch.full((len(prompts), length), padding)
@@ -148,13 +150,6 @@ def continued(
         last = next((index for index, token in enumerate(tokens) if token in ends), limit)
         results.append(tokens[: last + 1] if prompts[row] else [])
     return results
-
-
-def _common_prefix(prompts: Sequence[list[int]]) -> list[int]:
-    """Return the prompts' common prefix, such as the system message, excluding any last token."""
-    first, last = min(prompts), max(prompts)
-    limit = min(map(len, prompts)) - 1
-    return first[: next((index for index in range(limit) if first[index] != last[index]), limit)]
 
 
 def _state_after(module: Any, prefix: torch.Tensor, count: int) -> dict[str, Any]:

@@ -13,7 +13,7 @@ import numpy as np
 from shoal.training.lm.corpus import Corpus
 from shoal.training.lm.encoding import TARGET
 from shoal.training.lm.packing import document_bounds
-from shoal.training.lm.tokenizer import Tokens
+from shoal.training.lm.tokenizer import common_length
 
 # A prompt of LONG_TOKENS or more counts about as much as the prefix of a usual chat template, with
 # which the defaults were chosen.
@@ -45,22 +45,15 @@ def repetition_in(corpus: Corpus) -> Repetition:
     marks = corpus.marks[0]
     bounds = document_bounds(marks)
     sampled = np.unique(np.linspace(0, len(bounds) - 2, SAMPLED_DOCUMENTS).astype(np.int64))
-    by_start = defaultdict[bytes, list[Tokens]](list)
+    by_start = defaultdict[bytes, list[list[int]]](list)
     for begin, end in zip(bounds[sampled], bounds[sampled + 1], strict=True):
         prompt = corpus.train[begin : begin + np.argmax(marks[begin:end] == TARGET)]
         if len(prompt) >= LONG_TOKENS:
-            by_start[prompt[:LONG_TOKENS].tobytes()].append(prompt)
+            by_start[prompt[:LONG_TOKENS].tobytes()].append(prompt.tolist())
     repeated = sum(
-        len(group) * (_common_length(group) - COUNTED_TOKENS)
+        len(group) * (common_length(group) - COUNTED_TOKENS)
         for group in by_start.values()
         if len(group) >= max(2, REPEATED_SHARE * len(sampled))
     )
     total = int(np.diff(bounds)[sampled].sum())
     return Repetition(repeated // len(sampled), 1 - repeated / total)
-
-
-def _common_length(prompts: list[Tokens]) -> int:
-    length = min(map(len, prompts))
-    starts = np.stack([each[:length] for each in prompts])
-    differing = np.flatnonzero((starts != starts[0]).any(axis=0))
-    return int(differing[0]) if len(differing) else length

@@ -11,8 +11,10 @@ before and after each document are part of the mesh's configuration (document_to
 import hashlib
 import json
 from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from functools import cached_property
+from itertools import takewhile
+from operator import eq
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -275,6 +277,12 @@ def open_tokenizer(data: bytes, path: str, delimiters: DocumentTokens | None = N
         return FileTokenizer(data, delimiters, Path(path).parent)
     except Exception as error:  # The library has no narrower exception.
         raise TrainingError(f"{path}: not a valid tokenizer file: {error}") from None
+
+
+def common_length(sequences: Collection[Sequence[int]]) -> int:
+    """Return the number of tokens with which all of these sequences begin."""
+    # What the first and the last in sorted order share, the others share too.
+    return sum(takewhile(bool, map(eq, min(sequences, key=list), max(sequences, key=list))))
 
 
 def _byte_alphabet() -> list[str]:

@@ -208,17 +208,10 @@ class LanguageWorkload(Workload):
         separates = data.marks is None or model.separates or model.may_unpack
         _ = settings.compile and model.ends_with_output
         step_tokens, repetition = settings.batch * sequence, self._repetition(data)
-        if settings.fit_batch and settings.processes == 1:
-            public_size = round(settings.public_size / repetition.counted_share)
-            size = public_size or len(data.train)
-            step_tokens = default_step_tokens(
-                size,
-                batch=settings.batch,
-                sequence=sequence,
-                run_tokens=settings.run_tokens,
-                parameters=count_parameters(settings.model),
-                repetition=repetition,
-            )
+        fits_batch = settings.fit_batch and settings.processes == 1
+        if fits_batch:
+            size = round(settings.public_size / repetition.counted_share) or len(data.train)
+            step_tokens = self._fitted_step_tokens(size, repetition)
             self._batch = max(1, min(settings.batch, size // (EPOCH_STEPS * sequence)))
         least = sequence + 1 if self._masked else 1
         own = part_of(data, members, one_stream=self._masked, least=least, directory=settings.cache)
@@ -243,7 +236,10 @@ class LanguageWorkload(Workload):
             sampler = own.sampler(self._batch, sequence, settings.micro_batch)
         counted = repetition.counted(round(own_share * sampler.step_tokens))
         if settings.public_size:
-            counted = self._public_step_tokens()
+            # Other members see the size of a step, so it must depend on no data.
+            counted = settings.batch * sequence
+            if fits_batch:
+                counted = self._fitted_step_tokens(settings.public_size, NO_REPETITION)
         sampler = sampler._replace(step_tokens=counted)
         if settings.sentence_encoder and own_share == 1:
             fall_back(seam.NO_SYNTHETIC_QUESTIONS)
@@ -251,17 +247,14 @@ class LanguageWorkload(Workload):
         status = {"separates": separates, "lower_layers": lower_layers, "questions": questions}
         return Feed(own, sampler, status | {"rehearses": replay is not None})
 
-    def _public_step_tokens(self) -> int:
-        """Return the size that a step has for other members, which depends on no data."""
-        settings = self.settings
-        if not (settings.fit_batch and settings.processes == 1):
-            return settings.batch * settings.sequence
+    def _fitted_step_tokens(self, size: int, repetition: Repetition) -> int:
         return default_step_tokens(
-            settings.public_size,
-            batch=settings.batch,
-            sequence=settings.sequence,
-            run_tokens=settings.run_tokens,
-            parameters=count_parameters(settings.model),
+            size,
+            batch=self.settings.batch,
+            sequence=self.settings.sequence,
+            run_tokens=self.settings.run_tokens,
+            parameters=count_parameters(self.settings.model),
+            repetition=repetition,
         )
 
     def _augmented(self, model: LanguageModel, data: Corpus) -> tuple[Corpus, float]:

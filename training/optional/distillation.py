@@ -6,8 +6,7 @@ everything. The start is enough, because the real conversations teach how each a
 """
 
 from collections.abc import Iterator, Sequence
-from itertools import cycle, islice, pairwise, takewhile
-from operator import eq
+from itertools import cycle, islice, pairwise
 from pathlib import Path
 
 from shoal.training.lm.corpus import Corpus
@@ -15,7 +14,7 @@ from shoal.training.lm.generation import prompt
 from shoal.training.lm.model import LanguageModel
 from shoal.training.lm.opening_questions import Opening, Openings
 from shoal.training.lm.rewording import EPOCHS_MIN, SMALL_TOKENS, Example
-from shoal.training.lm.tokenizer import Tokenizer
+from shoal.training.lm.tokenizer import Tokenizer, common_length
 from shoal.training.optional.replay import general_questions, relevant, replayed_after
 from shoal.training.optional.sentence_encoder import SentenceEncoder
 from shoal.training.optional.synthetic_questions import Vocabulary, synthetic_questions
@@ -83,7 +82,7 @@ def answer_starts(answers: Sequence[list[int]]) -> list[list[int]]:
     """Shorten each answer, but keep the first token that tells it from every other answer."""
     lengths = dict.fromkeys(map(tuple, answers), ANSWER_TOKENS)
     for pair in pairwise(sorted(lengths)):
-        shared = sum(takewhile(bool, map(eq, *pair)))
+        shared = common_length(pair)
         for each in pair:
             lengths[each] = max(lengths[each], shared + 1)
     return [each[: lengths[tuple(each)]] for each in answers]

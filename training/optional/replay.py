@@ -118,14 +118,8 @@ class Replay(NamedTuple):
 
     def appended_to(self, corpus: Corpus, share: float) -> Corpus:
         """Append the replay data to a corpus. `share` of the sequences will begin in it."""
-        assert corpus.marks is not None, "it was made for conversations"
-        targets, held_out = corpus.marks
-        return replace(
-            corpus,
-            train=np.concatenate([corpus.train, self.tokens.astype(corpus.train.dtype)]),
-            marks=(np.concatenate([targets, self.marks]), held_out),
-            replay=ReplaySpan(len(corpus.train), share, self.labels),
-        )
+        span = ReplaySpan(len(corpus.train), share, self.labels)
+        return replace(extended(corpus, [(self.tokens, self.marks)]), replay=span)
 
 
 def with_rewordings(corpus: Corpus, replay: Replay, tokenizer: Tokenizer, seed: int) -> Corpus:
