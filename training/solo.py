@@ -37,9 +37,8 @@ PROGRESS_ROUNDS = 8
 class SoloConfig(SessionConfig):
     """The settings of a solo run."""
 
-    # Initial weights: .safetensors, or raw float32 values. By default, new ones from model_seed.
+    # Initial weights: .safetensors, or raw float32 values. By default, new ones.
     weights: str = ""
-    model_seed: int = 0
     # Steps to train, in rounds of local_steps, which determine the data of each step.
     steps: Annotated[int, Field(ge=0)] = 0
     local_steps: Annotated[int, Field(ge=1)] = 8
@@ -83,7 +82,7 @@ def run(name: str, values: Mapping[str, Any]) -> dict[str, Any]:
     if config.weights:
         session.rebase(read_weights(Path(config.weights), model))
     else:
-        session.rebase(workload.build(config.model_seed).flat)
+        session.rebase(workload.build(seed=0).flat)
     if config.prompt is not None:
         text = workload.continue_text(model, config.prompt, config.new_tokens, config.temperature)
         return {"text": text}
@@ -91,10 +90,9 @@ def run(name: str, values: Mapping[str, Any]) -> dict[str, Any]:
     if config.save:
         write_weights(Path(config.save), model, weights)
     sources = {each: workload.read(each) for each in config.evaluate} or {"data": session.data}
-    metrics = {source: dict(session.evaluate(weights, data)) for source, data in sources.items()}
-    losses = {source: each.pop("loss") for source, each in metrics.items()}
-    result |= {"loss": math.fsum(losses.values()) / len(losses), "losses": losses}
-    return result | ({"metrics": metrics} if any(metrics.values()) else {}) | {"params": model.size}
+    losses = {source: session.evaluate(weights, data)["loss"] for source, data in sources.items()}
+    loss = math.fsum(losses.values()) / len(losses)
+    return result | {"loss": loss, "losses": losses, "params": model.size}
 
 
 def _train(name: str, config: SoloConfig, session: TrainingSession) -> dict[str, Any]:
