@@ -249,29 +249,6 @@ class JobReport(_message.Message):
 Global___JobReport: _TypeAlias = JobReport  # noqa: Y015
 
 @_typing.final
-class FileRequest(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    JOB_FIELD_NUMBER: _builtins.int
-    NAME_FIELD_NUMBER: _builtins.int
-    job: _builtins.str
-    """hex of the proposal's hash"""
-    name: _builtins.str
-    def __init__(
-        self,
-        *,
-        job: _builtins.str = ...,
-        name: _builtins.str = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["job", b"job", "name", b"name"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___FileRequest: _TypeAlias = FileRequest  # noqa: Y015
-
-@_typing.final
 class JobBytes(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

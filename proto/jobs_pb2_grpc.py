@@ -26,8 +26,8 @@ if _version_not_supported:
 
 
 class JobsStub:
-    """The jobs of a mesh: their signed records, their files, and the connections between the processes
-    that run them. Served only on the member port.
+    """The jobs of a mesh: their signed records, and the connections between the processes that run
+    them. Served only on the member port. Their files come through Mesh.Fetch.
     """
 
     def __init__(self, channel):
@@ -51,11 +51,6 @@ class JobsStub:
                 request_serializer=shoal_dot_proto_dot_jobs__pb2.ReportsRequest.SerializeToString,
                 response_deserializer=shoal_dot_proto_dot_jobs__pb2.ReportsReply.FromString,
                 _registered_method=True)
-        self.File = channel.unary_stream(
-                '/shoal.v1.Jobs/File',
-                request_serializer=shoal_dot_proto_dot_jobs__pb2.FileRequest.SerializeToString,
-                response_deserializer=shoal_dot_proto_dot_jobs__pb2.JobBytes.FromString,
-                _registered_method=True)
         self.Connect = channel.stream_stream(
                 '/shoal.v1.Jobs/Connect',
                 request_serializer=shoal_dot_proto_dot_jobs__pb2.JobBytes.SerializeToString,
@@ -64,8 +59,8 @@ class JobsStub:
 
 
 class JobsServicer:
-    """The jobs of a mesh: their signed records, their files, and the connections between the processes
-    that run them. Served only on the member port.
+    """The jobs of a mesh: their signed records, and the connections between the processes that run
+    them. Served only on the member port. Their files come through Mesh.Fetch.
     """
 
     def Push(self, request, context):
@@ -85,13 +80,6 @@ class JobsServicer:
     def Reports(self, request, context):
         """Says what the open jobs are doing at the receiver. Its own key also gets the causes, and what
         it has heard from the other sites.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def File(self, request, context):
-        """Streams a file of a job to a site that may have it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -123,11 +111,6 @@ def add_JobsServicer_to_server(servicer, server):
                     request_deserializer=shoal_dot_proto_dot_jobs__pb2.ReportsRequest.FromString,
                     response_serializer=shoal_dot_proto_dot_jobs__pb2.ReportsReply.SerializeToString,
             ),
-            'File': grpc.unary_stream_rpc_method_handler(
-                    servicer.File,
-                    request_deserializer=shoal_dot_proto_dot_jobs__pb2.FileRequest.FromString,
-                    response_serializer=shoal_dot_proto_dot_jobs__pb2.JobBytes.SerializeToString,
-            ),
             'Connect': grpc.stream_stream_rpc_method_handler(
                     servicer.Connect,
                     request_deserializer=shoal_dot_proto_dot_jobs__pb2.JobBytes.FromString,
@@ -142,8 +125,8 @@ def add_JobsServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Jobs:
-    """The jobs of a mesh: their signed records, their files, and the connections between the processes
-    that run them. Served only on the member port.
+    """The jobs of a mesh: their signed records, and the connections between the processes that run
+    them. Served only on the member port. Their files come through Mesh.Fetch.
     """
 
     @staticmethod
@@ -217,33 +200,6 @@ class Jobs:
             '/shoal.v1.Jobs/Reports',
             shoal_dot_proto_dot_jobs__pb2.ReportsRequest.SerializeToString,
             shoal_dot_proto_dot_jobs__pb2.ReportsReply.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def File(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_stream(
-            request,
-            target,
-            '/shoal.v1.Jobs/File',
-            shoal_dot_proto_dot_jobs__pb2.FileRequest.SerializeToString,
-            shoal_dot_proto_dot_jobs__pb2.JobBytes.FromString,
             options,
             channel_credentials,
             insecure,

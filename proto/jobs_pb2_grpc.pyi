@@ -27,8 +27,8 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class JobsStub:
-    """The jobs of a mesh: their signed records, their files, and the connections between the processes
-    that run them. Served only on the member port.
+    """The jobs of a mesh: their signed records, and the connections between the processes that run
+    them. Served only on the member port. Their files come through Mesh.Fetch.
     """
 
     @_typing.overload
@@ -43,8 +43,6 @@ class JobsStub:
     """Says what the open jobs are doing at the receiver. Its own key also gets the causes, and what
     it has heard from the other sites.
     """
-    File: _grpc.UnaryStreamMultiCallable[_jobs_pb2.FileRequest, _jobs_pb2.JobBytes]
-    """Streams a file of a job to a site that may have it."""
     Connect: _grpc.StreamStreamMultiCallable[_jobs_pb2.JobBytes, _jobs_pb2.JobBytes]
     """Carries one TLS connection to the receiver's process for a job. The first message names the
     job, and the receiver answers with an empty message once it has connected.
@@ -52,8 +50,8 @@ class JobsStub:
 
 @_typing.type_check_only
 class JobsAsyncStub(JobsStub):
-    """The jobs of a mesh: their signed records, their files, and the connections between the processes
-    that run them. Served only on the member port.
+    """The jobs of a mesh: their signed records, and the connections between the processes that run
+    them. Served only on the member port. Their files come through Mesh.Fetch.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
@@ -65,16 +63,14 @@ class JobsAsyncStub(JobsStub):
     """Says what the open jobs are doing at the receiver. Its own key also gets the causes, and what
     it has heard from the other sites.
     """
-    File: _aio.UnaryStreamMultiCallable[_jobs_pb2.FileRequest, _jobs_pb2.JobBytes]  # type: ignore[assignment]
-    """Streams a file of a job to a site that may have it."""
     Connect: _aio.StreamStreamMultiCallable[_jobs_pb2.JobBytes, _jobs_pb2.JobBytes]  # type: ignore[assignment]
     """Carries one TLS connection to the receiver's process for a job. The first message names the
     job, and the receiver answers with an empty message once it has connected.
     """
 
 class JobsServicer(metaclass=_abc_1.ABCMeta):
-    """The jobs of a mesh: their signed records, their files, and the connections between the processes
-    that run them. Served only on the member port.
+    """The jobs of a mesh: their signed records, and the connections between the processes that run
+    them. Served only on the member port. Their files come through Mesh.Fetch.
     """
 
     @_abc_1.abstractmethod
@@ -102,14 +98,6 @@ class JobsServicer(metaclass=_abc_1.ABCMeta):
         """Says what the open jobs are doing at the receiver. Its own key also gets the causes, and what
         it has heard from the other sites.
         """
-
-    @_abc_1.abstractmethod
-    def File(
-        self,
-        request: _jobs_pb2.FileRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_abc.Iterator[_jobs_pb2.JobBytes], _abc.AsyncIterator[_jobs_pb2.JobBytes]]:
-        """Streams a file of a job to a site that may have it."""
 
     @_abc_1.abstractmethod
     def Connect(

@@ -468,6 +468,7 @@ class FetchRequest(_message.Message):
     HOLDINGS_FIELD_NUMBER: _builtins.int
     CONTACTS_FIELD_NUMBER: _builtins.int
     EPOCHS_FIELD_NUMBER: _builtins.int
+    JOB_FILE_FIELD_NUMBER: _builtins.int
     mesh_id: _builtins.bytes
     """empty only when asking for the genesis"""
     describe: _builtins.int
@@ -492,6 +493,10 @@ class FetchRequest(_message.Message):
     def epochs(self) -> Global___Nothing:
         """the chain of epochs as far as it is known, as data; at most 4 MiB"""
 
+    @_builtins.property
+    def job_file(self) -> Global___JobFile:
+        """only on the member port, for a site that may have it"""
+
     def __init__(
         self,
         *,
@@ -504,16 +509,42 @@ class FetchRequest(_message.Message):
         holdings: _builtins.int = ...,
         contacts: Global___Nothing | None = ...,
         epochs: Global___Nothing | None = ...,
+        job_file: Global___JobFile | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["chunk", b"chunk", "contacts", b"contacts", "delta", b"delta", "delta_log", b"delta_log", "describe", b"describe", "epochs", b"epochs", "genesis", b"genesis", "holdings", b"holdings", "what", b"what"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["chunk", b"chunk", "contacts", b"contacts", "delta", b"delta", "delta_log", b"delta_log", "describe", b"describe", "epochs", b"epochs", "genesis", b"genesis", "holdings", b"holdings", "job_file", b"job_file", "what", b"what"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunk", b"chunk", "contacts", b"contacts", "delta", b"delta", "delta_log", b"delta_log", "describe", b"describe", "epochs", b"epochs", "genesis", b"genesis", "holdings", b"holdings", "mesh_id", b"mesh_id", "what", b"what"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunk", b"chunk", "contacts", b"contacts", "delta", b"delta", "delta_log", b"delta_log", "describe", b"describe", "epochs", b"epochs", "genesis", b"genesis", "holdings", b"holdings", "job_file", b"job_file", "mesh_id", b"mesh_id", "what", b"what"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_what: _TypeAlias = _typing.Literal["delta", "genesis", "describe", "chunk", "delta_log", "holdings", "contacts", "epochs"]  # noqa: Y015
+    _WhichOneofReturnType_what: _TypeAlias = _typing.Literal["delta", "genesis", "describe", "chunk", "delta_log", "holdings", "contacts", "epochs", "job_file"]  # noqa: Y015
     _WhichOneofArgType_what: _TypeAlias = _typing.Literal["what", b"what"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_what) -> _WhichOneofReturnType_what | None: ...
 
 Global___FetchRequest: _TypeAlias = FetchRequest  # noqa: Y015
+
+@_typing.final
+class JobFile(_message.Message):
+    """A summand is followed by all later ones of its site as they appear (node/jobs/files.py)."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    JOB_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    job: _builtins.str
+    """hex of the proposal's hash"""
+    name: _builtins.str
+    def __init__(
+        self,
+        *,
+        job: _builtins.str = ...,
+        name: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["job", b"job", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___JobFile: _TypeAlias = JobFile  # noqa: Y015
 
 @_typing.final
 class ChunkReference(_message.Message):

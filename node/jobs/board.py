@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import TypeVar
 
+import grpc
 import structlog
 
 from shoal.consensus.ledger.ledger import Ledger
@@ -56,9 +57,13 @@ class Board:
 
     def client(self, site: str) -> JobClient:
         """Return a client for a member, by whichever route the mesh reaches it."""
+        return JobClient(self.channel(site))
+
+    def channel(self, site: str) -> grpc.aio.Channel:
+        """Return the channel to a member."""
         peer = bytes.fromhex(site)
         known = self.ledger().members.get(peer)
-        return JobClient(self.links.channel(peer, known.address if known else ""))
+        return self.links.channel(peer, known.address if known else "")
 
     async def using(self, work: Callable[[Store], T], *, writes: bool = False) -> T:
         """Run one transaction beside the event loop; raises UserError."""

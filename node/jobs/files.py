@@ -4,7 +4,7 @@ import asyncio
 import hashlib
 import os
 import re
-from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Sequence
+from collections.abc import AsyncGenerator, Callable, Collection, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import count
@@ -13,15 +13,17 @@ from pathlib import Path
 import numpy as np
 
 from shoal.node.common.atomic_files import TEMPORARY, settle, sync
-from shoal.node.common.errors import PeerError, UnreachableError
+from shoal.node.common.errors import PeerError
 from shoal.node.common.signals import Watch
 from shoal.node.common.threads import aside
 from shoal.node.jobs.board import Board
 from shoal.node.jobs.draft import ANCHOR, DRAFT, TOKENIZER, TOKENIZER_BYTES_MAX, read_draft
 from shoal.node.jobs.job import Job
 from shoal.node.jobs.summands import BYTES_MAX, SUMS_MAX, file_name
+from shoal.node.network.checked_stubs import strict_stub
 from shoal.node.network.job_messages import DATA_BYTES_MAX
-from shoal.node.network.job_service import FILE_WAIT_S
+from shoal.node.network.transfer_messages import WantJobFile
+from shoal.node.network.transfers import FILE_WAIT_S, FetchFailed, fetch_job_file
 from shoal.node.storage.genesis import DOCUMENT_BYTES_MAX, Genesis
 
 PAUSE_S, PAUSE_MAX_S = 0.05, 10.0
@@ -80,7 +82,7 @@ async def follow_summands(
     """
     directory, number, failures, pending = board.site.place(job), 0, 0, bytearray()
 
-    async def take(data: bytes) -> None:
+    def take(data: bytes) -> None:
         nonlocal number, failures
         pending.extend(data)
         if (size := int.from_bytes(pending[:_SIZE_BYTES])) > BYTES_MAX or number >= SUMS_MAX:
@@ -93,10 +95,18 @@ async def follow_summands(
 
     while True:
         pending.clear()
-        with suppress(UnreachableError, PeerError):
-            await board.client(site).file(job.id, file_name(number, place), take)
+        with suppress(FetchFailed, PeerError):
+            want = WantJobFile(job.id, file_name(number, place))
+            await _fetch(board, site, want, take, SUMS_MAX * (_SIZE_BYTES + BYTES_MAX))
         await asyncio.sleep(min(PAUSE_S * 2 ** min(failures, 8), PAUSE_MAX_S))
         failures += 1
+
+
+async def _fetch(
+    board: Board, site: str, want: WantJobFile, take: Callable[[bytes], object], bytes_max: int
+) -> None:
+    stub = strict_stub(board.channel(site))
+    await fetch_job_file(stub, bytes.fromhex(board.site.mesh), want, take, limit_bytes=bytes_max)
 
 
 def _is_private(name: str) -> bool:
@@ -128,28 +138,14 @@ async def download(
             return
         path.parent.mkdir(parents=True, exist_ok=True)
         try:
-            client = board.client(sources[attempt % len(sources)])
-            await _store(partial(client.file, job.id, name), partial_file, bytes_max)
+            source = sources[attempt % len(sources)]
+            with partial_file.open("wb") as file:
+                await _fetch(board, source, WantJobFile(job.id, name), file.write, bytes_max)
+                file.flush()
+                await aside(partial(sync, file.fileno()), None)
             await aside(keep, None)
-        except (UnreachableError, PeerError):
+        except (FetchFailed, PeerError):
             await asyncio.sleep(min(PAUSE_S * 2 ** min(attempt // len(sources), 8), PAUSE_MAX_S))
-
-
-async def _store(
-    fetch: Callable[[Callable[[bytes], Awaitable[None]]], Awaitable[None]],
-    path: Path,
-    bytes_max: int,
-) -> None:
-    with path.open("wb") as file:
-
-        async def take(data: bytes) -> None:
-            if file.tell() + len(data) > bytes_max:
-                raise PeerError("oversized", "the file is larger than the job allows")
-            file.write(data)
-
-        await fetch(take)
-        file.flush()
-        await aside(lambda: sync(file.fileno()), None)
 
 
 def _require_hash(digest: bytes, path: Path) -> None:

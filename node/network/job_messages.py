@@ -8,7 +8,6 @@ from shoal.consensus.ledger.ledger import MEMBERS_MAX
 from shoal.node.network.limited_channel import screened
 from shoal.node.network.message_screen import Screen
 from shoal.proto.jobs_pb2 import (
-    FileRequest,
     JobBytes,
     PushReply,
     PushRequest,
@@ -30,7 +29,6 @@ REQUESTS: tuple[Screen[Any], ...] = (
     Screen(PushRequest, bytes_max=3 << 20, counts={"PushRequest.records": RECORDS_MAX}),
     Screen(SitesRequest, bytes_max=16),
     Screen(ReportsRequest, bytes_max=16),
-    Screen(FileRequest, bytes_max=1024),
     _BYTES,
 )
 _REPLIES: tuple[Screen[Any], ...] = (

@@ -1,8 +1,8 @@
 """The service `Jobs` (proto/jobs.proto): its servicer and its client, with checked messages."""
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Sequence
-from contextlib import AbstractAsyncContextManager, aclosing, contextmanager, suppress
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence
+from contextlib import AbstractAsyncContextManager, contextmanager, suppress
 from typing import Any, NamedTuple, Protocol
 
 import grpc
@@ -15,7 +15,6 @@ from shoal.node.network.job_messages import DATA_BYTES_MAX, REPORTS_MAX, jobs_st
 from shoal.node.network.message_screen import sound
 from shoal.proto import jobs_pb2_grpc
 from shoal.proto.jobs_pb2 import (
-    FileRequest,
     JobBytes,
     PushReply,
     PushRequest,
@@ -26,8 +25,6 @@ from shoal.proto.jobs_pb2 import (
 )
 
 CALL_S = 10.0
-# A file may be awaited this long, and each of its pieces may take as long again.
-FILE_WAIT_S = 20.0
 
 Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 Signed = tuple[str, bytes]
@@ -66,7 +63,7 @@ class Report(NamedTuple):
 
 
 class JobHost(Protocol):
-    """What the servicer needs of a node. Methods raise PeerError to refuse a caller."""
+    """What the servicers need of a node. Methods raise PeerError to refuse a caller."""
 
     async def receive(self, caller: bytes, records: Sequence[Signed]) -> Pushed:
         """Store the records that are new and valid."""
@@ -111,13 +108,6 @@ class JobsServicer(jobs_pb2_grpc.JobsServicer):
         for each in self._host.reports(self._gate.caller(context).node_id)[:REPORTS_MAX]:
             reply.reports.add(**each._asdict())
         return reply
-
-    async def File(self, request: FileRequest, context: Any) -> AsyncIterator[JobBytes]:
-        """Stream a file."""
-        caller = self._gate.caller(context).node_id
-        async with aclosing(self._host.read_file(caller, sound(request).job, request.name)) as file:
-            async for data in file:
-                yield JobBytes(data=data)
 
     async def Connect(self, request_iterator: Any, context: Any) -> None:  # type: ignore[override]
         """Carry one connection."""
@@ -204,20 +194,6 @@ class JobClient:
         """Ask what the open jobs are doing there."""
         with _as_unreachable():
             return _reports(sound(await self._stub.Reports(ReportsRequest(), timeout=timeout_s)))
-
-    async def file(self, job: str, name: str, take: Callable[[bytes], Awaitable[None]]) -> None:
-        """Pass the pieces of a file to `take`, which may raise PeerError."""
-        with _as_unreachable():
-            call = self._stub.File(FileRequest(job=job, name=name))
-            try:
-                while True:
-                    async with asyncio.timeout(2 * FILE_WAIT_S):
-                        message: Any = await call.read()
-                    if message is grpc.aio.EOF:
-                        return
-                    await take(sound(message).data)
-            finally:
-                call.cancel()
 
     async def connect(self, job: str, streams: Streams, connected: Callable[[], None]) -> None:
         """Carry a local connection to the node's process for a job, until it ends."""

@@ -8,7 +8,7 @@ unencrypted.
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, aclosing
 from typing import Any, NoReturn, TypeVar
 
 import grpc
@@ -44,6 +44,7 @@ from shoal.node.network.transfer_messages import (
     WantEpochs,
     WantGenesis,
     WantHoldings,
+    WantJobFile,
     make_contacts,
     make_description,
     make_genesis_header,
@@ -121,11 +122,19 @@ async def _abort(context: Any, code: grpc.StatusCode, why: str, proof: bytes = b
 class MeshServicer(mesh_pb2_grpc.MeshServicer):
     """The service for other members."""
 
-    def __init__(self, backend: Backend, links: Links, meters: Meters, gate: Gate) -> None:
+    def __init__(
+        self,
+        backend: Backend,
+        links: Links,
+        meters: Meters,
+        gate: Gate,
+        jobs: JobHost | None = None,
+    ) -> None:
         self._backend = backend
         self._links = links
         self._meters = meters
         self._gate = gate
+        self._jobs = jobs
         self._admission = Admission()
 
     async def Link(self, request_iterator: Any, context: Any) -> None:  # type: ignore[override]
@@ -149,10 +158,14 @@ class MeshServicer(mesh_pb2_grpc.MeshServicer):
     async def Fetch(
         self, request: mesh_pb2.FetchRequest, context: Any
     ) -> AsyncIterator[mesh_pb2.Chunk]:
-        """Stream a delta, a chunk of a checkpoint or the genesis."""
+        """Stream a delta, a chunk of a checkpoint, the genesis or a job's file."""
+        # A stream of summands stays open for a whole analysis. Like the other calls of a job, it is
+        # not counted, so that it takes no place from deltas and chunks.
+        is_for_a_job = not isinstance(request, PeerError) and request.HasField("job_file")
         with ExitStack() as call:
             try:
-                await self._admit(call, "fetch", context)
+                if self._jobs is None or not is_for_a_job:
+                    await self._admit(call, "fetch", context)
                 want = parse_fetch(sound(request))
             except PeerError as error:
                 await self._turn_away(context, error, grpc.StatusCode.INVALID_ARGUMENT)
@@ -220,6 +233,11 @@ class MeshServicer(mesh_pb2_grpc.MeshServicer):
             case WantDeltaLog(height):
                 async for chunk in _stream(await holdings.delta_log(height)):
                     yield chunk
+            case WantJobFile(job, name):
+                file = _found(self._jobs).read_file(self._gate.caller(context).node_id, job, name)
+                async with aclosing(file):
+                    async for data in file:
+                        yield mesh_pb2.Chunk(data=data)
 
     async def Join(self, request: mesh_pb2.JoinRequest, context: Any) -> mesh_pb2.JoinReply:
         """Forward a membership request (Join, Leave, Approve, Evict) to the validators."""
@@ -292,8 +310,8 @@ class JoinServicer(MeshServicer):
         await _only_for_members(context)
 
     async def _answer(self, want: Want, context: Any) -> AsyncIterator[mesh_pb2.Chunk]:
-        # Deltas are for members, and those of committed cuts also for holders of an invitation.
-        if isinstance(want, WantDelta):
+        # These are for members. Deltas of committed cuts are also for holders of an invitation.
+        if isinstance(want, WantDelta | WantJobFile):
             raise _NotHereError
         invitation = bytes(dict(context.invocation_metadata()).get(INVITATION_METADATA, b""))
         with_deltas = isinstance(want, WantDeltaLog)
@@ -337,7 +355,7 @@ class Server:
         self._local = grpc.aio.server(
             options=SERVER_OPTIONS, maximum_concurrent_rpcs=CONCURRENT_CALLS_MAX
         )
-        mesh = MeshServicer(backend, links, meters, gate)
+        mesh = MeshServicer(backend, links, meters, gate, jobs)
         mesh_pb2_grpc.add_MeshServicer_to_server(mesh, self._members)
         join = JoinServicer(backend, links, meters, gate)
         mesh_pb2_grpc.add_MeshServicer_to_server(join, self._newcomers)

@@ -32,8 +32,8 @@ CONTACTS_MAX = 16
 DATA_BYTES_MAX = CHUNK_BYTES
 GENESIS_FILES_MAX = 16
 GENESIS_FILE_BYTES_MAX = 64 << 20
-# The longest request is for a delta: four fields of at most 32 bytes.
-FETCH_BYTES_MAX = 256
+# The longest request has the name of a job's file.
+FETCH_BYTES_MAX = 1024
 JOIN_BYTES_MAX = OPERATION_BYTES_MAX + 16
 # One vote of each kind, of which only a VIEW-CHANGE is long (consensus/recall.py).
 RECALLED_VOTES_MAX = 16
@@ -129,6 +129,14 @@ class WantEpochs:
     """Request for the chain of epochs."""
 
 
+@dataclass(frozen=True, slots=True)
+class WantJobFile:
+    """Request for a file of a job."""
+
+    job: str
+    name: str
+
+
 Want: TypeAlias = (
     WantDelta
     | WantGenesis
@@ -138,6 +146,7 @@ Want: TypeAlias = (
     | WantHoldings
     | WantContacts
     | WantEpochs
+    | WantJobFile
 )
 
 
@@ -230,6 +239,9 @@ def make_fetch(mesh_id: bytes, want: Want) -> mesh_pb2.FetchRequest:
             return mesh_pb2.FetchRequest(mesh_id=mesh_id, contacts=mesh_pb2.Nothing())
         case WantEpochs():
             return mesh_pb2.FetchRequest(mesh_id=mesh_id, epochs=mesh_pb2.Nothing())
+        case WantJobFile(job, name):
+            file = mesh_pb2.JobFile(job=job, name=name)
+            return mesh_pb2.FetchRequest(mesh_id=mesh_id, job_file=file)
 
 
 def parse_fetch(request: mesh_pb2.FetchRequest) -> Want:
@@ -253,6 +265,8 @@ def parse_fetch(request: mesh_pb2.FetchRequest) -> Want:
         return WantContacts()
     if kind == "epochs":
         return WantEpochs()
+    if kind == "job_file":
+        return WantJobFile(request.job_file.job, request.job_file.name)
     raise PeerError("malformed-message", "the download request does not say what to download")
 
 

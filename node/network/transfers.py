@@ -1,4 +1,4 @@
-"""Bulk transfers of deltas, chunks and the genesis: streams with a size limit set by the receiver.
+"""Bulk transfers of deltas, chunks, the genesis and job files: streams with a size limit.
 
 The receiver fixes the maximum size before the first byte, and cancels on more. Nothing is trusted
 here: the caller checks the data by its hash or certificate.
@@ -6,6 +6,7 @@ here: the caller checks the data by its hash or certificate.
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
@@ -35,6 +36,7 @@ from shoal.node.network.transfer_messages import (
     WantEpochs,
     WantGenesis,
     WantHoldings,
+    WantJobFile,
     make_fetch,
     parse_contacts,
     parse_description,
@@ -53,6 +55,8 @@ if TYPE_CHECKING:
 # A transfer fails after this long without progress; a slow one does not. Deltas come from
 # neighbours with a live link, so waiting for a channel to connect is worthwhile.
 STALL_TIMEOUT_S = 10.0
+# A job's file may be awaited this long, and each of its pieces may take as long again.
+FILE_WAIT_S = 20.0
 # The invitation of a joining node or a follower, sent with each request to a join port.
 INVITATION_METADATA = "shoal-invitation-bin"
 # Sent with a member's contacts: the height of the best checkpoint.
@@ -110,6 +114,19 @@ async def _next(
         raise FetchFailed("this node closed the connection") from None
 
 
+async def _pieces(
+    stream: AsyncIterator[Chunk], limit_bytes: int, stall_s: float | None
+) -> AsyncIterator[bytes]:
+    total = 0
+    while (chunk := await _next(stream, stall_s)) is not None:
+        total += len(chunk.data)
+        if total > limit_bytes:
+            raise PeerError(
+                "oversized", f"the reply is larger than the expected {limit_bytes} bytes"
+            )
+        yield chunk.data
+
+
 async def _collect(
     stream: AsyncIterator[Chunk],
     *,
@@ -121,16 +138,12 @@ async def _collect(
     """Return a stream's data, or else pass it to `write`, on a thread."""
     parts: list[bytes] = []
     total = 0
-    while (chunk := await _next(stream, stall_s)) is not None:
-        total += len(chunk.data)
-        if total > limit_bytes:
-            raise PeerError(
-                "oversized", f"the reply is larger than the expected {limit_bytes} bytes"
-            )
+    async for data in _pieces(stream, limit_bytes, stall_s):
+        total += len(data)
         if write is None:
-            parts.append(chunk.data)
+            parts.append(data)
         else:
-            await asyncio.to_thread(write, chunk.data)
+            await asyncio.to_thread(write, data)
         if on_data is not None:
             on_data(total)
     return b"".join(parts)
@@ -149,11 +162,8 @@ async def fetch_delta(
 
     on_data: called with the number of bytes so far. write: takes the data instead, as it arrives.
     """
-    call = stub.Fetch(make_fetch(mesh_id, WantDelta(reference)), wait_for_ready=True)
-    try:
+    with _call(stub, mesh_id, WantDelta(reference), wait_for_ready=True) as call:
         return await _collect(aiter(call), limit_bytes=limit_bytes, on_data=on_data, write=write)
-    finally:
-        call.cancel()
 
 
 async def fetch_description(stub: "MeshAsyncStub", mesh_id: bytes, height: int) -> Description:
@@ -161,8 +171,7 @@ async def fetch_description(stub: "MeshAsyncStub", mesh_id: bytes, height: int) 
 
     Raises NotHeld, FetchFailed, and PeerError for an invalid description.
     """
-    call = _call(stub, mesh_id, WantDescription(height))
-    try:
+    with _call(stub, mesh_id, WantDescription(height)) as call:
         stream = aiter(call)
         described, epochs_bytes = parse_description(await _first(stream))
         if height not in (0, described.height):
@@ -173,8 +182,6 @@ async def fetch_description(stub: "MeshAsyncStub", mesh_id: bytes, height: int) 
         if len(epochs) != epochs_bytes:
             raise FetchFailed("the peer's chain of validator epochs is incomplete")
         return replace(described, epochs=epochs)
-    finally:
-        call.cancel()
 
 
 async def fetch_chunk(
@@ -186,14 +193,11 @@ async def fetch_chunk(
     Raises NotHeld, FetchFailed, PeerError("chunk-size") if the reply is too short, and
     PeerError("oversized") before accepting more than `size` bytes.
     """
-    call = _call(stub, mesh_id, WantChunk(height, address))
-    try:
+    with _call(stub, mesh_id, WantChunk(height, address)) as call:
         data = await _collect(aiter(call), limit_bytes=size, stall_s=None)
         if len(data) != size:
             raise PeerError("chunk-size", f"the chunk has only {len(data)} of {size} bytes")
         return data
-    finally:
-        call.cancel()
 
 
 async def fetch_holdings(
@@ -203,32 +207,23 @@ async def fetch_holdings(
 
     Raises NotHeld if it does not know that height, FetchFailed, PeerError.
     """
-    call = _call(stub, mesh_id, WantHoldings(height))
-    try:
+    with _call(stub, mesh_id, WantHoldings(height)) as call:
         return parse_holdings(await _first(aiter(call)), addresses)
-    finally:
-        call.cancel()
 
 
 async def fetch_contacts(stub: "MeshAsyncStub", mesh_id: bytes) -> tuple[Contact, ...]:
     """Return the members that a peer claims to have links to; raises FetchFailed, PeerError."""
-    call = _call(stub, mesh_id, WantContacts())
-    try:
+    with _call(stub, mesh_id, WantContacts()) as call:
         return parse_contacts(await _first(aiter(call)))
-    finally:
-        call.cancel()
 
 
 async def fetch_best(stub: "MeshAsyncStub", mesh_id: bytes) -> int:
     """Return the height that a member calls the best, 0 if it knows none; raises FetchFailed."""
-    call = _call(stub, mesh_id, WantContacts())
-    try:
+    with _call(stub, mesh_id, WantContacts()) as call:
         stream = aiter(call)
         while await _next(stream) is not None:
             pass
         metadata = dict(await call.trailing_metadata() or ())
-    finally:
-        call.cancel()
     best = str(metadata.get(BEST_METADATA, ""))
     return int(best) if best.isascii() and best.isdigit() and len(best) < 20 else 0
 
@@ -249,11 +244,8 @@ async def fetch_epochs(stub: "MeshAsyncStub", mesh_id: bytes) -> bytes:
 
     Raises FetchFailed, and PeerError("oversized") before accepting more than 4 MiB.
     """
-    call = _call(stub, mesh_id, WantEpochs())
-    try:
+    with _call(stub, mesh_id, WantEpochs()) as call:
         return await _collect(aiter(call), limit_bytes=EPOCHS_BYTES_MAX)
-    finally:
-        call.cancel()
 
 
 async def fetch_delta_log(
@@ -268,24 +260,40 @@ async def fetch_delta_log(
 
     The data is unchecked. Raises NotHeld, FetchFailed, and PeerError("oversized").
     """
-    call = _call(stub, mesh_id, WantDeltaLog(height))
     totals = [0]
-    try:
+    with _call(stub, mesh_id, WantDeltaLog(height)) as call:
         await _collect(aiter(call), limit_bytes=limit_bytes, on_data=totals.append, write=write)
         return totals[-1]
-    finally:
-        call.cancel()
 
 
+async def fetch_job_file(
+    stub: "MeshAsyncStub",
+    mesh_id: bytes,
+    want: WantJobFile,
+    take: Callable[[bytes], object],
+    *,
+    limit_bytes: int,
+) -> None:
+    """Pass the pieces of a job's file to `take`, on the loop; raises FetchFailed, PeerError."""
+    with _call(stub, mesh_id, want) as call:
+        async for data in _pieces(aiter(call), limit_bytes, 2 * FILE_WAIT_S):
+            take(data)
+
+
+@contextmanager
 def _call(
-    stub: "MeshAsyncStub", mesh_id: bytes, want: Want
-) -> "grpc.aio.UnaryStreamCall[FetchRequest, Chunk]":
-    """Fail at once if the peer is not connected, since other holders can be asked."""
+    stub: "MeshAsyncStub", mesh_id: bytes, want: Want, **how: Any
+) -> "Iterator[grpc.aio.UnaryStreamCall[FetchRequest, Chunk]]":
+    """By default, fail at once if the peer is not connected, since other holders can be asked."""
     try:
-        return stub.Fetch(make_fetch(mesh_id, want))
+        call = stub.Fetch(make_fetch(mesh_id, want), **how)
     except grpc.aio.UsageError:
         # The link's channel is closed when the peer disconnects, also between two calls.
         raise FetchFailed("the connection has been closed") from None
+    try:
+        yield call
+    finally:
+        call.cancel()
 
 
 async def fetch_genesis(
@@ -296,14 +304,11 @@ async def fetch_genesis(
     `check` gets the document before the anchor arrives: it raises PeerError, or returns the size of
     the anchor. A tokenizer that does not fit into a message is replaced by the list of its chunks.
     """
-    call = stub.Fetch(make_fetch(b"", WantGenesis()), wait_for_ready=True)
-    try:
+    with _call(stub, b"", WantGenesis(), wait_for_ready=True) as call:
         stream = aiter(call)
         parts = parse_genesis_header(await _first(stream))
         limit_bytes = check(parts)
         return parts, await _collect(stream, limit_bytes=limit_bytes) if with_anchor else None
-    finally:
-        call.cancel()
 
 
 async def _first(stream: AsyncIterator[Chunk]) -> Chunk:

@@ -15,8 +15,12 @@ import statsmodels.formula.api as smf
 import shoal
 from shoal.node.common.errors import UnreachableError
 from shoal.node.identity.certificates import issue_leaf
+from shoal.node.jobs.draft import DRAFT
 from shoal.node.network.channels import open_channel
+from shoal.node.network.checked_stubs import strict_stub
 from shoal.node.network.job_service import JobClient
+from shoal.node.network.transfer_messages import WantJobFile
+from shoal.node.network.transfers import FetchFailed, NotHeld, fetch_job_file
 from shoal.node.telemetry.status_client import credentials
 from shoal.node.verify.agreement import agreement_in
 from shoal.node.verify.formats import Refused
@@ -53,19 +57,20 @@ def call_as(sites, caller, callee, call):
         async with open_channel(
             other.settings.node.listen, other.identity.node_id, leaf
         ) as channel:
-            return await call(JobClient(channel))
+            return await call(channel)
 
     return asyncio.run(work())
 
 
-def fetch(sites, caller, job, name):
-    pieces = []
-
-    async def take(data):
-        pieces.append(data)
-
-    call_as(sites, caller, 0, lambda client: client.file(job, name, take))
+async def read(sites, channel, job, name):
+    pieces, want = [], WantJobFile(job, name)
+    mesh_id = bytes.fromhex(sites.jobs[0].site.mesh)
+    await fetch_job_file(strict_stub(channel), mesh_id, want, pieces.append, limit_bytes=1 << 20)
     return b"".join(pieces)
+
+
+def fetch(sites, caller, job, name):
+    return call_as(sites, caller, 0, lambda channel: read(sites, channel, job, name))
 
 
 def test_the_sites_that_accepted_end_with_one_model(sites, first):
@@ -89,11 +94,23 @@ def test_a_site_that_declined_has_no_weights_and_cannot_ask_for_them(sites, firs
         (1, "identity.key"),
         (1, "genesis/tokenizer/../../site.json"),
     ):
-        with pytest.raises(UnreachableError, match="may not have that file"):
+        with pytest.raises(FetchFailed, match="may not have that file"):
             fetch(sites, caller, first["id"], name)
     with pytest.raises(UnreachableError, match="only this node's own key"):
-        call_as(sites, 1, 0, JobClient.sites)
+        call_as(sites, 1, 0, lambda channel: JobClient(channel).sites())
     assert "takes no part" in say("verify", sites.directories[3], "--job", "first", code=2)
+
+
+def test_the_join_port_serves_no_file_of_a_job(sites, first):
+    async def ask():
+        site = sites.jobs[0].site
+        address = site.settings.node.join_listen
+        async with open_channel(address, site.identity.node_id, None) as channel:
+            await read(sites, channel, first["id"], DRAFT)
+
+    assert fetch(sites, 3, first["id"], DRAFT)
+    with pytest.raises(NotHeld):
+        asyncio.run(ask())
 
 
 def test_the_description_is_the_same_over_grpc(sites, first):

@@ -19,6 +19,7 @@ from shoal.node.network.transfer_messages import (
     WantDescription,
     WantGenesis,
     WantHoldings,
+    WantJobFile,
     make_description,
     make_fetch,
     make_genesis_header,
@@ -39,6 +40,7 @@ wants = st.one_of(
     st.builds(WantDeltaLog, heights),
     st.builds(WantHoldings, st.integers(0, 2**62)),
     st.just(WantGenesis()),
+    st.builds(WantJobFile, ids.map(bytes.hex), st.text(max_size=50)),
 )
 
 
