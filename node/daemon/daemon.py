@@ -55,7 +55,7 @@ from shoal.node.member.member import restore_replica
 from shoal.node.membership.membership import MembershipEnded
 from shoal.node.network.public_replies import public
 from shoal.node.network.server import Server
-from shoal.node.replication.damage import find_newest, mend_shared
+from shoal.node.replication.damage import find_newest, repair_shared
 from shoal.node.settings.access import approval_rule
 from shoal.node.settings.data_sources import budget_directory
 from shoal.node.settings.hub import base_setting, local_data
@@ -280,8 +280,8 @@ def newest_state(
     """
     migrate_archive(directory / "archive")
     found = find_newest(directory, genesis, tokenizer)
-    if found.damaged and (mended := mend_shared(directory, genesis, genesis_anchor, tokenizer)):
-        log.warning("checkpoint.mended", files=[*map(str, mended)])
+    if found.damaged and (repaired := repair_shared(directory, genesis, genesis_anchor, tokenizer)):
+        log.warning("checkpoint.repaired", files=[*map(str, repaired)])
         found = find_newest(directory, genesis, tokenizer)
     for path, why in found.damaged.items():
         aside = str(CheckpointStore(path.parent).set_aside(height := int(path.name)))

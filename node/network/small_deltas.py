@@ -34,7 +34,7 @@ WAITING_MAX = 1024
 REPLY_TIMEOUT_S = 60.0
 # Deltas that the peer has sent unasked, and that nobody has taken yet.
 PUSHED_MAX = 4
-# Such a delta leaves room for its announcement in one frame (send_queue.py).
+# Such a delta fits into one frame with its announcement (send_queue.py).
 PUSHED_BYTES_MAX = 96 << 10
 
 

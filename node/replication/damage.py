@@ -54,12 +54,12 @@ def find_newest(directory: Path, genesis: Genesis, tokenizer: Mapping[str, bytes
     return found
 
 
-def mend_shared(
+def repair_shared(
     directory: Path, genesis: Genesis, initial: Anchor, tokenizer: Mapping[str, bytes]
 ) -> list[Path]:
     """Rewrite from the genesis the damaged files that several checkpoints share; returns them."""
     small = mesh_files(genesis.document, genesis.model_config, tokenizer, genesis.adapter_config)
-    weights, mended = weight_files(initial, genesis.anchor_root, INDEX), []
+    weights, repaired = weight_files(initial, genesis.anchor_root, INDEX), []
     for name in (*small, FROZEN, INDEX):
         found = (directory.glob(f"{each}/[0-9]*/{glob.escape(name)}") for each in _FOLDERS)
         paths = [path for each in found for path in each]
@@ -67,8 +67,8 @@ def mend_shared(
             content = partial(iter, [small[name]]) if name in small else weights[name]
             if not has_content(path, content()):
                 write_synced(path, content())
-                mended.append(path)
-    return mended
+                repaired.append(path)
+    return repaired
 
 
 def _read_state(

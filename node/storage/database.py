@@ -346,7 +346,7 @@ class Database:
                 " NOT IN (SELECT member, max(sequence) FROM deltas GROUP BY member)",
                 (keep_from,),
             )
-            # Rewriting the file needs room and a temporary file, which may not be available.
+            # Rewriting the file needs disk space and a temporary file, which may not be available.
             with suppress(apsw.FullError, apsw.CantOpenError):
                 self._connection.execute("VACUUM")
 
