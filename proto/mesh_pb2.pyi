@@ -476,12 +476,12 @@ class FetchRequest(_message.Message):
     delta_log: _builtins.int
     """height"""
     holdings: _builtins.int
-    """height: which of its chunks are held; 0 for the tokenizer"""
+    """height: which of its chunks are held; 0 for the genesis"""
     @_builtins.property
     def delta(self) -> Global___DeltaReference: ...
     @_builtins.property
     def genesis(self) -> Global___Nothing:
-        """a tokenizer that exceeds one message comes as chunks of height 0"""
+        """the document, and the lists of the chunks of height 0"""
 
     @_builtins.property
     def chunk(self) -> Global___ChunkReference: ...
@@ -548,14 +548,14 @@ Global___JobFile: _TypeAlias = JobFile  # noqa: Y015
 
 @_typing.final
 class ChunkReference(_message.Message):
-    """One chunk of the anchor of a height (gossip/chunks/chunks.py), or of a tokenizer's file."""
+    """One chunk of the anchor of a height (gossip/chunks/chunks.py), or of a file of the genesis."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     HEIGHT_FIELD_NUMBER: _builtins.int
     ADDRESS_FIELD_NUMBER: _builtins.int
     height: _builtins.int
-    """0: the tokenizer"""
+    """0: the tokenizer and the initial weights"""
     address: _builtins.bytes
     """32 bytes"""
     def __init__(
@@ -589,8 +589,9 @@ Global___Nothing: _TypeAlias = Nothing  # noqa: Y015
 
 @_typing.final
 class Chunk(_message.Message):
-    """One message of a Fetch stream. A checkpoint or genesis header comes first, in its own message,
-    and the data follows. Holdings are a single message.
+    """One message of a Fetch stream. A checkpoint's header comes first, in its own message, and the
+    data follows. Holdings and a genesis are a single message. Empty messages precede a genesis for
+    as long as the sender is hashing its initial weights.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -752,9 +753,13 @@ class GenesisHeader(_message.Message):
     DOCUMENT_FIELD_NUMBER: _builtins.int
     ANCHOR_BYTES_FIELD_NUMBER: _builtins.int
     FILES_FIELD_NUMBER: _builtins.int
+    ANCHOR_ADDRESSES_FIELD_NUMBER: _builtins.int
     document: _builtins.bytes
     """genesis.json, verbatim, at most 1 MiB; its hash is the mesh id"""
     anchor_bytes: _builtins.int
+    """0 if the sender has lost the initial weights"""
+    anchor_addresses: _builtins.bytes
+    """32 bytes for each chunk, in order; at most 1 MiB"""
     @_builtins.property
     def files(self) -> _containers.RepeatedCompositeFieldContainer[Global___NamedFile]:
         """tokenizer files, at most 16"""
@@ -765,10 +770,11 @@ class GenesisHeader(_message.Message):
         document: _builtins.bytes = ...,
         anchor_bytes: _builtins.int = ...,
         files: _abc.Iterable[Global___NamedFile] | None = ...,
+        anchor_addresses: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["anchor_bytes", b"anchor_bytes", "document", b"document", "files", b"files"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["anchor_addresses", b"anchor_addresses", "anchor_bytes", b"anchor_bytes", "document", b"document", "files", b"files"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -779,28 +785,23 @@ class NamedFile(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     NAME_FIELD_NUMBER: _builtins.int
-    DATA_FIELD_NUMBER: _builtins.int
     SIZE_FIELD_NUMBER: _builtins.int
     ADDRESSES_FIELD_NUMBER: _builtins.int
     name: _builtins.str
-    data: _builtins.bytes
     size: _builtins.int
-    """These replace `data` if the genesis was requested in pieces.
-    at most 64 MiB
-    """
+    """at most 64 MiB"""
     addresses: _builtins.bytes
     """32 bytes for each chunk of the file, in order"""
     def __init__(
         self,
         *,
         name: _builtins.str = ...,
-        data: _builtins.bytes = ...,
         size: _builtins.int = ...,
         addresses: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "data", b"data", "name", b"name", "size", b"size"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "name", b"name", "size", b"size"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -23,7 +23,9 @@ def sync(descriptor: int) -> None:
     os.fsync(descriptor)
 
 
-def write_durably(path: Path, data: bytes | memoryview, *, private: bool = False) -> None:
+def write_durably(
+    path: Path, data: bytes | memoryview | Iterator[bytes], *, private: bool = False
+) -> None:
     """Write `data` to `path` atomically; it is on disk when this returns.
 
     Only the owner can read a `private` file. Processes that may write the same file must take
@@ -35,7 +37,8 @@ def write_durably(path: Path, data: bytes | memoryview, *, private: bool = False
         temporary.unlink(missing_ok=True)
         temporary.touch(0o600)
     with temporary.open("wb") as file:
-        file.write(data)
+        for piece in data if isinstance(data, Iterator) else [data]:
+            file.write(piece)
         file.flush()
         sync(file.fileno())
     settle(temporary, path)

@@ -16,6 +16,7 @@ from shoal.consensus.errors import ConsensusError
 from shoal.consensus.ledger.invitations import Invitation
 from shoal.gossip.errors import GossipError
 from shoal.node.common.addresses import is_sound_address
+from shoal.node.common.atomic_files import write_durably
 from shoal.node.common.counters import Meters
 from shoal.node.common.errors import (
     BusyError,
@@ -26,13 +27,13 @@ from shoal.node.common.errors import (
 from shoal.node.common.progress import report_progress
 from shoal.node.common.proxy import Proxy
 from shoal.node.identity.identity import short
-from shoal.node.membership.fetch_genesis import fetch_genesis, fetch_tokenizer
+from shoal.node.membership.fetch_genesis import fetch_files, fetch_genesis, read_chunks
 from shoal.node.membership.invitations import REFUSALS, refusal_error
 from shoal.node.membership.verify_history import is_history_known, require_same_history
 from shoal.node.network import transfers
 from shoal.node.network.channels import open_channel
 from shoal.node.network.tls_probe import who_answers, who_answers_through
-from shoal.node.network.transfer_messages import Contact
+from shoal.node.network.transfer_messages import Contact, FilePieces
 from shoal.node.replication.chunk_store import ChunkDirectory
 from shoal.node.replication.fetch import fetch_checkpoint
 from shoal.node.replication.next_checkpoint import CheckpointWriter
@@ -59,13 +60,13 @@ class DownloadError(BusyError):
 class FetchedMesh(NamedTuple):
     """What a non-member has downloaded and verified.
 
-    `anchor` is the genesis anchor, or None for a follower. `members` are those that the contact is
-    connected to, and `join_ports` their addresses by ID. `part` has the chunks of the newest
-    checkpoint, or is None if there is none or it is already on disk.
+    `anchor` lists the chunks of the genesis anchor, or is None for a follower. `members` are those
+    that the contact is connected to, and `join_ports` their addresses by ID. `part` has the chunks
+    of the newest checkpoint, or is None if there is none or it is already on disk.
     """
 
     genesis: Genesis
-    anchor: bytes | None
+    anchor: FilePieces | None
     tokenizer: Mapping[str, bytes]
     certifier: CertificateCache
     members: list[Contact]
@@ -88,8 +89,8 @@ async def fetch_mesh(
 
     `invitation` identifies the mesh and an epoch of its history. `contact` is the ID required at
     `address`; None trusts any. With `follows`, the node never joins and so does not need the
-    initial model. `accept` may reject the mesh before any model is fetched, and must be quick.
-    `check` may reject it before the newest model is fetched, and runs in a thread.
+    initial model. `accept` may reject the mesh before any model is fetched. So may `check`, which
+    runs in a thread.
 
     Raises UnreachableError if no member responds, and UserError if the data is invalid or belongs
     to another mesh or history than the invitation or the directory.
@@ -97,20 +98,21 @@ async def fetch_mesh(
     async with connected(address, contact, proxy, invitation.to_bytes()) as (contact, stub):
         try:
             report_progress("fetching the genesis")
-            genesis, parts, anchor = await fetch_genesis(
-                stub, invitation.mesh_id, accept, with_anchor=not follows
-            )
+            genesis, parts = await fetch_genesis(stub, invitation.mesh_id)
+            accept(genesis)
             require_same_mesh(directory, genesis)
             await asyncio.to_thread(check, genesis)
             await is_history_known([(contact, address)], genesis, invitation, proxy)
             certifier = CertificateCache(genesis)
-            report_progress("looking for the newest checkpoint")
             others = await acquaintances(stub, genesis.mesh_id)
             # The address at which the contact was reached overrides the one that it reports.
             known = {each.node_id: each.join_address for each in others} | {contact: address}
             async with open_holders(known, invitation.to_bytes(), proxy) as holders:
                 checkpoints = directory / "checkpoints"
-                tokenizer = await fetch_tokenizer(genesis, parts, holders, checkpoints)
+                tokenizer = await fetch_files(
+                    genesis, parts, holders, checkpoints, with_anchor=not follows
+                )
+                report_progress("looking for the newest checkpoint")
                 part = await fetch_newest(holders, genesis, certifier, checkpoints)
             if part is not None and (described := part.description()) is not None:
                 require_same_history(certifier.epochs(described), invitation)
@@ -121,14 +123,18 @@ async def fetch_mesh(
             raise DownloadError(why, await acquaintances(stub, invitation.mesh_id)) from None
         except (PeerError, GossipError, ConsensusError) as error:
             raise UserError(f"{address} sent invalid data: {error}") from None
+    anchor = None if follows else parts.anchor
     return FetchedMesh(genesis, anchor, tokenizer, certifier, others, known, part)
 
 
 def write_mesh(directory: Path, fetched: FetchedMesh) -> None:
     """Write what was fetched, and remove what an interrupted attempt left behind."""
     genesis, checkpoints = fetched.genesis, directory / "checkpoints"
-    anchor = None if fetched.anchor is None else genesis.read_anchor(fetched.anchor)
-    write_genesis(directory / "genesis", genesis, anchor, fetched.tokenizer)
+    if fetched.anchor is not None:
+        (directory / "genesis").mkdir(parents=True, exist_ok=True)
+        anchor = read_chunks(checkpoints, fetched.anchor)
+        write_durably(directory / "genesis" / "anchor.bin", anchor)
+    write_genesis(directory / "genesis", genesis, None, fetched.tokenizer)
     if fetched.part is not None:
         writer = CheckpointWriter(checkpoints, genesis, fetched.tokenizer, fetched.certifier)
         writer.write_fetched(fetched.part)

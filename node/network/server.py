@@ -17,7 +17,6 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_health.v1._async import HealthServicer
 from grpc_reflection.v1alpha import reflection
 
-from shoal.compression.blob import Blob
 from shoal.consensus.ledger.ledger import MEMBERS_MAX
 from shoal.node.common.counters import Meters
 from shoal.node.common.errors import PeerError, UserError
@@ -35,6 +34,7 @@ from shoal.node.network.nat_relay import CarryServicer
 from shoal.node.network.server_backend import Backend
 from shoal.node.network.status_service import InspectServicer, ListJobs
 from shoal.node.network.transfer_messages import (
+    HeldChunks,
     Want,
     WantChunk,
     WantContacts,
@@ -70,6 +70,8 @@ CONNECTIONS_MAX = 4 * MEMBERS_MAX
 JOIN_CONNECTIONS_MAX = 1024
 # Seconds that a reader may take for one chunk before the transfer is cancelled.
 READ_MAX_S = 30.0
+# Hashing large initial weights takes longer than a caller waits for a message.
+KEEP_ALIVE_S = 2.0
 JOIN_CALLS_MAX = 64
 LISTEN_AGAIN_S = 2.0
 # Joining nodes send at most a signed request.
@@ -103,15 +105,6 @@ def _found(value: T | None) -> T:
     if value is None:
         raise _NotHereError
     return value
-
-
-async def _stream(blob: Blob | None) -> AsyncIterator[mesh_pb2.Chunk]:
-    """Stream a file; one that is deleted meanwhile is still read to its end."""
-    if blob is None:
-        raise _NotHereError
-    pieces = chunks(blob)
-    while chunk := await asyncio.to_thread(next, pieces, None):
-        yield chunk
 
 
 async def _abort(context: Any, code: grpc.StatusCode, why: str, proof: bytes = b"") -> NoReturn:
@@ -207,21 +200,22 @@ class MeshServicer(mesh_pb2_grpc.MeshServicer):
                 for chunk in chunks(blob):
                     yield chunk
             case WantGenesis():
-                genesis = self._backend.genesis
-                yield make_genesis_header(genesis.parts)
-                async for chunk in _stream(await genesis.open_anchor()):
-                    yield chunk
+                listing = self._backend.genesis.listing()
+                while not (await asyncio.wait([listing], timeout=KEEP_ALIVE_S))[0]:
+                    yield mesh_pb2.Chunk()
+                yield make_genesis_header(listing.result())
             case WantDescription(height):
                 described = _found(await holdings.describe(height))
                 yield make_description(described)
                 for chunk in chunks(described.epochs):
                     yield chunk
             case WantChunk(0, address):
-                yield mesh_pb2.Chunk(data=_found(self._backend.genesis.chunk(address)))
+                yield mesh_pb2.Chunk(data=_found(await self._backend.genesis.chunk(address)))
             case WantChunk(height, address):
                 yield mesh_pb2.Chunk(data=_found(await holdings.chunk(height, address)))
             case WantHoldings(0):
-                yield make_holdings(*self._backend.genesis.held())
+                addresses = (await asyncio.shield(self._backend.genesis.listing())).addresses
+                yield make_holdings(HeldChunks(frozenset(addresses), delta_log=False), addresses)
             case WantHoldings(height):
                 yield make_holdings(*_found(await holdings.held(height)))
             case WantContacts():
@@ -231,8 +225,12 @@ class MeshServicer(mesh_pb2_grpc.MeshServicer):
                 for chunk in chunks(self._backend.epochs()):
                     yield chunk
             case WantDeltaLog(height):
-                async for chunk in _stream(await holdings.delta_log(height)):
-                    yield chunk
+                # A file that is deleted meanwhile is still read to its end.
+                if (blob := await holdings.delta_log(height)) is None:
+                    raise _NotHereError
+                pieces = chunks(blob)
+                while piece := await asyncio.to_thread(next, pieces, None):
+                    yield piece
             case WantJobFile(job, name):
                 file = _found(self._jobs).read_file(self._gate.caller(context).node_id, job, name)
                 async with aclosing(file):

@@ -1,5 +1,6 @@
 """The interfaces through which the servicers of server.py access a node."""
 
+import asyncio
 from typing import Protocol
 
 from shoal.compression.blob import Blob
@@ -32,18 +33,14 @@ class Serving(Protocol):
 class ServingGenesis(Protocol):
     """Access to the genesis for joining nodes (node/storage/served_genesis.py)."""
 
-    parts: GenesisParts
     # What a client without an invitation gets instead; None if the model is public.
     for_strangers: GenesisParts | None
 
-    async def open_anchor(self) -> Blob | None:
-        """Return the first anchor, or None."""
+    def listing(self) -> asyncio.Future[GenesisParts]:
+        """Return the document and the lists of chunks; all callers share the future."""
 
-    def chunk(self, address: bytes) -> bytes | None:
-        """Return a chunk of the tokenizer, or None."""
-
-    def held(self) -> tuple[HeldChunks, tuple[bytes, ...]]:
-        """Return the tokenizer's chunks that are here, and all their addresses."""
+    async def chunk(self, address: bytes) -> bytes | None:
+        """Return a chunk of the tokenizer or the first anchor, or None."""
 
 
 class Backend(Protocol):

@@ -4,7 +4,7 @@ Every bound on their content is a constant and a check here.
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import TypeAlias
 
 from shoal.consensus.ledger.records import OPERATION_BYTES_MAX
@@ -94,7 +94,7 @@ class WantDescription:
 
 @dataclass(frozen=True, slots=True)
 class WantChunk:
-    """Request for one chunk of an anchor; height 0 means a tokenizer file."""
+    """Request for one chunk of an anchor; height 0 means a file of the genesis."""
 
     height: int
     address: bytes
@@ -109,7 +109,7 @@ class WantDeltaLog:
 
 @dataclass(frozen=True, slots=True)
 class WantHoldings:
-    """Request for the list of pieces held of a height; height 0 means the tokenizer."""
+    """Request for the list of pieces held of a height; height 0 means the genesis."""
 
     height: int
 
@@ -187,36 +187,23 @@ class Contact:
 class FilePieces:
     """A file to fetch in chunks: its size, and the chunks' addresses in order."""
 
-    size: int
-    addresses: tuple[bytes, ...]
+    size: int = 0
+    addresses: tuple[bytes, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
 class GenesisParts:
-    """The first message of a genesis: the document and the tokenizer. The anchor follows.
-
-    A tokenizer that is too large is replaced by the list of its chunks.
-    """
+    """A genesis as it is sent: the document, and the chunks of the anchor and the tokenizer."""
 
     document: bytes
-    anchor_bytes: int
-    files: dict[str, bytes]
-    pieces: dict[str, FilePieces] = field(default_factory=dict)
+    anchor: FilePieces
+    tokenizer: dict[str, FilePieces]
 
     @property
     def addresses(self) -> tuple[bytes, ...]:
         """The addresses of all chunks without duplicates, in the order used by holdings."""
-        files = (file for _, file in sorted(self.pieces.items()))
+        files = (*(file for _, file in sorted(self.tokenizer.items())), self.anchor)
         return tuple(dict.fromkeys(address for file in files for address in file.addresses))
-
-    @property
-    def fits(self) -> bool:
-        """Whether the header fits into one message."""
-        # Check the sum first, to avoid building a message of hundreds of megabytes.
-        return (
-            sum(map(len, self.files.values())) <= MESSAGE_BYTES_MAX
-            and make_genesis_header(self).ByteSize() <= MESSAGE_BYTES_MAX
-        )
 
 
 def make_fetch(mesh_id: bytes, want: Want) -> mesh_pb2.FetchRequest:
@@ -369,33 +356,27 @@ def make_contacts(contacts: Sequence[Contact]) -> mesh_pb2.Chunk:
 
 
 def parse_genesis_header(chunk: mesh_pb2.Chunk) -> GenesisParts:
-    """Check the first chunk of a genesis; raises PeerError."""
+    """Check a genesis; raises PeerError."""
     header = chunk.genesis
-    require(chunk.HasField("genesis"), "the first chunk does not describe a genesis")
+    require(chunk.HasField("genesis"), "the reply does not describe a genesis")
     require(len(header.files) <= GENESIS_FILES_MAX, "too many tokenizer files")
     sizes = [file.size for file in header.files]
     require(max(sizes, default=0) <= GENESIS_FILE_BYTES_MAX, "a tokenizer file is too long")
+    require(len(header.anchor_addresses) <= MANIFEST_BYTES_MAX, "a manifest is too long")
     return GenesisParts(
         header.document,
-        header.anchor_bytes,
-        {file.name: file.data for file in header.files if not file.size},
-        {
-            file.name: FilePieces(file.size, _addresses(file.addresses, file.size))
-            for file in header.files
-            if file.size
-        },
+        FilePieces(header.anchor_bytes, _addresses(header.anchor_addresses, header.anchor_bytes)),
+        {it.name: FilePieces(it.size, _addresses(it.addresses, it.size)) for it in header.files},
     )
 
 
 def make_genesis_header(parts: GenesisParts) -> mesh_pb2.Chunk:
-    """Return the first chunk of a genesis."""
-    here = (mesh_pb2.NamedFile(name=name, data=data) for name, data in sorted(parts.files.items()))
-    in_pieces = (
-        mesh_pb2.NamedFile(name=name, size=file.size, addresses=b"".join(file.addresses))
-        for name, file in sorted(parts.pieces.items())
+    """Encode a genesis."""
+    header = mesh_pb2.GenesisHeader(
+        document=parts.document,
+        anchor_bytes=parts.anchor.size,
+        anchor_addresses=b"".join(parts.anchor.addresses),
     )
-    return mesh_pb2.Chunk(
-        genesis=mesh_pb2.GenesisHeader(
-            document=parts.document, anchor_bytes=parts.anchor_bytes, files=[*here, *in_pieces]
-        )
-    )
+    for name, file in sorted(parts.tokenizer.items()):
+        header.files.add(name=name, size=file.size, addresses=b"".join(file.addresses))
+    return mesh_pb2.Chunk(genesis=header)

@@ -296,19 +296,14 @@ def _call(
         call.cancel()
 
 
-async def fetch_genesis(
-    stub: "MeshAsyncStub", check: Callable[[GenesisParts], int], *, with_anchor: bool = True
-) -> tuple[GenesisParts, bytes | None]:
-    """Return the genesis document with its files, and the anchor's bytes if they are wanted.
-
-    `check` gets the document before the anchor arrives: it raises PeerError, or returns the size of
-    the anchor. A tokenizer that does not fit into a message is replaced by the list of its chunks.
-    """
+async def fetch_genesis(stub: "MeshAsyncStub") -> GenesisParts:
+    """Return a peer's genesis, unchecked; raises FetchFailed, PeerError."""
     with _call(stub, b"", WantGenesis(), wait_for_ready=True) as call:
         stream = aiter(call)
-        parts = parse_genesis_header(await _first(stream))
-        limit_bytes = check(parts)
-        return parts, await _collect(stream, limit_bytes=limit_bytes) if with_anchor else None
+        # The peer sends empty messages while it is hashing the initial weights.
+        while not (first := await _first(stream)).ByteSize():
+            pass
+        return parse_genesis_header(first)
 
 
 async def _first(stream: AsyncIterator[Chunk]) -> Chunk:

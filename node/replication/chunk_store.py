@@ -54,12 +54,12 @@ def sizes_of(described: Description) -> dict[bytes, int]:
 
 
 def part_path(directory: Path, height: int) -> Path:
-    """The directory of a partial fetch; height 0 is the tokenizer."""
+    """The directory of a partial fetch; height 0 is the genesis."""
     return directory / f".{height}.part"
 
 
 def parts_in(directory: Path) -> dict[int, Path]:
-    """The partial checkpoints, by height; excludes the tokenizer."""
+    """The partial checkpoints, by height; excludes the genesis."""
     names = {each.name[1:].removesuffix(".part"): each for each in directory.glob(".*.part")}
     return {int(name): each for name, each in names.items() if name.isdecimal() and int(name)}
 

@@ -284,7 +284,7 @@ async def fill(
 
 
 def _name(height: int) -> str:
-    return f"checkpoint {height}" if height else "the tokenizer"
+    return f"checkpoint {height}" if height else "the genesis"
 
 
 def _prepare(

@@ -517,8 +517,8 @@ def write_genesis(
 ) -> None:
     """Write the genesis and its files durably to `directory`, which is created if missing.
 
-    anchor: None for a follower, which does without. The document is written last, so if it exists,
-    the rest does too.
+    anchor: None if it is there already, or for a follower. The document is written last, so if it
+    exists, the rest does too.
     """
     (directory / "tokenizer").mkdir(parents=True, exist_ok=True)
     if anchor is not None:

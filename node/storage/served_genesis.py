@@ -1,8 +1,8 @@
-"""The genesis as served to joining nodes: in one message, or with the tokenizer in chunks.
+"""The genesis as served to joining nodes: its document, and its files in chunks.
 
-A vocabulary of 250,000 tokens exceeds the largest message. Its file is then split like an anchor,
-into chunks named by their hashes, so that a joining node can fetch them from several members at
-once (membership/fetch_genesis.py). Chunks are views of the tokenizer that a node keeps in memory
+The tokenizer and the first anchor are split into chunks named by their hashes, so that a joining
+node can fetch them from several members at once (membership/fetch_genesis.py). They are hashed when
+somebody first asks for them. The anchor stays on disk, and a node keeps its tokenizer in memory
 anyway.
 """
 
@@ -11,10 +11,12 @@ from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
-from shoal.compression.blob import Blob
-from shoal.gossip.chunks.chunks import chunk_address, split
+from shoal.compression.blob import Blob, pieces_of
+from shoal.gossip.chunks.chunks import chunk_address
+from shoal.gossip.chunks.tree import CHUNK_BYTES
 from shoal.node.common.counters import Meters
-from shoal.node.network.transfer_messages import FilePieces, GenesisParts, HeldChunks
+from shoal.node.common.threads import aside
+from shoal.node.network.transfer_messages import FilePieces, GenesisParts
 from shoal.node.settings.access import is_public
 from shoal.node.storage.frame_files import lazy_file
 from shoal.node.storage.genesis import CLOSED_DOCUMENT, Genesis
@@ -26,37 +28,45 @@ class ServedGenesis:
     def __init__(
         self, genesis: Genesis, tokenizer: Mapping[str, bytes], *, anchor: Path, meters: Meters
     ) -> None:
-        """anchor: the file of the first anchor, which is streamed from disk."""
+        """anchor: the file of the first anchor."""
         self.anchor = anchor
         self.for_strangers = (
-            None if is_public(genesis.access) else GenesisParts(CLOSED_DOCUMENT, 0, {})
+            None if is_public(genesis.access) else GenesisParts(CLOSED_DOCUMENT, FilePieces(), {})
         )
-        self._meters = meters
-        self._chunks: dict[bytes, memoryview] = {}
-        pieces = {}
-        for name, data in tokenizer.items():
-            chunks = [(chunk_address(chunk), chunk) for chunk in split(data)]
-            self._chunks.update(chunks)
-            pieces[name] = FilePieces(len(data), tuple(address for address, _ in chunks))
-        document, anchor_bytes = genesis.document, 4 * genesis.schema.layout.total
-        whole = GenesisParts(document, anchor_bytes, dict(tokenizer))
-        self.in_pieces = GenesisParts(document, anchor_bytes, {}, pieces)
-        self.parts = whole if whole.fits else self.in_pieces
+        self._document, self._tokenizer, self._meters = genesis.document, tokenizer, meters
+        self._places: dict[bytes, tuple[Blob, int]] = {}
+        self._listing: asyncio.Future[GenesisParts] | None = None
+        self._written_ns = 0
 
-    async def open_anchor(self) -> Blob | None:
-        """Return the first anchor, or None if its file is missing."""
-        with suppress(FileNotFoundError):
-            return await asyncio.to_thread(lazy_file, self.anchor)
-        return None
+    def listing(self) -> asyncio.Future[GenesisParts]:
+        """Return the document and the lists of chunks; all callers share the future."""
+        # An operator may replace a lost or damaged anchor while the node runs.
+        written_ns = 0
+        with suppress(OSError):
+            written_ns = self.anchor.stat().st_ctime_ns
+        if self._listing is None or written_ns != self._written_ns:
+            self._listing = asyncio.ensure_future(aside(self._list, None))
+            self._written_ns = written_ns
+        return self._listing
 
-    def chunk(self, address: bytes) -> bytes | None:
-        """Return a chunk of the tokenizer, or None if there is no such chunk."""
-        found = self._chunks.get(address)
-        if found is None:
+    async def chunk(self, address: bytes) -> bytes | None:
+        """Return a chunk, or None if there is no such chunk."""
+        await asyncio.shield(self.listing())
+        if address not in self._places:
             return None
         self._meters.pieces["served"] += 1
-        return bytes(found)
+        file, start = self._places[address]
+        return await asyncio.to_thread(lambda: bytes(file[start : start + CHUNK_BYTES]))
 
-    def held(self) -> tuple[HeldChunks, tuple[bytes, ...]]:
-        """Return the set of available chunks, which is all of them, and their addresses."""
-        return HeldChunks(frozenset(self._chunks), delta_log=False), self.in_pieces.addresses
+    def _list(self) -> GenesisParts:
+        # A follower needs only the tokenizer.
+        anchor = FilePieces()
+        with suppress(OSError):
+            anchor = self._split(lazy_file(self.anchor))
+        tokenizer = {name: self._split(data) for name, data in self._tokenizer.items()}
+        return GenesisParts(self._document, anchor, tokenizer)
+
+    def _split(self, file: Blob) -> FilePieces:
+        addresses = tuple(map(chunk_address, pieces_of(file, CHUNK_BYTES)))
+        self._places.update((each, (file, CHUNK_BYTES * at)) for at, each in enumerate(addresses))
+        return FilePieces(len(file), addresses)

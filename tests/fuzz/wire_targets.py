@@ -167,8 +167,9 @@ def bulk_seeds() -> list[bytes]:
     ]
     described = Description(4, b"operation", b"certificate", b"settled", 4096, ADDRESSES[:1], b"")
     held = HeldChunks(frozenset(ADDRESSES[::2]), True)
-    parts = GenesisParts(b"{}", 4096, {"tokenizer.json": b"{}", "vocab.txt": b"a b"})
-    in_pieces = GenesisParts(b"{}", 4096, {}, {"tokenizer.json": FilePieces(4096, ADDRESSES[:1])})
+    file = FilePieces(4096, ADDRESSES[:1])
+    parts = GenesisParts(b"{}", file, {"tokenizer.json": file, "vocab.txt": FilePieces()})
+    no_weights = GenesisParts(b"{}", FilePieces(), {})
     looked = LookedBack("answers", "a:1", 4, "0.1.0", 1.5, 2.5)
     heads = [
         make_description(described),
@@ -178,7 +179,7 @@ def bulk_seeds() -> list[bytes]:
     return [
         *(b"\x00" + make_fetch(MESH, want).SerializeToString() for want in wants),
         *(bytes([at]) + head.SerializeToString() for at, head in enumerate(heads, start=1)),
-        b"\x03" + make_genesis_header(in_pieces).SerializeToString(),
+        b"\x03" + make_genesis_header(no_weights).SerializeToString(),
         b"\x04\x0a\x09operation",
         b"\x06" + make_looked_back(looked).SerializeToString(),
     ]

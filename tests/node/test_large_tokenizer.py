@@ -1,7 +1,8 @@
-"""A tokenizer too large for one message reaches joining nodes."""
+"""The tokenizer and the initial weights reach joining nodes in chunks."""
 
 import asyncio
 import random
+import time
 from pathlib import Path
 
 import pytest
@@ -9,6 +10,8 @@ import tokenizers
 
 from shoal.gossip.chunks.chunks import chunk_count
 from shoal.node.common.errors import UserError
+from shoal.node.membership.contact_mesh import DownloadError
+from shoal.node.network import server
 from shoal.node.storage.checkpoint_dirs import newest_checkpoint
 from shoal.node.storage.served_genesis import ServedGenesis
 from shoal.node.verify.verify import verify_checkpoint
@@ -51,19 +54,19 @@ class Served:
 def served(monkeypatch: pytest.MonkeyPatch) -> Served:
     record, chunk = Served(), ServedGenesis.chunk
 
-    def noted(self: ServedGenesis, address: bytes) -> bytes | None:
+    async def noted(self: ServedGenesis, address: bytes) -> bytes | None:
         if record.by(self) == record.most:
             return None
         record.pieces.append((self, address))
-        return chunk(self, address)
+        return await chunk(self, address)
 
     monkeypatch.setattr(ServedGenesis, "chunk", noted)
     return record
 
 
 def pieces_of(base: Path) -> int:
-    """Of the tokenizer and its configuration."""
-    return chunk_count((base / TOKENIZER_FILE).stat().st_size) + 1
+    """Of the tokenizer and its configuration, and the weights."""
+    return chunk_count((base / TOKENIZER_FILE).stat().st_size) + 2
 
 
 def test_a_joiner_takes_it_from_two_members_at_once(
@@ -120,8 +123,38 @@ def test_pieces_of_another_tokenizer_are_not_taken(tmp_path: Path) -> None:
                 anchor=node.genesis.anchor,
                 meters=node.meters,
             )
-            node.genesis.parts = node.genesis.in_pieces
             with pytest.raises(UserError, match="sent invalid data: genesis-tokenizer"):
                 await join(tmp_path / "second", nodes[0])
+
+    asyncio.run(story())
+
+
+def test_the_initial_weights_are_hashed_on_demand_and_checked(tmp_path, monkeypatch):
+    listed, list_chunks = [], ServedGenesis._list
+
+    def slowly(self):
+        listed.append(self)
+        time.sleep(0.1)
+        return list_chunks(self)
+
+    monkeypatch.setattr(ServedGenesis, "_list", slowly)
+    monkeypatch.setattr(server, "KEEP_ALIVE_S", 0.01)
+
+    async def story() -> None:
+        async with running(found_mesh(tmp_path / "mesh", nodes=1), rounds=2) as (node,):
+            await until(lambda: node.node.holdings.whole_heights() != [], [node])
+            assert not listed
+            path, second = node.node.genesis.anchor, tmp_path / "second"
+            weights = path.read_bytes()
+            path.unlink()
+            with pytest.raises(DownloadError, match="does not have the initial weights"):
+                await join(second, node)
+            path.write_bytes(bytes(len(weights)))
+            with pytest.raises(UserError, match="sent invalid data: genesis-anchor"):
+                await join(second, node)
+            path.write_bytes(weights)
+            await join(second, node)
+            assert (second / "genesis" / "anchor.bin").read_bytes() == weights
+            assert len(listed) == 3
 
     asyncio.run(story())

@@ -89,7 +89,7 @@ def test_a_genesis_says_which_pieces_its_tokenizer_has(
         count = chunk_count(size)
         addresses = data.draw(st.lists(ids, min_size=count, max_size=count))
         pieces[f"{number}.json"] = FilePieces(size, tuple(addresses))
-    parts = GenesisParts(b"{}", 4, {"empty": b"", "small": b"a"}, pieces)
+    parts = GenesisParts(b"{}", FilePieces(4, (bytes(32),)), {"empty": FilePieces(), **pieces})
     message = mesh_pb2.Chunk.FromString(make_genesis_header(parts).SerializeToString())
     assert parse_genesis_header(message) == parts
 
@@ -99,6 +99,13 @@ def test_a_file_that_is_too_long_or_of_other_pieces_is_refused(size: int, pieces
     file = mesh_pb2.NamedFile(name="a", size=size, addresses=bytes(32 * pieces))
     with pytest.raises(PeerError):
         parse_genesis_header(mesh_pb2.Chunk(genesis=mesh_pb2.GenesisHeader(files=[file])))
+
+
+@pytest.mark.parametrize(("size", "pieces"), [(1, 0), (1, 2), ((32 << 30) + 1, 32769)])
+def test_weights_that_are_too_long_or_of_other_pieces_are_refused(size: int, pieces: int) -> None:
+    genesis = mesh_pb2.GenesisHeader(anchor_bytes=size, anchor_addresses=bytes(32 * pieces))
+    with pytest.raises(PeerError):
+        parse_genesis_header(mesh_pb2.Chunk(genesis=genesis))
 
 
 def header(**changes: object) -> mesh_pb2.Chunk:

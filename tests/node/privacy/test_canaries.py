@@ -151,10 +151,11 @@ class RealNode(RunningNode):
 async def as_outsider(node):
     """Return the replies to every kind of request on the join port and on the member port."""
     mesh_id, replies, height = node.node.mesh_id, [], node.height
+    parts = await node.node.genesis.listing()
     wants = [
         *({name: {}} for name in ("genesis", "contacts", "epochs")),
         *({name: at} for name in ("describe", "holdings", "delta_log") for at in (0, height)),
-        *({"chunk": {"address": each}} for each in node.node.genesis.in_pieces.addresses[:1]),
+        *({"chunk": {"address": each}} for each in (parts.addresses[0], parts.addresses[-1])),
     ]
     described = await node.node.holdings.describe(0)
     wants.append({"chunk": {"height": described.height, "address": described.addresses[0]}})
