@@ -179,6 +179,8 @@ class SlicedTally(ExactMaskedTally):
     def _move_to(self, committed: Anchor, earlier: Earlier | None) -> None:
         self._committed = None if earlier is None else self.rule.committed(self.index, earlier)
         self.check: Check | None = None
+        # Whether the newest checkpoint has cancelled a round for the width of its words.
+        self.was_cancelled = False
         # By their hashes: the slices of this member's update, and those that it has fetched.
         self.offered: Mapping[bytes, memoryview] = {}
         self.fetched: dict[bytes, Blob | memoryview] = {}
@@ -191,6 +193,9 @@ class SlicedTally(ExactMaskedTally):
 
     def _rounds(self, earlier: Earlier) -> tuple[list[Round], list[Round]]:
         opening, begun = super()._rounds(earlier)
+        self.was_cancelled = any(
+            it.shift == ASK_AGAIN for each in begun for it in each.keys.values()
+        )
         return opening if self._committed is None else [*self._committed.groups], begun
 
     def commit(

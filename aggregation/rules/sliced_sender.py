@@ -53,7 +53,8 @@ class SlicedSender(ExactMaskedSender):
     def _shift(self) -> int:
         if self._declined_at == self._tally.terms.height:
             return ASK_AGAIN
-        return ASK_WIDE if self._wide_rounds else self._asked
+        # Otherwise a member could cancel every round.
+        return ASK_WIDE if self._wide_rounds or self._tally.was_cancelled else self._asked
 
     def next_delta(self, terms: DeltaTerms) -> Draft | None:
         try:

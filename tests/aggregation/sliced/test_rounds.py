@@ -206,6 +206,17 @@ def test_an_update_that_does_not_fit_repeats_the_round_with_wide_words():
     mesh.require_right(change, before)
 
 
+def test_a_member_cannot_cancel_one_round_after_another():
+    mesh = Mesh().begin()
+    mesh.right_round()
+    odd = mesh.senders[mesh.ids[0]]
+    odd._declined_at = mesh.settled.height
+    mesh.begin()
+    odd._shift = lambda: 0
+    assert mesh.begin().tallies[mesh.ids[1]].collecting.scale.bits == 64
+    mesh.right_round()
+
+
 def test_a_lost_owner_loses_no_update():
     mesh = Mesh().begin()
     mesh.kill(mesh.ids[1])
