@@ -59,6 +59,7 @@ def upgraded(result: Json) -> Json:
             "survival": survival
             and survival | {"curves": [*map(_curve, survival["curves"])], "is_exact": True},
             "disclosures": [*DISCLOSURES],
+            "format": 1,
         }
     except (LookupError, TypeError, AttributeError) as error:
         raise ValueError(f"a field is missing or has the wrong type ({error!r:.60})") from None

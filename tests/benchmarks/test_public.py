@@ -252,6 +252,8 @@ def test_a_terminated_benchmark_cleans_up():
 @pytest.mark.parametrize("start", [TOGETHER, FOUNDER, LATE])
 def test_real_nodes_train_a_row(experiment, monkeypatch, start):
     monkeypatch.setattr(processes, "SHOAL", SHOAL)
+    # A whole run of this tiny model can be shorter than the usual pause between two statuses.
+    monkeypatch.setattr("benchmarks.federated.nodes.STATUS_S", 0.1)
     row = Row("things", experiment.workload, "iid", start=start)
     result = run_shoal(experiment, row, "shoal", 0, ["--epochs=2", "--set=train.nice=0"])
     assert result["bytes"] > 0 and result["height"] >= 1

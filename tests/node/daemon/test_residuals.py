@@ -116,5 +116,5 @@ def test_a_mesh_that_cannot_commit_is_sent_nothing_more(tmp_path) -> None:
     ],
 )
 def test_where_whole_deltas_are_needed_the_node_keeps_it(train, rule, expected) -> None:
-    genesis = SimpleNamespace(rule=rule)
+    genesis = SimpleNamespace(rule=rule(schema=None, verify=None))
     assert place_of_residual(TrainSettings(**train), genesis) == expected
