@@ -284,9 +284,8 @@ class SharedModel:
         async with self._lock:
             if not self.index.admit(header):
                 return False
-            await self.deltas.put(
-                delta, own=own, may_wait=is_note or is_large(len(self.terms.members))
-            )
+            may_wait = is_note or is_large(len(self.terms.members))
+            await self.deltas.put(delta, own=own, may_wait=may_wait)
             await compute(lambda: self._emit_changes(self.tally.add(opened)))
         if is_staged:
             await asyncio.sleep(0)

@@ -120,6 +120,6 @@ class ExactRounds:
         """Whether this node's deltas with these numbers are known to hold no training."""
         for sequence in sequences:
             (delta,) = await self._model.deltas.load([DeltaReference(self._me, sequence, b"")])
-            if delta is None or is_update(delta.frame):
+            if delta is None or not self._model.rule.is_masked or is_update(delta.frame):
                 return False
         return True
