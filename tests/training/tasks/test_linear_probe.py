@@ -101,7 +101,7 @@ def test_other_private_training_samples_its_batches(tmp_path, capsys, option):
     assert "privacy.full_batch needs a classifier" in capsys.readouterr().err
     assert tiny.init(tmp_path, "bert", *FULL_BATCH, option) == 0
     assert "--set mesh.min_members=N" in capsys.readouterr().out
-    assert b"full_batch" not in load_genesis(tmp_path / "mesh/node0/genesis")[0].document
+    assert not load_genesis(tmp_path / "mesh/node0/genesis")[0].privacy.full_batch
 
 
 def test_there_are_enough_distinct_public_sentences():
