@@ -171,7 +171,7 @@ def test_a_minimum_starts_a_job_without_the_silent_sites_and_stop_ends_it(sites,
     assert "stop it first" in say("job", "remove", sites.directories[0], "endless", code=2)
     job = sites.facts(0, "endless")["id"]
     with pytest.raises(UnreachableError, match="does not take part"):
-        call_as(sites, 1, 0, lambda client: client.connect(job, (None, None), lambda: None))
+        call_as(sites, 1, 0, lambda it: JobClient(it).connect(job, (None, None), lambda: None))
     say("job", "stop", sites.directories[0], "endless")
     assert all(sites.roots(0, "endless"))
     sites.until(lambda: not any(each.children() for each in sites.running.values()))
