@@ -18,7 +18,7 @@ from shoal.aggregation.sliced.messages import Head, Lost, Said, SliceSum, Whole
 from shoal.aggregation.sliced.round import SlicedRound, is_sliced
 from shoal.aggregation.sliced.scale import ASK_AGAIN, Mean
 from shoal.aggregation.sums.groups import summands_min
-from shoal.aggregation.sums.messages import Keys, parse_wide_message
+from shoal.aggregation.sums.messages import Keys, WideUpdate, parse_wide_message
 from shoal.aggregation.sums.recovery import NotOpened, Round
 from shoal.aggregation.weighting.basis import outranked
 from shoal.compression.blob import Blob, sha256_of
@@ -29,7 +29,7 @@ from shoal.gossip.errors import GossipError
 from shoal.gossip.relay.delta_index import DeltaIndex
 from shoal.gossip.terms import DeltaTerms
 
-# Below this many parameters, the sketches would cost about as much traffic as slices save.
+# From this many parameters on, a sketch has at most 3% as many numbers as its update.
 PARAMETERS_MIN = 1 << 18
 # A member sends up to six messages for one height, some of which may come too late for it.
 PENDING_MAX = 16
@@ -82,7 +82,7 @@ class SlicedRule(ExactMaskedRule):
     def _updates_of_round(
         self, terms: DeltaTerms, cut: Deltas, mesh: MeshParameters
     ) -> list[DeltaHeader]:
-        if not any(each.frame[:1] != b"U" and self._is_new(each) for each in cut):
+        if not any(map(self._belongs_to_sliced_round, cut)):
             return [*super()._updates_of_round(terms, cut, mesh)]
         if any(each.header.height != terms.height for each in cut):
             raise GossipError("bad-round", "the round has an outdated message")
@@ -94,8 +94,11 @@ class SlicedRule(ExactMaskedRule):
             return []
         return [] if outranked(bases_of(updates.items())) else said.headers(kind, updates)
 
-    def _is_new(self, delta: Delta) -> bool:
-        return not isinstance(found := self._message(delta), Keys) or bool(found.pair_keys)
+    def _belongs_to_sliced_round(self, delta: Delta) -> bool:
+        found = self._message(delta)
+        return (
+            bool(found.pair_keys) if isinstance(found, Keys) else not isinstance(found, WideUpdate)
+        )
 
     def apply_cut(
         self, base: DeltaIndex, anchor: Anchor, cut: Deltas, terms: DeltaTerms, earlier: Earlier

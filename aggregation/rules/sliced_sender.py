@@ -79,10 +79,8 @@ class SlicedSender(ExactMaskedSender):
         tally.offered = {
             it: masked[part] for it, part in zip(head.hashes, round.slices, strict=True)
         }
-        self._own, self._spoke_at = (
-            _Own(begun.height, size, words, head, masked, mask_key),
-            begun.height,
-        )
+        self._own = _Own(begun.height, size, words, head, masked, mask_key)
+        self._spoke_at = begun.height
         return head.to_bytes()
 
     def _owed(self) -> type | None:
