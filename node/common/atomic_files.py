@@ -28,8 +28,8 @@ def write_durably(
 ) -> None:
     """Write `data` to `path` atomically; it is on disk when this returns.
 
-    Only the owner can read a `private` file. Processes that may write the same file must take
-    turns with `locked`, because they share the temporary file.
+    Only the owner can read a `private` file. Processes that may write the same file, or empty its
+    directory, must take turns with `locked`, because they share the temporary file.
     """
     temporary = path.with_name(path.name + TEMPORARY)
     if private:

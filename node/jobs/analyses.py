@@ -93,8 +93,7 @@ def finished(site: Site, job: Job) -> Finished:
         raise UserError(f"this site has no result of job {job.name}")
     require_signed(place, root)
     result = read_result(place)
-    if not (place / CERTIFICATE).exists():
-        keep_certificate(job, place)
+    keep_certificate(job, place, unless_kept=True)
     unsigned = [
         it for it in job.participants if it not in job.ends or job.ends[it].body.root != root
     ]

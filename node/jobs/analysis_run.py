@@ -150,15 +150,18 @@ class _Parts:
         board.report(job, Condition.WORKING)
 
 
-def keep_certificate(job: Job, place: Path) -> None:
+def keep_certificate(job: Job, place: Path, *, unless_kept: bool = False) -> None:
     """Store the records of an analysis beside its result, so that both can be verified offline."""
-    # Without it, a key that is stolen later unmasks no stored part.
-    (place / SEED_FILE).unlink(missing_ok=True)
-    if job.terms.kind == "analysis" and (place / RESULT_FILE).is_file():
-        content = json.dumps([each.to_json() for each in job.history], indent=1).encode()
+    if job.terms.kind != "analysis" or not place.is_dir():
+        return
+    # The daemon and a command both get here at the job's end, and `shoal job remove` may follow.
+    with locked(place):
+        # Without it, a key that is stolen later unmasks no stored part.
+        (place / SEED_FILE).unlink(missing_ok=True)
+        if not (place / RESULT_FILE).is_file() or (unless_kept and (place / CERTIFICATE).exists()):
+            return
         for path in (place / "sums").glob("*-*"):
             with path.open("rb") as file:
                 sync(file.fileno())
-        # The daemon and a command that waits for the result both get here at the job's end.
-        with locked(place):
-            write_durably(place / CERTIFICATE, content)
+        content = json.dumps([each.to_json() for each in job.history], indent=1).encode()
+        write_durably(place / CERTIFICATE, content)

@@ -1,6 +1,5 @@
 """`shoal.Jobs`: the datasets and jobs of a node, as the commands and programs use them."""
 
-import shutil
 import time
 import warnings
 from collections.abc import Callable, Mapping, Sequence
@@ -17,6 +16,7 @@ from shoal.node.jobs.datasets import add_dataset, new_dataset, read_datasets, re
 from shoal.node.jobs.description import described, listing
 from shoal.node.jobs.draft import DRAFT
 from shoal.node.jobs.job import Job
+from shoal.node.jobs.places import clear_out
 from shoal.node.jobs.propose import (
     Asking,
     asking,
@@ -31,7 +31,6 @@ from shoal.node.jobs.standing import Standing
 from shoal.node.jobs.state import FAULTS
 from shoal.node.membership.join import MissingOptionsError
 from shoal.node.settings.hub import base_setting
-from shoal.node.storage.enclosing_node import ID_FILE
 from shoal.node.telemetry.job_view import has_ended
 
 if TYPE_CHECKING:
@@ -409,15 +408,8 @@ class Jobs:
                 f"{found.site_names(late)} has not finished job {found.name}, and needs these "
                 "files to get the result; wait for it, or remove them anyway with --force"
             )
-        place = self.site.place(found)
         # The draft is small, and `show` needs it.
-        for each in (*place.glob("*"), *place.glob("genesis/*")):
-            if each in (place / ID_FILE, place / DRAFT, (place / DRAFT).parent):
-                continue
-            if each.is_dir() and not each.is_symlink():
-                shutil.rmtree(each)
-            else:
-                each.unlink()
+        clear_out(self.site.place(found), keeping=DRAFT)
         return self._facts(found)
 
     def _late_sites(self, job: Job) -> Names:

@@ -4,6 +4,7 @@ Two members may choose one name at the same time, and `jobs.db` may be lost or r
 in it therefore follow the directories, and not the order in which the records arrive.
 """
 
+import shutil
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -24,6 +25,24 @@ def claim(place: Path, job_id: str) -> None:
         place.mkdir(parents=True, exist_ok=True)
         with locked(place):
             write_durably(place / ID_FILE, f"{job_id}\n".encode())
+
+
+def clear_out(place: Path, *, keeping: str) -> None:
+    """Delete a job's files, except its mark and one file in a subdirectory."""
+    if not place.is_dir():
+        return
+    kept = place / keeping
+    # Whoever writes here after the job's end holds this lock, and first checks what is left.
+    with locked(place):
+        for each in {*place.glob("*"), *kept.parent.glob("*")} - {
+            place / ID_FILE,
+            kept,
+            kept.parent,
+        }:
+            if each.is_dir() and not each.is_symlink():
+                shutil.rmtree(each)
+            else:
+                each.unlink(missing_ok=True)
 
 
 def owner(place: Path) -> str | None:
