@@ -19,8 +19,8 @@ from shoal.aggregation.rules.exact_masked import ExactMaskedTally
 from shoal.aggregation.rules.exact_senders import ExactMaskedSender, ExactSender
 from shoal.aggregation.rules.masked import MaskedTally
 from shoal.aggregation.rules.rule import KEYS_TOKENS, Change, Draft, Expired, Summed, Tally
-from shoal.aggregation.rules.sliced import SlicedTally
 from shoal.aggregation.rules.sliced_sender import SlicedSender
+from shoal.aggregation.rules.sliced_tally import SlicedTally
 from shoal.aggregation.sums import step as sums
 from shoal.aggregation.sums.member import Masker
 from shoal.aggregation.sums.messages import Keys, RoundIntent

@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 from shoal.aggregation.rules.exact_senders import ExactMaskedSender
 from shoal.aggregation.rules.rule import KEYS_TOKENS, Draft
-from shoal.aggregation.rules.sliced import SlicedTally, Step
+from shoal.aggregation.rules.sliced_tally import SlicedTally, Step
 from shoal.aggregation.sliced.check import ANSWERS, Stage
 from shoal.aggregation.sliced.messages import Head, Lost, Message, Repair, SliceSum, Whole
 from shoal.aggregation.sliced.round import with_masks

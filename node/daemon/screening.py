@@ -13,7 +13,7 @@ from contextlib import suppress
 
 import structlog
 
-from shoal.aggregation.rules.sliced import SlicedTally
+from shoal.aggregation.rules.sliced_tally import SlicedTally
 from shoal.aggregation.weighting import screening as tests
 from shoal.aggregation.weighting.screening import (
     EXPULSION_STRIKES,

@@ -20,7 +20,7 @@ from shoal.aggregation.rules.mesh_parameters import MeshParameters, most_kept_pe
 from shoal.aggregation.rules.outer_step import STRATEGY_FAILED
 from shoal.aggregation.rules.restoring import restored_outcome, restored_terms, source_of
 from shoal.aggregation.rules.rule import Change, Cut, Earlier, Outcome, Roster, Rule
-from shoal.aggregation.rules.sliced import SlicedTally
+from shoal.aggregation.rules.sliced_tally import SlicedTally
 from shoal.compression.blob import Blob
 from shoal.compression.codec import SparseDelta
 from shoal.compression.frame import FrameError

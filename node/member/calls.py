@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
 from shoal.aggregation.rules.rule import Cut, Outcome, RollCall, Roster
-from shoal.aggregation.rules.sliced import Slice
+from shoal.aggregation.rules.sliced_tally import Slice
 from shoal.compression.blob import Blob
 from shoal.gossip.delta import Delta, DeltaReference
 from shoal.gossip.terms import DeltaTerms

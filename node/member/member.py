@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Mapping
 from functools import partial
 
-from shoal.aggregation.rules.sliced import SlicedTally
+from shoal.aggregation.rules.sliced_tally import SlicedTally
 from shoal.consensus.attest import Attestor, AttestorConfig
 from shoal.consensus.ledger.ledger import Ledger
 from shoal.consensus.pbft.effects import (

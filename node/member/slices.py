@@ -1,8 +1,8 @@
-"""Fetches this member's slice of each update in a sliced round (aggregation/rules/sliced.py)."""
+"""Fetches this member's slice of each update in a sliced round (aggregation/rules/sliced_tally.py)."""
 
 import structlog
 
-from shoal.aggregation.rules.sliced import Slice, SlicedTally
+from shoal.aggregation.rules.sliced_tally import Slice, SlicedTally
 from shoal.node.common.errors import PeerError
 from shoal.node.identity.identity import short
 from shoal.node.member.calls import AddSlice, DownloadSlice
