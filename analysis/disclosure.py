@@ -78,7 +78,7 @@ def disclosures(study: Study) -> list[str]:
         "Validation reveals a histogram of the predictions, and the outcome in groups of them.": (
             request.validation and request.family != COX
         ),
-        "Each site compares the job with what it has released before. Sums that differ by fewer "
+        "Each site compares the job with what it has disclosed before. Sums that differ by fewer "
         f"than {least} people, or by single sites, are refused or merged.": is_limited,
     }
     return [sentence for sentence, is_true in applies.items() if is_true]

@@ -10,7 +10,7 @@ import numpy as np
 from shoal.analysis.chance import Key
 from shoal.analysis.errors import AnalysisError
 from shoal.analysis.expression import Expression, columns_of
-from shoal.analysis.memory import Memory, Release
+from shoal.analysis.memory import DisclosedSums, Memory
 from shoal.analysis.models.concordance import concordant_pairs
 from shoal.analysis.models.model import Model
 from shoal.analysis.models.validation import Validation, scored, validate
@@ -46,7 +46,9 @@ def evaluate_model(
         rows, skipped = _scorable(request, model, source)
         add_roles(rows, request, 0)
         uses = dict.fromkeys((WHOLE, USED, HELD_OUT), rows)
-        data = SiteData(study, 0, uses, rows.places * 0, [key], key, Memory(None, Release("")))
+        data = SiteData(
+            study, 0, uses, rows.places * 0, [key], key, Memory(None, DisclosedSums(""))
+        )
         found = drive(validate(study, model), partial(answer_query, data)) if len(rows) else None
     except TableError as error:
         raise AnalysisError(error.local) from None

@@ -9,7 +9,7 @@ import numpy as np
 
 from shoal.analysis.chance import Key, agreed_keys
 from shoal.analysis.errors import AnalysisError
-from shoal.analysis.memory import Memory, Release, Shelf
+from shoal.analysis.memory import DisclosedSums, Memory, Shelf
 from shoal.analysis.protocol import analyse
 from shoal.analysis.query import Query, drive
 from shoal.analysis.request import Limits, Request
@@ -37,7 +37,7 @@ def run_in_process(
 
     Args:
         observe: Is called with each query, its sum and the sites.
-        memories: A directory in which the sites remember their releases.
+        memories: A directory in which the sites remember their disclosures.
         parties: As in `Study`. By default each site is a party.
         is_secure: Whether to assume secure aggregation. By default, with three or more sites.
         seed: The source of all secrets, which are therefore repeatable. Without one, the noise of
@@ -52,7 +52,7 @@ def run_in_process(
     for place, (name, source) in enumerate(sources.items()):
         with _blamed(name):
             rows, passed = usable_rows(str(source), request, study.limits, place)
-            release = Release(
+            disclosure = DisclosedSums(
                 job,
                 job,
                 analysis=request.describe(),
@@ -61,7 +61,7 @@ def run_in_process(
                 fingerprint=fingerprint(str(source)),
             )
         shelf = Shelf(memories / name) if memories else None
-        memory = Memory(shelf, release, dict(zip(names, study.parties, strict=True)))
+        memory = Memory(shelf, disclosure, dict(zip(names, study.parties, strict=True)))
         keys = agreed_keys(seed + job.encode(), place, len(names))
         sites.append(SiteData(study, place, rows, passed, keys, Key(seed).of(name), memory))
 

@@ -1,6 +1,6 @@
 """A site's memory of what it has answered, which outlasts its jobs and the paths of its data.
 
-Each job has one JSON file. It lists the *parts* that were released: the columns that were summed,
+Each job has one JSON file. It lists the *parts* that were disclosed: the columns that were summed,
 and each row's cell. Those arrays are stored once each, under their hashes.
 """
 
@@ -42,8 +42,8 @@ class Part(JsonForm):
 
 
 @dataclass(frozen=True)
-class Release(JsonForm):
-    """What one job has released of one table."""
+class DisclosedSums(JsonForm):
+    """What one job has disclosed of one table."""
 
     job: str
     name: str = ""
@@ -75,16 +75,16 @@ class Shelf:
     ) -> None:
         self.directory, self._write, self._lock = directory, write, lock
 
-    def releases(self) -> list[Release]:
-        """Return the releases that new analyses are compared with; raises TableError."""
+    def disclosures(self) -> list[DisclosedSums]:
+        """Return the disclosures that new analyses are compared with; raises TableError."""
         return [each for each in self.log() if not each.forgotten]
 
-    def log(self) -> list[Release]:
-        """Return all releases, oldest first; raises TableError."""
+    def log(self) -> list[DisclosedSums]:
+        """Return all disclosures, oldest first; raises TableError."""
         found = []
         for path in self.directory.glob("*.json"):
             try:
-                found.append(Release.from_json(json.loads(path.read_bytes())))
+                found.append(DisclosedSums.from_json(json.loads(path.read_bytes())))
             except (AnalysisError, ValueError) as error:
                 raise _damaged(path, error) from None
         return sorted(found, key=lambda each: (each.time, each.job))
@@ -94,12 +94,14 @@ class Shelf:
         (self.directory / ARRAYS).mkdir(mode=0o700, parents=True, exist_ok=True)
         return self._lock(self.directory)
 
-    def keep(self, release: Release, arrays: Mapping[str, bytes]) -> None:
-        """Store a release and its new arrays, within `locked`."""
+    def keep(self, disclosure: DisclosedSums, arrays: Mapping[str, bytes]) -> None:
+        """Store a disclosure and its new arrays, within `locked`."""
         for name, content in arrays.items():
             if not (path := self.directory / ARRAYS / name).exists():
                 self._write(path, zstandard.compress(content, 1))
-        self._write(self.directory / f"{release.job}.json", json.dumps(release.to_json()).encode())
+        self._write(
+            self.directory / f"{disclosure.job}.json", json.dumps(disclosure.to_json()).encode()
+        )
 
     def array(self, name: str) -> bytes:
         """Return an array; raises TableError."""
@@ -109,19 +111,19 @@ class Shelf:
         except (OSError, zstandard.ZstdError) as error:
             raise _damaged(path, error) from None
 
-    def forget(self, release: Release, time: str) -> None:
-        """Mark a release as forgotten, and delete the arrays that no other one needs."""
+    def forget(self, disclosure: DisclosedSums, time: str) -> None:
+        """Mark a disclosure as forgotten, and delete the arrays that no other one needs."""
         with self.locked():
-            self.keep(replace(release, forgotten=time), {})
-            needed = {name for each in self.releases() for name in _arrays_of(each)}
+            self.keep(replace(disclosure, forgotten=time), {})
+            needed = {name for each in self.disclosures() for name in _arrays_of(each)}
             for path in (self.directory / ARRAYS).iterdir():
                 if path.name not in needed:
                     path.unlink()
 
 
-def _arrays_of(release: Release) -> Iterator[str]:
-    yield from (*release.columns.values(), release.people)
-    yield from (each.cells for each in release.parts)
+def _arrays_of(disclosure: DisclosedSums) -> Iterator[str]:
+    yield from (*disclosure.columns.values(), disclosure.people)
+    yield from (each.cells for each in disclosure.parts)
 
 
 def _damaged(path: Path, error: object) -> TableError:
@@ -136,7 +138,7 @@ class Memory:
     """
 
     def __init__(
-        self, shelf: Shelf | None, own: Release, parties: Mapping[str, object] | None = None
+        self, shelf: Shelf | None, own: DisclosedSums, parties: Mapping[str, object] | None = None
     ) -> None:
         self._shelf, self.own, self.parties = shelf, own, parties or {}
         self._arrays: dict[str, bytes] = {}
@@ -144,9 +146,9 @@ class Memory:
         self._saved = 0
 
     @cached_property
-    def earlier(self) -> Sequence[Release]:
-        """The releases before this job. A job that starts again must see the same ones."""
-        found = {each.job: each for each in self._shelf.releases()} if self._shelf else {}
+    def earlier(self) -> Sequence[DisclosedSums]:
+        """The disclosures before this job. A job that starts again must see the same ones."""
+        found = {each.job: each for each in self._shelf.disclosures()} if self._shelf else {}
         if again := found.pop(self.own.job, None):
             self._saved = len(again.parts)
             return [found[each] for each in again.earlier if each in found]
@@ -178,7 +180,7 @@ class Memory:
         if self._shelf is None or len(self.own.parts) <= self._saved:
             return
         with self._shelf.locked():
-            for each in self._shelf.releases():
+            for each in self._shelf.disclosures():
                 if (
                     each.job not in (*known, self.own.job)
                     and each.columns.keys() & self.own.columns

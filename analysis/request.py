@@ -311,7 +311,7 @@ class Limits(JsonForm):
     min_cell_count: int = 5
     # The most parameters that a model may have for each of the site's usable rows.
     max_parameters_per_row: float = 0.33
-    # Whether a column's minimum and maximum may be released.
+    # Whether a column's minimum and maximum may be disclosed.
     release_extremes: bool = False
 
     def __post_init__(self) -> None:

@@ -66,7 +66,7 @@ def _refuse_outcome_as_predictor(request: Request) -> None:
 
 
 def answer_query(data: SiteData, query: Query) -> Integers:
-    """Return a site's answer, once it has recorded what that releases; raises TableError.
+    """Return a site's answer, once it has recorded what that discloses; raises TableError.
 
     A site must answer only the queries of its own run of `analyse`, which enforces the limits.
     """

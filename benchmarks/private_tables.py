@@ -21,7 +21,7 @@ from lifelines import KaplanMeierFitter
 
 from benchmarks.tables import Sites, adult_sites, stroke_sites
 from shoal.analysis.chance import Key, agreed_keys
-from shoal.analysis.memory import Memory, Release
+from shoal.analysis.memory import DisclosedSums, Memory
 from shoal.analysis.protocol import analyse
 from shoal.analysis.query import Query, drive, integers
 from shoal.analysis.request import Limits, Request
@@ -56,7 +56,7 @@ def results(request: Request, sites: Sites, runs: int) -> Iterator[Result]:
         study = Study(request, [*sites], Limits(), range(len(sites)), is_secure=True)
         keys = (agreed_keys(f"{run}".encode(), at, len(sites)) for at in range(len(sites)))
         data = [
-            SiteData(study, at, *table, own, Key(b""), Memory(None, Release("")))
+            SiteData(study, at, *table, own, Key(b""), Memory(None, DisclosedSums("")))
             for at, (table, own) in enumerate(zip(tables, keys, strict=True))
         ]
         yield drive(analyse(study), partial(_total, data))

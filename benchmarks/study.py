@@ -52,7 +52,7 @@ def on_nodes(trial: Path, home: Path, nodes: int = len(SITES)) -> dict[str, Resu
 
 
 def in_process(trial: Path, home: Path) -> dict[str, Result]:
-    """Run the guide's analyses in order, at sites that remember what they have released."""
+    """Run the guide's analyses in order, at sites that remember what they have disclosed."""
     write_exports(study_rows(trial), home)
     places = (home / f"site{index}" for index in range(len(SITES)))
     sources = {each.name: f"{each}?mapping={each}.toml" for each in places}

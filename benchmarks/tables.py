@@ -9,8 +9,9 @@ DATA is a directory with these public datasets:
     lung/lung.csv                       the table `lung` of the R package survival
     adult/adult-{train,test}.csv        UCI Adult
 
-The command runs the sites in one process, under the default limits and with one memory of releases.
-Each comparison takes the function that runs an analysis, so real nodes can take its place.
+The command runs the sites in one process, under the default limits and with one memory of
+disclosures. Each comparison takes the function that runs an analysis, so real nodes can take its
+place.
 """
 
 import argparse

@@ -22,6 +22,7 @@ from shoal.cli import (
     compress,
     dashboard,
     data,
+    dataset_log,
     dictionary,
     evaluate,
     export,
@@ -33,7 +34,6 @@ from shoal.cli import (
     membership,
     peers,
     proofs,
-    releases,
     run,
     runs,
     serve,
@@ -259,8 +259,8 @@ for command in (
     *(proofs.verify, proofs.audit, proofs.average, proofs.own),
 ):
     app.command()(command)
-jobs.dataset_commands.command()(releases.log)
-jobs.dataset_commands.command()(releases.forget)
+jobs.dataset_commands.command()(dataset_log.log)
+jobs.dataset_commands.command()(dataset_log.forget)
 app.add_typer(identity.identity, name="identity")
 app.add_typer(runs.runs, name="runs")
 app.add_typer(jobs.dataset_commands, name="dataset")

@@ -1,4 +1,4 @@
-"""Compare the sums that a job wants with those that the sites have released before.
+"""Compare the sums that a job wants with those that the sites have disclosed before.
 
 Two sums of one column reveal the people in which their rows differ. The *distance* of a set of rows
 is the number of people by which it differs from the nearest union of an earlier part's cells. The
@@ -15,7 +15,7 @@ import numpy as np
 from shoal.analysis.columns.cells import Axes, cells_in, rows_in, size_of
 from shoal.analysis.errors import AnalysisError
 from shoal.analysis.expression import COLUMN, COMPLETE
-from shoal.analysis.memory import ROWS, Part, Release
+from shoal.analysis.memory import ROWS, DisclosedSums, Part
 from shoal.analysis.query import Steps, ask, both, integers
 from shoal.analysis.site_data import USED, WHOLE, Rows, SiteData
 from shoal.analysis.study import PARTIES_MIN, Study
@@ -72,12 +72,12 @@ def open_counts(wanted: Wanted) -> Steps[Integers]:
 
 
 def has_history(data: SiteData) -> bool:
-    """Return whether this site has released anything."""
+    """Return whether this site has disclosed anything."""
     return bool(data.memory.earlier)
 
 
 def refusal(study: Study, wanted: Iterable[Wanted], kinds: tuple[str, ...] = ()) -> Steps[str]:
-    """Return why these sums cannot be released, and what would work."""
+    """Return why these sums cannot be disclosed, and what would work."""
     found = yield from announce(study, nearest_jobs, wanted=tuple(wanted), kinds=kinds)
     jobs = dict(each for own in found for each in own or ())
     earlier = "; ".join(f"job {name}, {text:.200}" for name, text in [*jobs.items()][-2:])
@@ -102,26 +102,28 @@ def check_sites(study: Study) -> Steps[None]:
 
 
 def job_with_other_sites(data: SiteData) -> tuple[str, str] | None:
-    """Return the name and the sites of a release that lacks or adds too few parties."""
+    """Return the name and the sites of a disclosure that lacks or adds too few parties."""
     own, parties = data.memory.own, data.memory.parties
     columns = {*map(str.lower, data.rows[WHOLE].table.columns)}
-    for release in data.memory.earlier:
-        added = {parties.get(each, each) for each in own.sites.keys() - release.sites.keys()}
+    for disclosure in data.memory.earlier:
+        added = {parties.get(each, each) for each in own.sites.keys() - disclosure.sites.keys()}
         shows_added = own.is_secure and 0 < len(added) < PARTIES_MIN
-        shows_absent = release.is_secure and release.sites.keys() - own.sites.keys()
-        is_related = any(columns.intersection(each.subjects) for each in release.parts)
-        if (shows_added or shows_absent) and is_related and _has_same_people(data, release):
-            return release.name, ", ".join(release.sites.values())
+        shows_absent = disclosure.is_secure and disclosure.sites.keys() - own.sites.keys()
+        is_related = any(columns.intersection(each.subjects) for each in disclosure.parts)
+        if (shows_added or shows_absent) and is_related and _has_same_people(data, disclosure):
+            return disclosure.name, ", ".join(disclosure.sites.values())
     return None
 
 
-def _has_same_people(data: SiteData, release: Release) -> bool:
-    if (matches := _matches(data, release)) is None:
+def _has_same_people(data: SiteData, disclosure: DisclosedSums) -> bool:
+    if (matches := _matches(data, disclosure)) is None:
         return False
     # Rows of unrelated tables also agree in a few columns, but not nearly all of them.
-    stored = len(data.memory.get(release.parts[0].cells))
+    stored = len(data.memory.get(disclosure.parts[0].cells))
     is_same = np.count_nonzero(matches >= 0) > 0.9 * max(stored, len(matches))
-    return bool(is_same) or bool(release.dataset and release.dataset == data.memory.own.dataset)
+    return bool(is_same) or bool(
+        disclosure.dataset and disclosure.dataset == data.memory.own.dataset
+    )
 
 
 def record(data: SiteData, wanted: tuple[Wanted, ...]) -> Integers:
@@ -184,13 +186,13 @@ def _number_for(text: str) -> float:
 
 def _related(
     data: SiteData, wanted: Wanted, subject: str, kinds: Iterable[str]
-) -> Iterator[tuple[Release, Part]]:
+) -> Iterator[tuple[DisclosedSums, Part]]:
     """Yield the earlier parts from which a sum of this subject could be subtracted."""
     new, name = _part(data, wanted), subject.lower()
     kinds = kinds or _COMPARED.get(wanted.kind, (wanted.kind,))
-    for release in (*data.memory.earlier, data.memory.own):
-        is_same_table = release.fingerprint == data.memory.own.fingerprint
-        for part in (each for each in release.parts if each.kind in kinds):
+    for disclosure in (*data.memory.earlier, data.memory.own):
+        is_same_table = disclosure.fingerprint == data.memory.own.fingerprint
+        for part in (each for each in disclosure.parts if each.kind in kinds):
             is_transposed = name in part.context and {*part.subjects} & {*new.context}
             # Counts that differ only through missing values describe no group that one can choose.
             is_harmless = (
@@ -202,7 +204,7 @@ def _related(
             if (
                 name in part.subjects or (is_transposed and new.kind == COUNTS)
             ) and not is_harmless:
-                yield release, part
+                yield disclosure, part
 
 
 def distances(data: SiteData, wanted: Wanted, kinds: tuple[str, ...]) -> Integers:
@@ -219,11 +221,12 @@ def nearest_jobs(data: SiteData, wanted: tuple[Wanted, ...], kinds: tuple[str, .
     """Return the earlier jobs whose rows are nearly these, in a way that all sites share."""
     return sorted(
         {
-            (release.name, release.analysis)
+            (disclosure.name, disclosure.analysis)
             for each in wanted
             for subject in each.subjects
-            for release, found in _distances(data, each, subject, kinds)
-            if release is not data.memory.own and ((found > 0) & (found < data.study.least)).any()
+            for disclosure, found in _distances(data, each, subject, kinds)
+            if disclosure is not data.memory.own
+            and ((found > 0) & (found < data.study.least)).any()
         }
     )
 
@@ -236,26 +239,26 @@ def _from_nothing(data: SiteData, wanted: Wanted) -> Integers:
 
 def _distances(
     data: SiteData, wanted: Wanted, subject: str, kinds: Iterable[str]
-) -> Iterator[tuple[Release, Integers]]:
+) -> Iterator[tuple[DisclosedSums, Integers]]:
     whole = data.rows[WHOLE]
     column = whole.table.columns.get(subject)
     is_absent = np.zeros(len(whole), bool) if column is None else np.isnan(column.values)
     new = wanted.kind, wanted.axes, wanted.rows, zlib.crc32(np.packbits(is_absent).data)
-    for release, part in _related(data, wanted, subject, kinds):
-        compare = partial(_compare, data, wanted, is_absent, release, part)
-        if (found := whole.cached((new, part.cells, release.fingerprint), compare)) is not None:
-            yield release, found
+    for disclosure, part in _related(data, wanted, subject, kinds):
+        compare = partial(_compare, data, wanted, is_absent, disclosure, part)
+        if (found := whole.cached((new, part.cells, disclosure.fingerprint), compare)) is not None:
+            yield disclosure, found
 
 
 def _compare(
-    data: SiteData, wanted: Wanted, is_absent: Mask, release: Release, part: Part
+    data: SiteData, wanted: Wanted, is_absent: Mask, disclosure: DisclosedSums, part: Part
 ) -> Integers | None:
     """Return the distances from one part, among the rows that have a value."""
     whole, least = data.rows[WHOLE], data.study.least
     old = stored = data.memory.get(part.cells)
     new, is_gone = _cells(data, wanted), np.zeros(len(stored), bool)
-    if release.fingerprint != data.memory.own.fingerprint:
-        if (matches := _matches(data, release)) is None:
+    if disclosure.fingerprint != data.memory.own.fingerprint:
+        if (matches := _matches(data, disclosure)) is None:
             return None
         is_gone = np.bincount(matches + 1, minlength=len(stored) + 1)[1:] == 0
         old = np.append(np.append(stored, -1)[matches], stored[is_gone])
@@ -271,7 +274,7 @@ def _compare(
         return None
     people = whole.people
     if people is not None:
-        gone = data.memory.get(release.people) if release.people else np.arange(len(stored))
+        gone = data.memory.get(disclosure.people) if disclosure.people else np.arange(len(stored))
         people = np.append(people, len(whole) + 1 + gone[is_gone])
     everyone = Rows(whole.table, np.arange(len(new)), people)
     width = int(old.max(initial=0)) + 2
@@ -296,24 +299,25 @@ def _compare(
     )
 
 
-def _matches(data: SiteData, release: Release) -> Integers | None:
-    """Return each row's place in the table of a release, or -1. None is for an unrelated table."""
+def _matches(data: SiteData, disclosure: DisclosedSums) -> Integers | None:
+    """Return each row's place in the table of a disclosure, or -1. None is for an unrelated
+    table."""
     whole = data.rows[WHOLE]
-    if release.fingerprint == data.memory.own.fingerprint:
+    if disclosure.fingerprint == data.memory.own.fingerprint:
         return np.arange(len(whole))
 
     def match() -> Integers | None:
         columns = {name.lower(): each for name, each in whole.table.columns.items()}
-        if not (common := sorted(columns.keys() & release.columns.keys())):
+        if not (common := sorted(columns.keys() & disclosure.columns.keys())):
             return None
         new = _row_keys(_hashes(columns[name]) for name in common)
-        old = _row_keys(data.memory.get(release.columns[name]) for name in common)
+        old = _row_keys(data.memory.get(disclosure.columns[name]) for name in common)
         _, own, theirs = np.intersect1d(new, old, return_indices=True)
         matches = np.full(len(new), -1)
         matches[own] = theirs
         return matches
 
-    return whole.cached((release.fingerprint, *release.columns), match)
+    return whole.cached((disclosure.fingerprint, *disclosure.columns), match)
 
 
 def _row_keys(columns: Iterable[Integers]) -> Integers:

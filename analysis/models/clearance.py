@@ -25,7 +25,7 @@ class Clearance:
     is_concealed: bool
     # Whether the total of the outcome is withheld.
     hides_outcome: bool
-    released: tuple[Wanted, ...]
+    disclosed: tuple[Wanted, ...]
 
 
 def clear(study: Study, design: Design, family: str) -> Steps[Clearance]:

@@ -19,7 +19,7 @@ from shoal.analysis.query import Steps
 from shoal.analysis.study import Study
 from shoal.analysis.threshold import any_few
 
-# The extremes are not released, so the outer knots are at this quantile and its complement.
+# The extremes are not disclosed, so the outer knots are at this quantile and its complement.
 _BOUNDARY = Fraction(1, 20)
 _PARTS, _NATURAL_BINS = 16, 50
 

@@ -136,7 +136,7 @@ class _Fitting:
         columns, totals, _ = yield from three(
             known([]) if clearance.is_concealed and not request.ridge else measure_columns(design),
             known(None) if clearance.hides_outcome else measure_outcome(design, family),
-            remember(*clearance.released),
+            remember(*clearance.disclosed),
         )
         if columns:
             deviations = tuple(each.deviation() for each in columns)

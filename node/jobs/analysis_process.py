@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 from shoal.aggregation.sums.ciphers import KEY_BYTES, derived_key, public_key
 from shoal.analysis.chance import Key
 from shoal.analysis.errors import AnalysisError
-from shoal.analysis.memory import Memory, Release
+from shoal.analysis.memory import DisclosedSums, Memory
 from shoal.analysis.protocol import analyse
 from shoal.analysis.query import Query, drive
 from shoal.analysis.reading import read_rows
@@ -32,7 +32,7 @@ from shoal.analysis.study import Study
 from shoal.node.common.atomic_files import write_durably
 from shoal.node.common.errors import PeerError
 from shoal.node.identity.identity import Identity
-from shoal.node.jobs.releases import shelf_of
+from shoal.node.jobs.disclosed_sums import shelf_of
 from shoal.node.jobs.summands import SEED_FILE, SUMS_MAX, SignedSum, file_name, pair_keys
 from shoal.tables.errors import TableError
 from shoal.tables.read import fingerprint
@@ -126,14 +126,14 @@ def _take_part(order: Mapping[str, Any], reading: _Reading, tell: Callable[[obje
     rows, passed = usable_rows(source, study.request, study.limits, own, reading.read)
     if study.request.epsilon and fingerprint(source) != before:
         raise TableError(CHANGED)
-    release = Release(
-        **order["release"],
+    disclosure = DisclosedSums(
+        **order["disclosure"],
         analysis=study.request.describe(),
         sites=dict(plan.sites),
         is_secure=plan.is_secure,
         fingerprint=before,
     )
-    memory = Memory(shelf_of(Path(order["node"])), release, plan.parties)
+    memory = Memory(shelf_of(Path(order["node"])), disclosure, plan.parties)
     (place / "sums").mkdir(exist_ok=True)
     if not (place / SEED_FILE).exists():
         if (place / file_name(0, own)).exists():

@@ -70,7 +70,7 @@ async def run(board: Board, job: Job, checked: DataCheck, standby: Standby) -> s
         "plan": plan,
         "place": str(site.place(job)),
         "node": str(site.directory),
-        "release": {
+        "disclosure": {
             "job": job.id,
             "name": job.terms.name,
             "dataset": job.terms.dataset,

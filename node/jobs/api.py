@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Literal
 from shoal.aggregation.sums.groups import MEMBERS_MIN
 from shoal.node.common.errors import UserError
 from shoal.node.common.grpc_environment import configure_grpc
-from shoal.node.jobs import analyses, consent, release_log
+from shoal.node.jobs import analyses, consent, dataset_log
 from shoal.node.jobs.activity import Condition
 from shoal.node.jobs.datasets import add_dataset, new_dataset, read_datasets, remove_dataset
 from shoal.node.jobs.description import described, listing
@@ -104,16 +104,19 @@ class Jobs:
             ]
 
     def dataset_log(self, name: str = "") -> Listing:
-        """Return what jobs have released of all datasets, or of one under any of its names."""
-        return release_log.entries(self.site, name)
+        """Return what jobs have disclosed of all datasets, or of one under any of its names."""
+        return dataset_log.entries(self.site, name)
 
-    def forget_release(self, job: str) -> Facts:
+    def forget_disclosure(self, job: str) -> Facts:
         """Stop comparing new analyses with a job's sums, and return its entry in the log.
 
         A member that has those sums can then subtract them from later ones, and so learn the values
         of single people. This cannot be undone.
         """
-        return release_log.forget(self.site, job)
+        return dataset_log.forget(self.site, job)
+
+    # Its earlier name, which programs may still use.
+    forget_release = forget_disclosure
 
     def list(self) -> Listing:
         """Return the jobs, oldest first."""

@@ -14,12 +14,12 @@ from shoal.node.common.memory import gib, needed_bytes
 from shoal.node.common.terminal import printable
 from shoal.node.jobs.consent import policy_for, request_of, review, spent_on
 from shoal.node.jobs.datasets import read_datasets
+from shoal.node.jobs.disclosed_sums import overlapping
 from shoal.node.jobs.draft import read_draft
 from shoal.node.jobs.job import ACCEPTED, DECLINED, UNDECIDED, Job
 from shoal.node.jobs.parties import inviters_of, parties_of, statement
 from shoal.node.jobs.places import full_name
 from shoal.node.jobs.records import Accept, Body, Decline, End, Propose, Record, Start
-from shoal.node.jobs.releases import overlapping
 from shoal.node.jobs.site import Site
 from shoal.node.jobs.standing import Standing
 from shoal.node.settings.disclosures import JOB_DISCLOSURES, Disclosed

@@ -231,7 +231,7 @@ PROTECTIONS = {
     "people, not rows": (everywhere("record_column", lambda _: ""), "rare names", VISITORS),
     "rare names": (within(categories, "enough", threshold.anywhere), "rare names", "the hash of"),
     "identifiers": (everywhere("is_identifier", lambda *_, **__: False), "identifier", ADDRESS),
-    "memory": (within(Shelf, "releases", lambda _: []), "near filter", "marker of the oldest"),
+    "memory": (within(Shelf, "disclosures", lambda _: []), "near filter", "marker of the oldest"),
     "rows recognised": (everywhere("_matches", lambda *_: None), "changed table", "newcomer"),
     "near sets": (everywhere("near", nothing_near), "complete cases", "without a dose"),
     "same sites": (

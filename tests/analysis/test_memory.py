@@ -7,7 +7,7 @@ import pytest
 
 from shoal.analysis.errors import AnalysisError
 from shoal.analysis.in_process import run_in_process
-from shoal.analysis.memory import ARRAYS, Memory, Part, Release, Shelf
+from shoal.analysis.memory import ARRAYS, DisclosedSums, Memory, Part, Shelf
 from shoal.analysis.request import Request
 from shoal.tables.errors import TableError
 from tests.analysis.cohort import cohort, write_sites
@@ -76,8 +76,8 @@ def test_a_restored_backup_remembers_and_a_damaged_one_stops_the_site(tmp_path, 
         summarise(tmp_path, sites)
 
 
-def released(shelf, job):
-    memory = Memory(shelf, Release(job, job, columns={"dose": ""}))
+def disclosed(shelf, job):
+    memory = Memory(shelf, DisclosedSums(job, job, columns={"dose": ""}))
     # A job reads the earlier ones when it starts.
     assert job not in [each.job for each in memory.earlier]
     memory.add(Part("sums", ("dose",), (), 0, "", ""))
@@ -86,14 +86,14 @@ def released(shelf, job):
 
 def test_a_job_that_starts_again_sees_the_same_earlier_jobs(tmp_path):
     for job in "123":
-        released(Shelf(tmp_path), job).save()
-    again = released(Shelf(tmp_path), "2")
+        disclosed(Shelf(tmp_path), job).save()
+    again = disclosed(Shelf(tmp_path), "2")
     again.save()
     assert [each.job for each in again.earlier] == ["1"]
 
 
-def test_two_jobs_at_once_cannot_both_release_a_column(tmp_path):
-    first, second = (released(Shelf(tmp_path), job) for job in "12")
+def test_two_jobs_at_once_cannot_both_disclose_a_column(tmp_path):
+    first, second = (disclosed(Shelf(tmp_path), job) for job in "12")
     first.save()
     with pytest.raises(TableError, match="job 1 ran in the meantime"):
         second.save()

@@ -6,7 +6,7 @@ from scipy.stats import chisquare
 
 from shoal.analysis import threshold
 from shoal.analysis.chance import Key, agreed_keys
-from shoal.analysis.memory import Memory, Release
+from shoal.analysis.memory import DisclosedSums, Memory
 from shoal.analysis.query import drive
 from shoal.analysis.request import Limits, Request
 from shoal.analysis.site import answer_query
@@ -28,7 +28,7 @@ class Sites:
                 np.zeros(0),
                 agreed_keys(b"", place, len(names)),
                 Key(b""),
-                Memory(None, Release("")),
+                Memory(None, DisclosedSums("")),
             )
             for place in range(len(names))
         ]

@@ -1,4 +1,4 @@
-"""A node's record of what its analyses have released, in the directory `releases`."""
+"""A node's record of what its analyses have disclosed, in the directory `releases`."""
 
 from pathlib import Path
 
@@ -7,6 +7,7 @@ from shoal.analysis.request import STATS, Request
 from shoal.node.common.atomic_files import locked, write_durably
 from shoal.tables.errors import TableError
 
+# Operators back it up under this name. Named releases are in `models`.
 DIRECTORY = "releases"
 
 
@@ -16,18 +17,18 @@ def shelf_of(node: Path) -> Shelf:
 
 
 def overlapping(node: Path, job: str, request: Request) -> list[str]:
-    """Describe the other jobs that have released sums of a request's columns."""
+    """Describe the other jobs that have disclosed sums of a request's columns."""
     columns, is_all = (
         {*map(str.lower, request.sources)},
         request.kind == STATS and not request.columns,
     )
     try:
-        releases = shelf_of(node).releases()
+        disclosures = shelf_of(node).disclosures()
     except TableError as error:
         return [error.local]
     found = []
-    for each in (each for each in releases if each.job != job):
-        released = {name for part in each.parts for name in part.subjects} - {ROWS}
-        if common := sorted(released if is_all else released & columns):
+    for each in (each for each in disclosures if each.job != job):
+        disclosed = {name for part in each.parts for name in part.subjects} - {ROWS}
+        if common := sorted(disclosed if is_all else disclosed & columns):
             found.append(f"job {each.name} on dataset {each.dataset}, in {', '.join(common):.200}")
     return found

@@ -1,4 +1,4 @@
-"""`shoal dataset log` and `shoal dataset forget`: what a site has released of its data."""
+"""`shoal dataset log` and `shoal dataset forget`: what a site has disclosed of its data."""
 
 from collections.abc import Iterator, Mapping
 from typing import Annotated, Any
@@ -19,7 +19,7 @@ def _lines(entry: Mapping[str, Any]) -> Iterator[str]:
         ("sites", f"{', '.join(entry['sites'])}, {protection}"),
         ("epsilon", entry["epsilon"] and f"{entry['epsilon']:g}"),
         ("outcome", entry["outcome"]),
-        *(("released", each) for each in entry["released"]),
+        *(("disclosed", each) for each in entry["released"]),
         ("forgotten", entry["forgotten"]),
     ]
     lines = [f"{entry['time']}  job {entry['job']} on dataset {entry['dataset']}"]
@@ -35,13 +35,13 @@ def log(
     ] = "",
     as_json: AsJson = False,
 ) -> None:
-    """List what analyses and training jobs have released of this site's data, oldest first.
+    """List what analyses and training jobs have disclosed of this site's data, oldest first.
 
     Example: shoal dataset log runs/study/node0 patients
     """
     entries = jobs_of(directory).dataset_log(name)
     lines = [line for each in entries for line in _lines(each)]
-    answer({"releases": entries}, lines or ["Nothing has been released."], as_json=as_json)
+    answer({"releases": entries}, lines or ["Nothing has been disclosed."], as_json=as_json)
 
 
 def forget(
@@ -56,7 +56,7 @@ def forget(
 
     Example: shoal dataset forget runs/study/node0 stats-1 --yes
     """
-    from shoal.node.jobs.release_log import remembered
+    from shoal.node.jobs.dataset_log import remembered
 
     jobs = jobs_of(directory)
     if not yes:
@@ -69,5 +69,5 @@ def forget(
                 "be undone; to do it, add --yes"
             )
         )
-    entry = jobs.forget_release(job)
+    entry = jobs.forget_disclosure(job)
     answer(entry, [*_lines(entry)], as_json=as_json)

@@ -1,16 +1,16 @@
-"""The operator's log of what a site has released: its recorded sums, and the jobs that it ran."""
+"""The operator's log of what a site has disclosed: its recorded sums, and the jobs that it ran."""
 
 import time
 from collections.abc import Iterator
 from typing import Any
 
-from shoal.analysis.memory import Release
+from shoal.analysis.memory import DisclosedSums
 from shoal.node.common.clock import time_text
 from shoal.node.common.errors import DamagedError, UserError
 from shoal.node.jobs.consent import request_of
 from shoal.node.jobs.datasets import names_of_data
+from shoal.node.jobs.disclosed_sums import shelf_of
 from shoal.node.jobs.job import Job
-from shoal.node.jobs.releases import shelf_of
 from shoal.node.jobs.site import Site
 from shoal.tables.errors import TableError
 
@@ -19,15 +19,17 @@ Entry = dict[str, Any]
 
 def entries(site: Site, dataset: str = "") -> list[Entry]:
     """Return an entry for each job that started here, oldest first; raises UserError."""
-    releases = _releases(site)
+    disclosures = _disclosures(site)
     with site.store() as store:
         jobs = {each.id: each for each in store.jobs() if site.id in each.participants}
     # Either record may have been lost, or be older than the other.
-    found = [_entry(site, jobs.get(each), releases.get(each)) for each in jobs.keys() | releases]
+    found = [
+        _entry(site, jobs.get(each), disclosures.get(each)) for each in jobs.keys() | disclosures
+    ]
     if dataset:
         names = names_of_data(site.directory, dataset)
         if not (found := [each for each in found if each["dataset"] in names]):
-            # A misspelt name must not look like a dataset of which nothing was released.
+            # A misspelt name must not look like a dataset of which nothing was disclosed.
             site.dataset(dataset)
     return sorted(found, key=lambda each: (each["time"], each["job"]))
 
@@ -57,21 +59,21 @@ def forget(site: Site, job: str) -> Entry:
     # A running analysis reads the arrays of earlier ones, and writes its own entry again.
     if active := [each.name for each in analyses if each.is_active_at(site.id, ())]:
         raise UserError(f"job {active[0]} is running; wait for it, or stop it")
-    shelf_of(site.directory).forget(_releases(site)[job_id], time_text(time.time()))
+    shelf_of(site.directory).forget(_disclosures(site)[job_id], time_text(time.time()))
     return next(each for each in entries(site) if each["id"] == job_id)
 
 
-def _releases(site: Site) -> dict[str, Release]:
+def _disclosures(site: Site) -> dict[str, DisclosedSums]:
     try:
         return {each.job: each for each in shelf_of(site.directory).log()}
     except TableError as error:
         raise DamagedError(error.local) from None
 
 
-def _entry(site: Site, job: Job | None, release: Release | None) -> Entry:
-    if release is None:
+def _entry(site: Site, job: Job | None, disclosure: DisclosedSums | None) -> Entry:
+    if disclosure is None:
         assert job and job.start
-        release = Release(
+        disclosure = DisclosedSums(
             job.id,
             dataset=job.terms.dataset,
             time=time_text(job.start.time_s),
@@ -81,20 +83,20 @@ def _entry(site: Site, job: Job | None, release: Release | None) -> Entry:
         )
     end = job.ends.get(site.id) if job else None
     return {
-        "job": job.name if job else release.name,
-        "id": release.job,
-        "dataset": release.dataset,
-        "time": release.time,
+        "job": job.name if job else disclosure.name,
+        "id": disclosure.job,
+        "dataset": disclosure.dataset,
+        "time": disclosure.time,
         "kind": job.terms.kind if job else "analysis",
-        "description": release.analysis,
+        "description": disclosure.analysis,
         "proposer": job.site_name(job.proposal.author) if job else None,
-        "sites": sorted(release.sites.values()),
-        "secure_aggregation": release.is_secure,
+        "sites": sorted(disclosure.sites.values()),
+        "secure_aggregation": disclosure.is_secure,
         "epsilon": (job and job.terms.epsilon) or None,
         "outcome": end.body.outcome if end else None,
-        "released": [*dict.fromkeys(_released(site, job, release))],
-        "is_compared": bool(release.parts) and not release.forgotten,
-        "forgotten": release.forgotten or None,
+        "released": [*dict.fromkeys(_disclosed(site, job, disclosure))],
+        "is_compared": bool(disclosure.parts) and not disclosure.forgotten,
+        "forgotten": disclosure.forgotten or None,
     }
 
 
@@ -108,9 +110,9 @@ def _work(job: Job) -> str:
     return f"training of {job.terms.origin or 'a model'}"
 
 
-def _released(site: Site, job: Job | None, release: Release) -> Iterator[str]:
-    yield from (each.text for each in release.parts)
-    if job is None or release.parts:
+def _disclosed(site: Site, job: Job | None, disclosure: DisclosedSums) -> Iterator[str]:
+    yield from (each.text for each in disclosure.parts)
+    if job is None or disclosure.parts:
         return
     if job.terms.kind != "analysis":
         yield "model updates, and the trained model"

@@ -1,4 +1,4 @@
-"""An operator reads what the site has released, and alone can make it forget."""
+"""An operator reads what the site has disclosed, and alone can make it forget."""
 
 import json
 import shutil
@@ -8,11 +8,11 @@ import numpy as np
 import pytest
 
 import shoal
-from shoal.analysis.memory import ARRAYS, Memory, Part, Release
+from shoal.analysis.memory import ARRAYS, DisclosedSums, Memory, Part
 from shoal.analysis.request import Request
 from shoal.cli.main import main
+from shoal.node.jobs.disclosed_sums import overlapping, shelf_of
 from shoal.node.jobs.records import Accept, End, Start
-from shoal.node.jobs.releases import overlapping, shelf_of
 from tests.node.jobs.made_up import IDS, lone_site, proposal, record
 from tests.support.consortium import write_table
 
@@ -28,7 +28,7 @@ def jobs(tmp_path):
 
 
 def ran(jobs, name, outcome="finished", *, column="", **terms):
-    """Store a job that started at this site. With a column, it has released sums of that."""
+    """Store a job that started at this site. With a column, it has disclosed sums of that."""
     site = jobs.site
     with site.store(writes=True) as store:
         sites = {IDS[0]: "", site.id: ""}
@@ -41,8 +41,8 @@ def ran(jobs, name, outcome="finished", *, column="", **terms):
             site.say(store, store.job(first.id), End(outcome=outcome))
             store.add(record(0, End(outcome=outcome), first.id, store.last_order() + 1))
     if column:
-        release = Release(first.id, name, first.body.dataset, "2026", f"means of {column}")
-        memory = Memory(shelf_of(site.directory), replace(release, sites={IDS[0]: "site0"}))
+        disclosure = DisclosedSums(first.id, name, first.body.dataset, "2026", f"means of {column}")
+        memory = Memory(shelf_of(site.directory), replace(disclosure, sites={IDS[0]: "site0"}))
         cells = memory.put(np.arange(ord(column)))
         memory.add(Part("sums", (column,), (), 0, cells, f"sums of {column}"))
         memory.save()
@@ -87,7 +87,7 @@ def test_the_log_outlasts_the_files_and_the_records_of_a_job(jobs):
     (jobs.site.directory / "jobs.db").unlink()
     shutil.rmtree(jobs.site.directory / "jobs", ignore_errors=True)
     assert [each["released"] for each in jobs.dataset_log("table")] == [["sums of a"]]
-    assert jobs.forget_release("exact")["forgotten"]
+    assert jobs.forget_disclosure("exact")["forgotten"]
 
 
 def test_forgetting_needs_consent_and_stays_in_the_log(jobs, capsys):
@@ -101,22 +101,22 @@ def test_forgetting_needs_consent_and_stays_in_the_log(jobs, capsys):
     assert not code and "forgotten" in text
     assert overlapping(directory, "", request) == ["job second on dataset table, in b"]
     shelf = shelf_of(directory)
-    (kept,) = Memory(shelf, Release("third")).earlier
+    (kept,) = Memory(shelf, DisclosedSums("third")).earlier
     assert [each.name for each in (shelf.directory / ARRAYS).iterdir()] == [kept.parts[0].cells]
     first, second = json.loads(shoal_says(capsys, "log", directory, "--json")[1])["releases"]
     assert first["forgotten"] and first["released"] == ["sums of a"] and not first["is_compared"]
     assert second["is_compared"]
-    assert "  released   sums of a\n  forgotten  20" in shoal_says(capsys, "log", directory)[1]
+    assert "  disclosed   sums of a\n  forgotten  20" in shoal_says(capsys, "log", directory)[1]
     for name in ("first", "unknown"):
         with pytest.raises(shoal.UserError, match=f"with no job {name}"):
-            jobs.forget_release(name)
+            jobs.forget_disclosure(name)
 
 
 def test_nothing_is_forgotten_while_an_analysis_runs(jobs):
     ran(jobs, "first", column="a", **STATS)
     ran(jobs, "second", None, **STATS)
     with pytest.raises(shoal.UserError, match="job second is running"):
-        jobs.forget_release("first")
+        jobs.forget_disclosure("first")
 
 
 def test_a_damaged_record_is_named(jobs):

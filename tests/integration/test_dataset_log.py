@@ -1,4 +1,4 @@
-"""Real nodes remember what they have released."""
+"""Real nodes remember what they have disclosed."""
 
 import pytest
 
@@ -7,7 +7,7 @@ from tests.support.consortium import Consortium, say
 
 
 @pytest.mark.timeout(600)
-def test_a_release_is_remembered_until_the_operator_forgets_it(tmp_path):
+def test_a_disclosure_is_remembered_until_the_operator_forgets_it(tmp_path):
     with Consortium.create(tmp_path, 2, "--set", "policy.accept_jobs=analysis") as sites:
         proposer, other = sites.jobs
         proposer.stats(dataset="table", job="first", columns=["a"])
