@@ -106,7 +106,7 @@ def test_forgetting_needs_consent_and_stays_in_the_log(jobs, capsys):
     first, second = json.loads(shoal_says(capsys, "log", directory, "--json")[1])["releases"]
     assert first["forgotten"] and first["released"] == ["sums of a"] and not first["is_compared"]
     assert second["is_compared"]
-    assert "  disclosed   sums of a\n  forgotten  20" in shoal_says(capsys, "log", directory)[1]
+    assert "  disclosed  sums of a\n  forgotten  20" in shoal_says(capsys, "log", directory)[1]
     for name in ("first", "unknown"):
         with pytest.raises(shoal.UserError, match=f"with no job {name}"):
             jobs.forget_disclosure(name)
