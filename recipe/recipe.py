@@ -63,6 +63,8 @@ class Recipe:
     averages_statistics: bool = False
     # A mesh keeps the version that has certified its checkpoints.
     arithmetic: int = 1
+    # Each round of a few steps has its own checkpoints, so nodes keep fewer of them.
+    thins_checkpoints: bool = False
 
     # Built-in tasks. The batch size is that of the initial members; 0 leaves it to each node.
     batch: int = 0

@@ -1,26 +1,30 @@
 """What a strategy changes in the choices of a new mesh. Functions raise RecipeError."""
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import replace
 from typing import Any
 
 from shoal.aggregation.rules.mesh_parameters import OF_DELTA_LOG, OF_EXACT_ROUNDS, USUAL_STEPS
 from shoal.aggregation.strategies.built_in import BUILT_IN
+from shoal.aggregation.weighting.contributions import GAIN
 from shoal.recipe.choose import BY_USER, USUAL_MOMENTUM, Choices
-from shoal.recipe.recipe import ARITHMETIC, DELTA_LOG, Recipe, RecipeError
+from shoal.recipe.recipe import ARITHMETIC, DELTA_LOG, FEDAVG, PROBE, Recipe, RecipeError
 
 # The fields of a recipe that `with_strategy` sets.
 FIELDS = ("strategy", "strategy_options", "update_bits")
 WHY_DELTA_LOG = "asynchronous, with sparse updates; --strategy chooses exact rounds instead"
 # Every exact round has a checkpoint, and no update is weighted by trust.
 EXACT_PARAMETERS = {"rounds_per_checkpoint": 1, "trust": False}
+# The rounds of `with_checked_sums` still shorten under label skew.
+OF_SHORT_ROUNDS = ("short_rounds", "short_rate_share")
 
 
-def require_effect(strategy: str, given: Mapping[str, Any], *, is_secure: bool = False) -> None:
-    """Refuse mesh parameters that have no effect with this strategy."""
-    is_exact = strategy != DELTA_LOG
+def require_effect(recipe: Recipe, given: Mapping[str, Any], *, is_secure: bool = False) -> None:
+    """Refuse mesh parameters that have no effect with this recipe's strategy."""
+    strategy, is_exact = recipe.strategy, recipe.is_exact
+    unused = {*OF_DELTA_LOG}.difference(OF_SHORT_ROUNDS if recipe.thins_checkpoints else ())
     for name, value in given.items():
-        if is_exact and name in OF_DELTA_LOG and value != EXACT_PARAMETERS.get(name):
+        if is_exact and name in unused and value != EXACT_PARAMETERS.get(name):
             raise RecipeError(
                 f"mesh.{name} has no effect with the strategy {strategy}, only with {DELTA_LOG}"
             )
@@ -31,6 +35,40 @@ def require_effect(strategy: str, given: Mapping[str, Any], *, is_secure: bool =
             "mesh.min_updates cannot be raised with secure aggregation, whose rounds need more "
             "than two thirds of the members, and at least three"
         )
+
+
+def with_checked_sums(
+    choices: Choices, given: Mapping[str, Any], parameters: Collection[str]
+) -> Choices:
+    """Choose the strategy of a large secure model: exact rounds, since only their sums are checked.
+
+    The rounds, the optimizer and the outer learning rate stay as they were chosen for `delta-log`.
+    `given` is as in `with_strategy`, and `parameters` names the user's mesh parameters.
+    """
+    if own := sorted({*parameters} & {*OF_DELTA_LOG} - {*OF_SHORT_ROUNDS}):
+        why = f"mesh.{own[0]} belongs to this strategy, whose secure sums are not checked"
+        choices = choices.with_reasons({"recipe.strategy": why})
+        return with_strategy(choices, given, has_budget=False, is_secure=True)
+    # The steps of a linear probe add up to one step on the pooled data.
+    options = {"eta": 1.0 if choices.recipe.head == PROBE else GAIN}
+    options |= given.get("strategy_options", {})
+    exact = with_strategy(
+        choices,
+        {**given, "strategy": FEDAVG, "strategy_options": options},
+        has_budget=False,
+        is_secure=True,
+    )
+    recipe = replace(exact.recipe, momentum=choices.recipe.momentum, thins_checkpoints=True)
+    # The automatic length of a round follows from the budget.
+    kept = {n: choices.mesh[n] for n in (*OF_SHORT_ROUNDS, "budget") if n in choices.mesh}
+    reasons = {name: why for name, why in choices.recipe.reasons.items() if name in recipe.reasons}
+    reasons |= {
+        "recipe.strategy": "exact rounds, in which secure sums are checked and screened",
+        "recipe.thins_checkpoints": "each round has two checkpoints, so few of them are kept",
+    }
+    if not given.get("strategy_options"):
+        reasons["strategy.eta"] = "averaging shortens the members' steps"
+    return Choices(recipe, {**exact.mesh, **kept}).with_reasons(reasons)
 
 
 def with_strategy(

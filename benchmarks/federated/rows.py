@@ -91,18 +91,24 @@ RATINGS = Workload(
     first_rate=3e-4,
 )
 
-_SECURE = ("privacy.mode=none", "privacy.secure_aggregation=true")
-ROWS = {
-    row.name: row
-    for row in (
-        Row("banking77-label", BANKING77, BY_GROUP),
-        Row("banking77-founder", BANKING77, BY_GROUP, start=FOUNDER),
-        Row("pairs", PAIRS, DIRICHLET),
-        Row("pairs-secure", PAIRS, DIRICHLET, _SECURE),
-        Row("banking77-distilbert", DISTILBERT, BY_GROUP),
-        Row("mts-dialog", MTS_DIALOG, IID),
-        Row("banking77-dp-label", BANKING77, BY_GROUP, ("privacy.epsilon=8",)),
-        Row("ncbi", NCBI, IID),
-        Row("ratings-late", RATINGS, BY_GROUP, start=LATE),
-    )
-}
+_SECURE = "privacy.secure_aggregation=true"
+_CLEAR = (
+    Row("banking77-label", BANKING77, BY_GROUP),
+    Row("banking77-founder", BANKING77, BY_GROUP, start=FOUNDER),
+    Row("pairs", PAIRS, DIRICHLET),
+    Row("banking77-distilbert", DISTILBERT, BY_GROUP),
+    Row("mts-dialog", MTS_DIALOG, IID),
+    Row("banking77-dp-label", BANKING77, BY_GROUP, ("privacy.epsilon=8",)),
+    Row("ncbi", NCBI, IID),
+    Row("ratings-late", RATINGS, BY_GROUP, start=LATE),
+)
+
+
+def _with_secure(row: Row) -> list[Row]:
+    """Return a row, and the same with secure aggregation if its members start together."""
+    settings = (*(row.settings or ["privacy.mode=none"]), _SECURE)
+    secure = row._replace(name=f"{row.name}-secure", settings=settings)
+    return [row, secure] if row.start == TOGETHER else [row]
+
+
+ROWS = {each.name: each for row in _CLEAR for each in _with_secure(row)}

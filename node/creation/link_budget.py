@@ -104,5 +104,13 @@ def describe_exact(mesh: MeshParameters, members: int, parameters: int, *, bits:
     )
 
 
+def describe_sliced(mesh: MeshParameters, members: int, parameters: int) -> str:
+    """Describe what members send in sliced rounds: their update, and their slice of the sum."""
+    return (
+        f"a member sends up to {parameters * 8 / 1e6:.3g} MB every "
+        f"{_steps(mesh.worked_out(members))}, however many members there are"
+    )
+
+
 def _steps(mesh: MeshParameters) -> str:
     return f"{mesh.local_steps} steps" if mesh.local_steps > 1 else "step"

@@ -28,7 +28,7 @@ def workload_values(genesis: Genesis, train: TrainSettings, directory: Path) -> 
         "recipe": genesis.recipe.to_json(),
         "lora": genesis.lora and genesis.lora.to_json(),
         "privacy": genesis.budget and genesis.budget.to_json(),
-        "public_size": genesis.initial_members[0].shard_tokens if genesis.privacy else 0,
+        "public_size": genesis.public_size() if genesis.privacy else 0,
         "tokenizer": str(directory / "genesis" / "tokenizer"),
         "token_cache": str(token_cache(train, directory)),
     }

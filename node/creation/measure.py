@@ -45,7 +45,7 @@ def measure(request: MeshRequest) -> tuple[Measurements, Anchor]:
     workload, files, mesh, size, layers = workload_class.plan(chosen)
     config, is_pretrained = workload.settings.model, chosen.base is not None
     choices = Choices(workload.settings.recipe, mesh)
-    planned, parameters = with_request(request, choices, is_pretrained)
+    _, parameters = with_request(request, choices, is_pretrained, size)
     require_memory(size)
     by_source = {source: read_source(workload, source) for source in dict.fromkeys(chosen.sources)}
     data = [by_source[source] for source in chosen.sources]
@@ -54,6 +54,7 @@ def measure(request: MeshRequest) -> tuple[Measurements, Anchor]:
     report_progress("creating the initial weights")
     model: Any = workload.build(request.seed)
     require_memory(model.size)
+    planned, _ = with_request(request, choices, is_pretrained, _trainable(model))
     anchor = first_anchor(model, is_exact=planned.recipe.is_exact)
     if request.dp is None:
         model.use_bfloat16_if_faster()
@@ -96,6 +97,11 @@ def measure(request: MeshRequest) -> tuple[Measurements, Anchor]:
         scales = {parameters.muon_scale, request.mesh.get("muon_scale", 0.0)}
         measured = replace(measured, step_seconds=step_seconds(workload, model, data[0], scales))
     return measured, anchor
+
+
+def _trainable(model: FlatModel) -> int:
+    shapes = model.names_and_shapes()
+    return sum(math.prod(shape) for _, shape in shapes[: len(shapes) - model.frozen_tensors])
 
 
 def own_keys(config: Mapping[str, Any], original: Mapping[str, Any]) -> list[str]:

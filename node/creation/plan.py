@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from shoal.aggregation.rules.mesh_parameters import OF_DELTA_LOG, MeshParameters
+from shoal.aggregation.rules.sliced import PARAMETERS_MIN
 from shoal.gossip.schema import ModelSchema
 from shoal.node.common.addresses import bracketed, everywhere
 from shoal.node.common.errors import UserError
@@ -18,7 +19,7 @@ from shoal.node.settings.presets import check_names, with_preset
 from shoal.node.verify.origin import Origin
 from shoal.recipe.choose import BY_USER, Choices, with_screening, with_settings
 from shoal.recipe.recipe import Recipe, RecipeError
-from shoal.recipe.strategy import require_effect, with_strategy
+from shoal.recipe.strategy import require_effect, with_checked_sums, with_strategy
 from shoal.training.lora import Lora
 from shoal.training.privacy.fingerprints import Fingerprint
 from shoal.training.privacy.plan import FULL_BATCH_MESH, plan_spending, with_full_batch
@@ -94,12 +95,12 @@ class MeshPlan(NamedTuple):
 def plan_mesh(request: MeshRequest, measured: Measurements) -> MeshPlan:
     """Decide the mesh parameters and each node's settings. May also raise TrainingError."""
     proposed = Choices(measured.recipe, measured.mesh)
-    choices, parameters = with_request(request, proposed, measured.is_pretrained)
+    trainable = measured.schema.trainable.layout.total
+    choices, parameters = with_request(request, proposed, measured.is_pretrained, trainable)
     is_exact = choices.recipe.is_exact
     if request.budget is not None:
-        values = measured.schema.trainable.layout.total
         parameters = with_budget(
-            parameters, request.budget, request.nodes, values, measured.step_seconds
+            parameters, request.budget, request.nodes, trainable, measured.step_seconds
         )
     privacy, spending = request.privacy, tuple[str, ...]()
     if request.dp is not None:
@@ -151,9 +152,12 @@ def announced_sizes(sizes: Sequence[int], disclosed: Disclosed, mesh: MeshParame
 
 
 def with_request(
-    request: MeshRequest, choices: Choices, is_pretrained: bool
+    request: MeshRequest, choices: Choices, is_pretrained: bool, trainable: int
 ) -> tuple[Choices, MeshParameters]:
-    """Return the workload's choices with the user's settings, and their mesh parameters."""
+    """Return the workload's choices with the user's settings, and their mesh parameters.
+
+    `trainable` counts the parameters that are trained.
+    """
     values, privacy = {**choices.mesh, **request.mesh}, request.privacy
     check_names(f"{request.origin}: [mesh] ", values, [it.name for it in fields(MeshParameters)])
     # A built-in task has a default for epochs, so its run ends. So does fine-tuning a language
@@ -178,10 +182,14 @@ def with_request(
         bool(privacy and privacy.secure_aggregation),
     )
     mode = {"has_budget": request.dp is not None, "is_secure": is_secure}
+    given = {**request.mesh, **({"budget": request.budget} if has_link_budget else {})}
+    is_chosen = "strategy" in request.strategy or "recipe.strategy" in choices.recipe.reasons
     try:
-        choices = with_strategy(choices, request.strategy, **mode)
-        given = {**request.mesh, **({"budget": request.budget} if has_link_budget else {})}
-        require_effect(choices.recipe.strategy, given, is_secure=is_secure)
+        if is_secure and trainable >= PARAMETERS_MIN and not is_chosen:
+            choices = with_checked_sums(choices, request.strategy, given)
+        else:
+            choices = with_strategy(choices, request.strategy, **mode)
+        require_effect(choices.recipe, given, is_secure=is_secure)
         choices = with_screening(choices, request.mesh, is_private=privacy is not None)
         choices = with_settings(
             choices, request.mesh, ends=ends, has_link_budget=has_link_budget, **mode

@@ -6,11 +6,17 @@ from functools import partial
 from typing import Any
 
 from shoal.aggregation.rules.mesh_parameters import MeshParameters
+from shoal.aggregation.rules.sliced import PARAMETERS_MIN
 from shoal.aggregation.sums.ring import WIDE
 from shoal.node.common.addresses import is_loopback
 from shoal.node.common.memory import gib, needed_bytes
 from shoal.node.creation.create import CreatedMesh
-from shoal.node.creation.link_budget import describe_dense, describe_exact, describe_sparse
+from shoal.node.creation.link_budget import (
+    describe_dense,
+    describe_exact,
+    describe_sliced,
+    describe_sparse,
+)
 from shoal.node.creation.plan import MeshPlan
 from shoal.node.settings.node_settings import TrainSettings
 from shoal.node.settings.policy import access_text
@@ -26,17 +32,19 @@ def summary_facts(created: CreatedMesh) -> dict[str, Any]:
     """Return the summary as a JSON object. After a dry run, the ids are null."""
     plan, genesis = created
     measured, privacy = plan.measured, plan.privacy
+    is_secure = privacy is not None and privacy.secure_aggregation
+    trainable = measured.schema.trainable.layout.total
     describe: Callable[[MeshParameters, int, int], str]
-    describe = describe_dense if privacy and privacy.secure_aggregation else describe_sparse
-    if plan.recipe.is_exact:
-        bits = WIDE if privacy and privacy.secure_aggregation else plan.recipe.update_bits
-        describe = partial(describe_exact, bits=bits)
+    if not plan.recipe.is_exact:
+        describe = describe_dense if is_secure else describe_sparse
+    elif is_secure and trainable >= PARAMETERS_MIN:
+        describe = describe_sliced
+    else:
+        describe = partial(describe_exact, bits=WIDE if is_secure else plan.recipe.update_bits)
     return {
         "mesh_id": genesis and genesis.mesh_id.hex(),
         "nodes": created.nodes,
-        "budget": describe(
-            plan.parameters, len(plan.nodes), measured.schema.trainable.layout.total
-        ),
+        "budget": describe(plan.parameters, len(plan.nodes), trainable),
         "data": measured.data,
         # For full fine-tuning this excludes the activations of a batch.
         "memory_bytes": needed_bytes(measured.schema.weights.layout.total)

@@ -56,6 +56,7 @@ from shoal.node.membership.membership import MembershipEnded
 from shoal.node.network.public_replies import public
 from shoal.node.network.server import Server
 from shoal.node.replication.damage import find_newest, repair_shared
+from shoal.node.replication.retention import THINNING
 from shoal.node.settings.access import approval_rule
 from shoal.node.settings.data_sources import budget_directory
 from shoal.node.settings.hub import base_setting, local_data
@@ -139,8 +140,7 @@ async def open_node(settings: Settings) -> Opened:
     if not genesis.has_no_model:
         require_policy(settings.policy, genesis.privacy, genesis.access)
     rule = genesis.rule_with_weights(directory / "genesis", settings.train.strategy)
-    # Audits and followers need the newest checkpoint and those that it was computed from.
-    settings = _keeping_whole(settings, 1 + len(rule.looks_back_to(COUNTER_MAX)))
+    settings = _with_retention(settings, genesis)
     database = Database(directory / "safety.db")
     try:
         rows = await database.load_rows()
@@ -203,10 +203,13 @@ def _first_ledger(genesis: Genesis) -> Ledger:
     )
 
 
-def _keeping_whole(settings: Settings, least: int) -> Settings:
-    """Return settings that keep at least `least` of the newest checkpoints complete."""
-    kept = max(least, settings.retention.keep_whole)
-    retention = settings.retention.model_copy(update={"keep_whole": kept})
+def _with_retention(settings: Settings, genesis: Genesis) -> Settings:
+    """Adapt the retention settings to the mesh's kind of round."""
+    wanted = settings.retention
+    # Audits and followers need the newest checkpoint and those that it was computed from.
+    kept = max(1 + len(genesis.rule.looks_back_to(COUNTER_MAX)), wanted.keep_whole)
+    every = wanted.keep_every * (THINNING if genesis.recipe.thins_checkpoints else 1)
+    retention = wanted.model_copy(update={"keep_whole": kept, "keep_every": every})
     return settings.model_copy(update={"retention": retention})
 
 

@@ -430,8 +430,7 @@ class Node:
                 replica=self._replica,
                 height=lambda: self._model.height,
                 shard_tokens=lambda: (
-                    # In a private mesh, all members announce the same size.
-                    self._genesis.initial_members[0].shard_tokens
+                    self._genesis.public_size(self._identity.node_id)
                     if self._genesis.privacy
                     else self.state.shard_tokens
                 ),

@@ -69,7 +69,8 @@ class Restores:
         record, newest = self._state.member.replica.ledger.oversight, self._state.model.height
         if self._state.run_tokens():
             yield from sorted(record.clean.values())
-            yield from range(newest, max(0, newest - HEIGHTS_MAX), -1)
+            if not self._state.genesis.recipe.thins_checkpoints:
+                yield from range(newest, max(0, newest - HEIGHTS_MAX), -1)
 
     async def run(self) -> None:
         """Work until cancelled."""

@@ -78,8 +78,8 @@ class SecureValidation:
         return self.sum.totals(self._state.root(last)) if last else {}
 
     def heights(self) -> list[int]:
-        """Return the checkpoints that may still become the best."""
-        return [] if self._state.best.summed else [*filter(None, self.sum.candidates)]
+        """Return the checkpoints that may become the best, which are spread over the run."""
+        return [*filter(None, self.sum.candidates)]
 
     async def sampled(self, height: int, score: Score) -> None:
         """Note this node's score of a checkpoint, or of the initial model."""

@@ -26,6 +26,7 @@ from shoal.node.membership.join import (
     suggestion,
     train_settings,
 )
+from shoal.node.settings.disclosures import Disclosed
 from shoal.node.settings.hub import PREFIX, base_setting
 from shoal.node.settings.node_settings import PolicySettings
 from shoal.node.settings.policy import limits_of, require_policy
@@ -274,10 +275,25 @@ def acceptance(site: Site, job: Job, checked: DataCheck) -> Accept:
     is_analysis = terms.kind == "analysis"
     return Accept(
         minimum=policy.min_members,
-        size=0 if terms.size or is_analysis else checked.size,
+        size=0 if is_analysis else _stated_size(site, job, checked.size),
         limits=limits_of(policy).to_json() if is_analysis else None,
         invited_by=statement(site, terms.sites, job.proposal.author) if is_analysis else {},
     )
+
+
+def _stated_size(site: Site, job: Job, size: int) -> int:
+    """Return the size that this site's data counts as in the length of the run.
+
+    0 stands for the proposer's. If sizes are private, only their bit lengths are compared, as in
+    the check of a sum. Otherwise a small proposer would end the run after a fraction of an epoch.
+    """
+    terms = job.terms
+    if not terms.size:
+        return size
+    if terms.kind != "training" or size.bit_length() == terms.size.bit_length():
+        return 0
+    is_allowed = "genesis.rough_sizes" in Disclosed(read_draft(job, site.place(job)).privacy)
+    return (3 << size.bit_length()) // 4 if is_allowed else 0
 
 
 def accept(site: Site, job: Job, checked: DataCheck, *, unless_decided: bool = False) -> None:

@@ -105,7 +105,7 @@ def job_genesis(job: Job, place: Path) -> Genesis:
     assert job.start is not None
     content = json.loads(read_draft(job, place).document)
     records: list[Record[Body]] = [job.proposal, *job.participants.values(), job.start]
-    sizes = {site: job.terms.size or each.body.size for site, each in job.participants.items()}
+    sizes = {site: each.body.size or job.terms.size for site, each in job.participants.items()}
     try:
         return _with_members(content | {"job": [each.to_json() for each in records]}, sizes)
     except PeerError as error:

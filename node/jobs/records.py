@@ -54,7 +54,7 @@ class Propose(_Strict):
     is_large: bool = False
     epsilon: _Amount = 0.0
     # For a model: the hash of its draft (draft.py), the [train] settings for all sites, and the
-    # dataset size that all of them announce, or 0 if each states its own.
+    # proposer's rounded dataset size if sizes are private, or else 0.
     draft: _Hex | None = None
     train: dict[str, bool | int | float] = {}
     size: _Count = 0

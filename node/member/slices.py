@@ -1,4 +1,4 @@
-"""Fetches this member's slice of each update in a sliced round (aggregation/rules/sliced_tally.py)."""
+"""Fetches this member's slice of each update, for aggregation/rules/sliced_tally.py."""
 
 import structlog
 

@@ -254,7 +254,7 @@ def approve_parameters(directory: Path, settings: Mapping[str, str]) -> str:
         genesis, _ = load_document(directory / "genesis")
         values = {name: getattr(after, name) for name in changes}
         try:
-            require_effect(genesis.recipe.strategy, values, is_secure=genesis.is_secure)
+            require_effect(genesis.recipe, values, is_secure=genesis.is_secure)
         except RecipeError as error:
             raise UserError(f"--set: {error}") from None
         note = program_note(changes) if status.training.by_program else ""

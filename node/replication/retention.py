@@ -10,6 +10,8 @@ from dataclasses import dataclass
 from shoal.gossip.chunks.placement import ranking
 
 _DOMAIN = b"SHOAL-ARCHIVE\x01"
+# With `recipe.thins_checkpoints`, this many checkpoints hold as much training as a usual one.
+THINNING = 16
 
 
 @dataclass(frozen=True, slots=True)

@@ -168,6 +168,13 @@ DISCLOSURES = (
         {"genesis": "mean_size"},
     ),
     Disclosure(
+        "rough dataset size",
+        "in a job that trains a built-in task or a language model, to within a factor of two",
+        Mode.SECURE,
+        {"genesis": "rough_sizes"},
+        needs=(WEIGHTED,),
+    ),
+    Disclosure(
         "masked dataset size",
         "with `delta-log`, rounded up by under 25%",
         Mode.SECURE,

@@ -241,6 +241,11 @@ class Genesis:
             schema, verify, is_weighted=self.privacy.weighted, read_initial=read_initial
         )
 
+    def public_size(self, member: bytes = b"") -> int:
+        """Return the size that a member of a private mesh announces; by default, the mean."""
+        sizes = {each.node_id: each.shard_tokens for each in self.initial_members}
+        return sizes.get(member, sum(sizes.values()) // len(sizes))
+
     @cached_property
     def run_plan(self) -> RunPlan:
         """The rule for the length of the run."""

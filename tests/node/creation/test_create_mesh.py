@@ -225,7 +225,7 @@ def test_nobody_at_the_address_leaves_nothing_behind(tmp_path: Path) -> None:
 
 def parameters_of(mesh: dict[str, object]) -> MeshParameters:
     request = MeshRequest(Path(), preset=Preset(mesh), origin="wan.toml")
-    return with_request(request, Choices(), is_pretrained=False)[1]
+    return with_request(request, Choices(), is_pretrained=False, trainable=0)[1]
 
 
 def test_a_presets_mesh_table_becomes_the_meshs_parameters() -> None:
@@ -364,7 +364,7 @@ def test_secure_aggregation_is_stored_and_a_flag_overrides_a_preset(
     preset.write_text(f'[privacy]\nmode = "none"\n{table}\n')
     make(tmp_path / "mesh", preset=preset, flags=flags)
     genesis, _, _ = load_genesis(tmp_path / "mesh" / "node0" / "genesis")
-    assert genesis.privacy == Privacy(mode="none", secure_aggregation=True)
+    assert genesis.privacy == Privacy(mode="none", secure_aggregation=True, weighted=True)
 
 
 @pytest.mark.parametrize(

@@ -35,7 +35,7 @@ SHORT = {"local_steps": 1, "rounds_per_checkpoint": 40, "round_wait_s": 10.0, "s
 
 
 def mesh_parameters(request, defaults, recipe=FINE_TUNING):
-    return with_request(request, Choices(recipe, defaults), is_pretrained=recipe.fine_tunes)[1]
+    return with_request(request, Choices(recipe, defaults), recipe.fine_tunes, trainable=0)[1]
 
 
 def test_a_plan_follows_from_the_request_and_the_measurements_alone(tmp_path):
@@ -103,7 +103,7 @@ def test_secure_aggregation_refuses_a_wait_for_individual_deltas(tmp_path):
     [({}, True), ({"privacy.weighted": False}, False), ({"train.max_rounds": 9}, False)],
 )
 def test_secure_aggregation_is_weighted_in_a_run_of_fixed_length(tmp_path, flags, is_weighted):
-    flags = {"privacy.mode": "none", "privacy.secure_aggregation": True, **flags}
+    flags = {**SECURE, "recipe.strategy": "delta-log", **flags}
     measured = replace(MEASURED, recipe=FINE_TUNING)
     plan = plan_mesh(MeshRequest(tmp_path, nodes=2, flags=flags), measured)
     assert plan.privacy.weighted == is_weighted == ("dataset sizes" in plan.privacy.guarantee)
@@ -180,3 +180,44 @@ def test_epochs_that_conflict_with_privacy_are_refused_with_advice(tmp_path, pri
     request = MeshRequest(tmp_path, nodes=4, flags=flags | {"mesh.ends": True, "mesh.epochs": 2})
     with pytest.raises(UserError, match=f"^--epochs .*{advice}"):
         mesh_parameters(request, {}, Recipe())
+
+
+SECURE = {"privacy.mode": "none", "privacy.secure_aggregation": True}
+
+
+def secure_plan(tmp_path, flags=(), parameters=1 << 18, **options):
+    measured = replace(
+        MEASURED,
+        schema=ModelSchema((TensorSchema("weight", (parameters,), 24),)),
+        recipe=Recipe(fine_tunes=True, momentum=0.5, reasons={"recipe.momentum": "tuned"}),
+        mesh={"budget": 2.0, "short_rounds": True, "short_rate_share": 2.0, "stage_shrink": 0.9},
+    )
+    request = MeshRequest(tmp_path, nodes=2, flags=SECURE | dict(flags), **options)
+    return plan_mesh(request, measured)
+
+
+def test_a_large_secure_model_has_checked_rounds_with_the_recipe_of_delta_log(tmp_path):
+    plan = secure_plan(tmp_path)
+    recipe, mesh = plan.recipe, plan.parameters
+    assert (recipe.strategy, recipe.strategy_options) == ("fedavg", {"eta": 1.6})
+    assert (recipe.momentum, recipe.reasons["recipe.momentum"]) == (0.5, "tuned")
+    assert (mesh.short_rounds, mesh.short_rate_share, mesh.stage_shrink) == (True, 2.0, 0)
+    assert {mesh.worked_out(members).local_steps for members in (3, 16, 31)} == {5}
+    assert recipe.thins_checkpoints
+    own = secure_plan(tmp_path, {"strategy.eta": 1.0, "mesh.short_rounds": False})
+    assert own.recipe.strategy_options == {"eta": 1.0} and not own.parameters.short_rounds
+    assert own.recipe.reasons["strategy.eta"] == "set by you"
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"parameters": (1 << 18) - 1},
+        {"flags": {"recipe.strategy": "delta-log"}},
+        {"flags": {"mesh.clip_factor": 3.0}},
+        {"budget": "1"},
+    ],
+)
+def test_a_secure_model_keeps_delta_log_if_it_is_small_or_its_user_asks(tmp_path, options):
+    recipe = secure_plan(tmp_path, **options).recipe
+    assert recipe.strategy == "delta-log" and not recipe.thins_checkpoints

@@ -14,6 +14,7 @@ from shoal.node.jobs.draft import DRAFT, draft_of, facts_of
 from shoal.node.jobs.records import Stop
 from shoal.node.jobs.site import DataCheck
 from shoal.node.storage.genesis import document_bytes, load_document
+from shoal.training.privacy.settings import Privacy
 from tests.node.jobs.made_up import IDS, WEIGHTS, lone_site, proposal, record
 from tests.support.consortium import write_table
 
@@ -192,3 +193,24 @@ def test_a_job_needs_the_sites_that_its_settings_do(jobs, monkeypatch, setting):
             proposed("few", *arguments)
     proposed("enough", 3)
     assert jobs.show("enough")["minimum"] == 3
+
+
+@pytest.mark.parametrize(
+    ("size", "privacy", "stated"),
+    [
+        (127, {}, 0),
+        (5000, {}, 6144),
+        (8191, {}, 6144),
+        (1, {}, 1),
+        (5000, {"weighted": False}, 0),
+        (5000, {"mode": "examples"}, 0),
+    ],
+)
+def test_a_secure_run_follows_the_sizes_to_a_factor_of_two(
+    jobs, monkeypatch, size, privacy, stated
+):
+    usual = {"mode": "none", "secure_aggregation": True, "weighted": True}
+    monkeypatch.setattr(consent, "read_draft", lambda *_: Mock(privacy=Privacy(**usual | privacy)))
+    job = receive(jobs, kind="training", size=100)
+    checked = DataCheck(jobs.site.dataset("table"), size=size)
+    assert consent.acceptance(jobs.site, job, checked).size == stated
