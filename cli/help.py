@@ -10,7 +10,7 @@ from shoal.node.common.errors import UserError
 
 PURPOSES: Mapping[str, Sequence[str]] = {
     "Start": ("demo", "data", "init", "run", "join", "follow", "strategies"),
-    "Jobs": ("dataset", "dictionary", "job", "stats", "fit", "survival"),
+    "Jobs": ("dataset", "dictionary", "job", "release", "stats", "fit", "survival"),
     "Monitor": (
         "status",
         "dashboard",

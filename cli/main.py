@@ -34,6 +34,7 @@ from shoal.cli import (
     membership,
     peers,
     proofs,
+    release,
     run,
     runs,
     serve,
@@ -265,6 +266,7 @@ app.add_typer(identity.identity, name="identity")
 app.add_typer(runs.runs, name="runs")
 app.add_typer(jobs.dataset_commands, name="dataset")
 app.add_typer(jobs.job_commands, name="job")
+app.add_typer(release.commands, name="release")
 app.add_typer(dictionary.commands, name="dictionary")
 add_job_option(app)
 

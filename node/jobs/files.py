@@ -97,14 +97,15 @@ async def follow_summands(
         pending.clear()
         with suppress(FetchFailed, PeerError):
             want = WantJobFile(job.id, file_name(number, place))
-            await _fetch(board, site, want, take, SUMS_MAX * (_SIZE_BYTES + BYTES_MAX))
+            await fetch_file(board, site, want, take, SUMS_MAX * (_SIZE_BYTES + BYTES_MAX))
         await asyncio.sleep(min(PAUSE_S * 2 ** min(failures, 8), PAUSE_MAX_S))
         failures += 1
 
 
-async def _fetch(
+async def fetch_file(
     board: Board, site: str, want: WantJobFile, take: Callable[[bytes], object], bytes_max: int
 ) -> None:
+    """Pass the pieces of another site's file to `take`; raises FetchFailed or PeerError."""
     stub = strict_stub(board.channel(site))
     await fetch_job_file(stub, bytes.fromhex(board.site.mesh), want, take, limit_bytes=bytes_max)
 
@@ -140,7 +141,7 @@ async def download(
         try:
             source = sources[attempt % len(sources)]
             with partial_file.open("wb") as file:
-                await _fetch(board, source, WantJobFile(job.id, name), file.write, bytes_max)
+                await fetch_file(board, source, WantJobFile(job.id, name), file.write, bytes_max)
                 file.flush()
                 await aside(partial(sync, file.fileno()), None)
             await aside(keep, None)

@@ -23,6 +23,8 @@ SITES_MAX = VALIDATORS_MAX
 REASON_MAX = 1000
 NAME_PATTERN = r"[a-z0-9][a-z0-9_-]{0,47}"
 NAME_RULE = "use up to 48 lowercase letters, digits, hyphens and underscores"
+# The records of a release have this and its name in place of a job's id.
+RELEASE = "release/"
 
 Outcome = Literal["finished", "failed", "stopped"]
 _Hex = Annotated[str, Field(pattern="^[0-9a-f]{64}$")]
@@ -111,7 +113,54 @@ class End(_Strict):
     root: _Hex | None = None
 
 
-Body = Propose | Accept | Decline | Start | Stop | End
+class ReleasedModel(_Strict):
+    """A job's model. `root` is that of its checkpoint, or for a fit the hash of its result."""
+
+    job: _Hex
+    job_name: _Name
+    sites: Annotated[dict[_Hex, _SiteName], Field(min_length=1, max_length=SITES_MAX)]
+    task: Annotated[str, Field(max_length=64)]
+    height: _Count
+    root: _Hex
+    # The bytes of its files, which bound a download.
+    size: _Count
+
+
+class StepTerms(_Strict):
+    """Gives the name of a release to a model (verify/release.py)."""
+
+    name: _Name
+    number: Annotated[int, Field(ge=1)]
+    # The step that was in effect when this one was proposed.
+    parent: _Hex | None
+    version: Annotated[int, Field(ge=1)]
+    model: ReleasedModel
+    followers: bool
+    note: _Reason
+
+
+class Sign(_Strict):
+    """Proposes a step of a release, or agrees to it."""
+
+    says: Literal["sign"] = "sign"
+    step: StepTerms
+
+    @property
+    def name(self) -> str:
+        """The name of the release."""
+        return self.step.name
+
+
+class Refuse(_Strict):
+    """Declines a step of a release, or withdraws it."""
+
+    says: Literal["refuse"] = "refuse"
+    name: _Name
+    step: _Hex
+    reason: _Reason = ""
+
+
+Body = Propose | Accept | Decline | Start | Stop | End | Sign | Refuse
 B_co = TypeVar("B_co", bound=Body, covariant=True)
 
 
@@ -166,13 +215,13 @@ def parse_record(text: str, signature: bytes) -> Record[Body]:
         raise PeerError(
             "job-record", f"{'.'.join(map(str, first['loc']))}: {first['msg']}"
         ) from None
-    if isinstance(it.body, Propose) != (it.job is None):
-        raise PeerError("job-record", "every record except a proposal must name its job")
+    if isinstance(it.body, Propose | Sign | Refuse) != (it.job is None):
+        raise PeerError("job-record", "only proposals and records of releases name no job")
     own = id_of(text)
     return Record(
         own,
         it.mesh,
-        it.job or own,
+        RELEASE + it.body.name if isinstance(it.body, Sign | Refuse) else it.job or own,
         it.author,
         it.name,
         it.order,

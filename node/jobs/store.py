@@ -8,13 +8,24 @@ import hashlib
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
+from itertools import starmap
 from pathlib import Path
 from typing import NamedTuple
 
 from shoal.node.common.errors import DamagedError, PeerError, UserError
 from shoal.node.jobs.job import INCOMPLETE, Job
 from shoal.node.jobs.places import name_for
-from shoal.node.jobs.records import Body, Propose, Record, Start, Stop, parse_record
+from shoal.node.jobs.records import (
+    RELEASE,
+    Body,
+    Propose,
+    Record,
+    Refuse,
+    Sign,
+    Start,
+    Stop,
+    parse_record,
+)
 from shoal.node.storage.enclosing_node import JOBS
 
 FILE_NAME = "jobs.db"
@@ -22,8 +33,11 @@ FORMAT = 1
 LOCK_WAIT_S = 60.0
 # The limits on one member's proposals: those that have neither started nor stopped, and all.
 OPEN_MAX, PROPOSALS_MAX = 16, 10_000
+# The limit on one member's records about releases.
+RELEASE_RECORDS_MAX = 2_000
 # Keeps a member from exhausting the logical clock.
 ORDER_STEP_MAX = 1 << 16
+_OF_RELEASES = f"job GLOB '{RELEASE}*'"
 _TABLES = (
     "CREATE TABLE records (id TEXT UNIQUE, job TEXT, clock INTEGER, text TEXT, signature BLOB)",
     "CREATE INDEX records_of_job ON records (job)",
@@ -125,6 +139,14 @@ class Store:
             name = name_for(self._directory, job.terms.name, job.id, self._is_used)
             self._database.execute("UPDATE jobs SET name = ? WHERE id = ?", (name, job.id))
 
+    def release_records(self) -> dict[str, list[Record[Body]]]:
+        """Return the records of each release in order of arrival, by its name."""
+        found: dict[str, list[Record[Body]]] = {}
+        query = f"SELECT text, signature FROM records WHERE {_OF_RELEASES} ORDER BY rowid"
+        for record in starmap(parse_record, self._database.execute(query)):
+            found.setdefault(record.job.removeprefix(RELEASE), []).append(record)
+        return found
+
     def has(self, record_id: str) -> bool:
         """Whether a record is stored."""
         return bool(self._column("SELECT id FROM records WHERE id = ?", record_id))
@@ -153,6 +175,8 @@ class Store:
             raise Refused("its logical clock is too far ahead", may_pass=True)
         if isinstance(record.body, Propose):
             self._add_job(record, record.body)
+        elif isinstance(record.body, Sign | Refuse):
+            self._check_for_release(record)
         elif (job := self.job(record.job)) is None:
             raise Refused("its job is unknown", may_pass=True)
         elif reason := job.refusal(record):
@@ -163,6 +187,22 @@ class Store:
             "UPDATE jobs SET is_closed = 0, is_pending = is_pending AND ? WHERE id = ?",
             (not isinstance(record.body, Start | Stop), record.job),
         )
+
+    def _check_for_release(self, record: Record[Body]) -> None:
+        own = f"SELECT count(*) FROM records WHERE {_OF_RELEASES} AND json_extract(text, ?) = ?"
+        if self._number(own, "$.author", record.author) >= RELEASE_RECORDS_MAX:
+            raise Refused(f"a member may add at most {RELEASE_RECORDS_MAX:,} records to releases")
+        if not isinstance(record.body, Sign):
+            return
+        step = record.body.step
+        # Otherwise one member could use up the numbers of a name.
+        count = self._number("SELECT count(*) FROM records WHERE job = ?", record.job)
+        if max(step.number, step.version) > count + 1:
+            raise Refused("it follows steps that this node does not know", may_pass=True)
+        if (job := self.job(step.model.job)) is None or not job.start:
+            raise Refused("its job is unknown", may_pass=True)
+        if step.model.sites != {site: each.name for site, each in job.participants.items()}:
+            raise Refused(f"it does not list the sites of job {job.name}")
 
     def require_capacity(self, proposer: str) -> None:
         """Raise Refused if a member may not propose another job."""

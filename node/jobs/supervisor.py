@@ -30,6 +30,7 @@ from shoal.node.jobs.parties import Lineage, initial_members, keep_lineage
 from shoal.node.jobs.places import claim
 from shoal.node.jobs.processes import exit_text, first_of, running
 from shoal.node.jobs.records import REASON_MAX, End, Start, Stop
+from shoal.node.jobs.releases.host import ReleaseHost
 from shoal.node.jobs.scheduling import blockers, waits_for
 from shoal.node.jobs.site import FAILURE_FILE, DataCheck, Site
 from shoal.node.jobs.standby import Standby
@@ -73,6 +74,7 @@ class Supervisor:
         # Reading data for a decision takes as much memory as training on it may.
         self._checking = asyncio.Lock()
         self._standby = Standby(site)
+        self._releases = ReleaseHost(self.board)
 
     async def run(self) -> None:
         """Run until cancelled. A fault of a job never stops the node."""
@@ -87,6 +89,7 @@ class Supervisor:
             group.create_task(exchange.spread(board))
             group.create_task(self._follow_mesh())
             group.create_task(self._watcher.run())
+            group.create_task(self._releases.run())
             group.create_task(self._keep_lineage())
             group.create_task(self._serve_late_sites(group))
             while True:
@@ -341,7 +344,9 @@ class Supervisor:
         return lambda name: listing(Standing(self.board.site, ask), name)
 
     def read_file(self, caller: bytes, job: str, name: str) -> AsyncGenerator[bytes, None]:
-        """Yield a job's file in pieces."""
+        """Yield a file of a job or of a release in pieces."""
+        if self._releases.knows(job):
+            return self._releases.for_site(caller.hex(), job, name)
         return files.serve(self.board, caller.hex(), job, name)
 
     @asynccontextmanager

@@ -15,7 +15,7 @@ from shoal.node.verify.formats import MIB, Refused, hash_of, read_file
 CERTIFICATE, RESULT = "certificate.json", "result.json"
 _DOMAIN = b"SHOAL-JOB-RECORD\x01"
 _CERTIFICATE_BYTES_MAX, _RESULT_BYTES_MAX = 8 * MIB, 256 * MIB
-_MALFORMED = (ValueError, LookupError, TypeError, AttributeError, OverflowError, RecursionError)
+MALFORMED = (ValueError, LookupError, TypeError, AttributeError, OverflowError, RecursionError)
 
 Record = Mapping[str, Any]
 
@@ -55,7 +55,8 @@ class Agreement:
         return [*map(one_line, lines)]
 
 
-def _record(entry: Mapping[str, str]) -> Record:
+def checked_record(entry: Mapping[str, str]) -> Record:
+    """Check a record's signature, and return its content; raises Refused or one of MALFORMED."""
     text = entry["text"].encode()
     record = json.loads(text)
     author, signature = bytes.fromhex(record["author"]), bytes.fromhex(entry["signature"])
@@ -70,7 +71,7 @@ def _saying(records: Sequence[Record], word: str) -> list[Record]:
 
 
 def _agreement(entries: Sequence[Mapping[str, str]]) -> Agreement:
-    records = [*map(_record, entries)]
+    records = [*map(checked_record, entries)]
     (proposal,), (start,) = _saying(records, "propose"), _saying(records, "start")
     whose = {(each["mesh"], each["job"] or each["id"]) for each in records}
     if whose != {(proposal["mesh"], proposal["id"])} or start["author"] != proposal["author"]:
@@ -99,7 +100,7 @@ def agreement_in(document: bytes) -> Agreement | None:
             )
         if sorted(each["id"] for each in members) != [each["author"] for each in found.accepted]:
             raise Refused("job-members", "the members in genesis.json are not those that accepted")
-    except _MALFORMED as error:
+    except MALFORMED as error:
         raise Refused("job-records", f"genesis.json has malformed records: {error!r}") from None
     return found
 
@@ -119,7 +120,7 @@ def verify_result(
         found = _agreement(json.loads(entries))
         ends = _saying(found.records, "end")
         signers = {each["author"] for each in ends if each["body"]["root"] == digest}
-    except _MALFORMED as error:
+    except MALFORMED as error:
         raise Refused("job-records", f"{CERTIFICATE} has malformed records: {error!r}") from None
     if trust is not None and found.proposal["mesh"] != trust.hex():
         raise Refused("wrong-mesh", f"the result belongs to mesh {found.proposal['mesh']}")

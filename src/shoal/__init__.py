@@ -5,6 +5,7 @@
 `shoal.losses` returns a run's losses as a table. Subclass `shoal.Task` to train a custom module on
 custom data, and `shoal.Strategy` to combine the members' updates in your own way.
 `shoal.Jobs` proposes further models and analyses to the members of a mesh, and decides on theirs.
+`shoal.Releases` signs their models into names.
 """
 
 from pkgutil import resolve_name
@@ -15,6 +16,7 @@ if TYPE_CHECKING:
     from shoal.node.common.errors import UserError
     from shoal.node.creation.api import create_mesh
     from shoal.node.jobs.api import Jobs
+    from shoal.node.jobs.releases.api import Releases
     from shoal.node.telemetry.run_summary import loss_table as losses
     from shoal.serving.open_model import load
     from shoal.training.client.join import join_training
@@ -28,6 +30,7 @@ __all__ = [
     "Jobs",
     "LightningCallback",
     "MeshCallback",
+    "Releases",
     "Strategy",
     "Task",
     "UserError",
@@ -44,6 +47,7 @@ _MODULES = {
     "Jobs": "node.jobs.api:Jobs",
     "LightningCallback": "training.client.lightning_callback:LightningCallback",
     "MeshCallback": "training.client.trainer_callback:MeshCallback",
+    "Releases": "node.jobs.releases.api:Releases",
     "Strategy": "aggregation.strategies.strategy:Strategy",
     "Task": "training.task:Task",
     "UserError": "node.common.errors:UserError",

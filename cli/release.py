@@ -1,0 +1,154 @@
+"""`shoal release`: give a job's model a name, as its next version, and go back."""
+
+import sys
+from collections.abc import Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from shoal.cli.jobs import Reason
+from shoal.cli.options import AsJson, Directory, answer
+from shoal.node.common.terminal import printable
+
+if TYPE_CHECKING:
+    from shoal.node.jobs.releases.api import Releases
+
+commands = typer.Typer(
+    help="Sign a job's model into a name, as its next version, or go back.", rich_markup_mode=None
+)
+
+Name = Annotated[str, typer.Argument(help="The name of the release, such as triage.")]
+Note = Annotated[str, typer.Option(help="A note for the history, which followers can read too.")]
+Proposal = Annotated[
+    str, typer.Option(metavar="ID", help="The start of the proposal's id, if there are several.")
+]
+
+
+def _releases(directory: Path) -> "Releases":
+    from shoal.node.jobs.releases.api import Releases
+
+    return Releases(directory, lambda note: print(printable(f"note: {note}"), file=sys.stderr))
+
+
+def _print(release: Mapping[str, Any], *, as_json: bool, whole: bool = False) -> None:
+    """Print a release with all of its steps, or with the newest one."""
+    from shoal.node.jobs.releases.facts import step_lines, summary
+
+    steps = sorted([*release["proposals"], *release["history"]], key=lambda each: each["number"])
+    lines = [line for step in steps[0 if whole else -1 :] for line in step_lines(step)]
+    answer(release, [*lines, summary(release)], as_json=as_json)
+
+
+@commands.command()
+def propose(
+    directory: Directory,
+    name: Name,
+    job: Annotated[str, typer.Option(metavar="NAME", help="The finished job with the model.")],
+    checkpoint: Annotated[
+        int | None, typer.Option(min=1, metavar="HEIGHT", help="Default: the job's best one.")
+    ] = None,
+    followers: Annotated[
+        bool | None,
+        typer.Option(
+            "--followers/--no-followers",
+            help="Let followers get this version once all of its sites have accepted. Default: as "
+            "for the current version, and no for the first.",
+        ),
+    ] = None,
+    note: Note = "",
+    as_json: AsJson = False,
+) -> None:
+    """Propose a job's model as the next version of a name, and sign that.
+
+    It takes effect once a quorum of the model's sites has signed, and a quorum of the sites of the
+    current version.
+
+    Example: shoal release propose runs/study/node0 triage --job first --followers
+    """
+    release = _releases(directory).propose(
+        name, job=job, checkpoint=checkpoint, followers=followers, note=note
+    )
+    _print(release, as_json=as_json)
+
+
+@commands.command()
+def rollback(
+    directory: Directory,
+    name: Name,
+    to: Annotated[
+        int | None,
+        typer.Option(min=1, metavar="VERSION", help="Default: the one before the current one."),
+    ] = None,
+    note: Note = "",
+    as_json: AsJson = False,
+) -> None:
+    """Propose to return to an earlier version, and sign that.
+
+    Example: shoal release rollback runs/study/node0 triage --note "worse on billing"
+    """
+    _print(_releases(directory).rollback(name, to=to, note=note), as_json=as_json)
+
+
+@commands.command()
+def accept(
+    directory: Directory, name: Name, proposal: Proposal = "", as_json: AsJson = False
+) -> None:
+    """Sign the proposal for a name.
+
+    Example: shoal release accept runs/study/node1 triage
+    """
+    _print(_releases(directory).accept(name, proposal=proposal), as_json=as_json)
+
+
+@commands.command()
+def decline(
+    directory: Directory,
+    name: Name,
+    reason: Reason = "",
+    proposal: Proposal = "",
+    as_json: AsJson = False,
+) -> None:
+    """Refuse the proposal for a name, or withdraw one that this site has signed.
+
+    Example: shoal release decline runs/study/node1 triage --reason "not validated here"
+    """
+    _print(_releases(directory).decline(name, reason, proposal=proposal), as_json=as_json)
+
+
+@commands.command()
+def wait(
+    directory: Directory,
+    name: Name,
+    timeout: Annotated[
+        float | None, typer.Option(min=0, metavar="SECONDS", help="Give up after this long.")
+    ] = None,
+    as_json: AsJson = False,
+) -> None:
+    """Wait until the proposals for a name are decided. The exit code is 1 if the last one failed.
+
+    Example: shoal release wait runs/study/node0 triage
+    """
+    _print(_releases(directory).wait(name, timeout=timeout), as_json=as_json)
+
+
+@commands.command()
+def show(directory: Directory, name: Name, as_json: AsJson = False) -> None:
+    """Show a release's history, evaluations and proposals.
+
+    Example: shoal release show runs/study/node0 triage
+    """
+    _print(_releases(directory).show(name), as_json=as_json, whole=True)
+
+
+@commands.command("list")
+def list_releases(directory: Directory, as_json: AsJson = False) -> None:
+    """List the releases, with their current versions and what they wait for.
+
+    Example: shoal release list runs/study/node0
+    """
+    from shoal.node.jobs.releases.facts import summary
+
+    releases = _releases(directory).list()
+    lines = [*map(summary, releases)] or ["There is no release; see `shoal release propose -h`."]
+    answer({"releases": releases}, lines, as_json=as_json)

@@ -1,0 +1,132 @@
+"""Releases in the daemon: keep this site's copies complete, and give files to those who may ask.
+
+A request names a release by the id of any step in its history, or of the proposal concerned.
+"""
+
+import asyncio
+import re
+from collections.abc import AsyncGenerator, Callable
+from functools import partial
+from pathlib import Path
+
+import structlog
+
+from shoal.node.common.errors import PeerError, UserError
+from shoal.node.common.signals import Watch
+from shoal.node.common.threads import aside
+from shoal.node.jobs.board import Board, logged
+from shoal.node.jobs.files import fetch_file
+from shoal.node.jobs.job import Job
+from shoal.node.jobs.releases.copies import keep_copies, place_of, releases_in
+from shoal.node.jobs.releases.release import Release
+from shoal.node.jobs.store import Store
+from shoal.node.network.job_messages import DATA_BYTES_MAX
+from shoal.node.network.transfer_messages import WantJobFile
+from shoal.node.network.transfers import FetchFailed
+from shoal.node.replication.release_download import download_version
+from shoal.node.storage.releases import LISTING, read_listing
+from shoal.node.verify.release import Step, for_followers, history_bytes
+
+log = structlog.get_logger()
+
+AGAIN_S, AGAIN_MAX_S = 0.5, 60.0
+# Asks for the history if it goes beyond this step, and otherwise gets an empty file.
+_AFTER = re.compile(r"after/([0-9]{1,15})")
+
+
+class ReleaseHost:
+    """The releases of one node."""
+
+    def __init__(self, board: Board) -> None:
+        self._board = board
+        self._by_step: dict[str, tuple[Release, Step]] = {}
+
+    async def run(self) -> None:
+        """Run until cancelled."""
+        board, watch = self._board, Watch(self._board.changed)
+        last, pause_s, is_complete = 0, AGAIN_S, True
+        while True:
+            if board.last != last or not is_complete:
+                last, is_complete = board.last, False
+                with logged():
+                    is_complete = await self._update()
+            pause_s = AGAIN_S if is_complete else min(2 * pause_s, AGAIN_MAX_S)
+            await watch.wait(None if is_complete else pause_s)
+
+    async def _update(self) -> bool:
+        """Return whether this site has every version that it should."""
+        board = self._board
+
+        def read(store: Store) -> dict[str, tuple[Release, Step]]:
+            releases = releases_in(store, board.site).values()
+            return {it.id: (each, it) for each in releases for it in (*each.history, *each.open)}
+
+        before, self._by_step = self._by_step, await board.using(read)
+        missing = (
+            await aside(partial(keep_copies, board.site), None) if before or self._by_step else []
+        )
+        wanted = [it for it in missing if board.site.id not in it[0].dropouts(board.departed)]
+        return all([await self._download(job, step) for job, step in reversed(wanted)])
+
+    async def _download(self, job: Job, step: Step) -> bool:
+        board = self._board
+        for site in sorted((job.participants.keys() & board.present) - {board.site.id}):
+            try:
+                fetch = partial(self._fetch, site, step)
+                size = await download_version(fetch, place_of(board.site, step.terms["name"]), step)
+            except (FetchFailed, PeerError, UserError) as error:
+                log.info("release.not-copied", site=job.site_name(site), why=str(error))
+            else:
+                log.info(
+                    "release.copied", name=step.terms["name"], version=step.version, bytes=size
+                )
+                return True
+        return False
+
+    async def _fetch(
+        self, site: str, step: Step, name: str, take: Callable[[bytes], object], bytes_max: int
+    ) -> None:
+        await fetch_file(self._board, site, WantJobFile(step.id, name), take, bytes_max)
+
+    def knows(self, step: str) -> bool:
+        """Whether an id is that of a step."""
+        return step in self._by_step
+
+    async def for_site(self, caller: str, step_id: str, name: str) -> AsyncGenerator[bytes, None]:
+        """Yield a file of a version for a site that trained it; raises PeerError."""
+        release, step = self._by_step[step_id]
+        job = await self._board.find(step.model["job"])
+        if not job or caller not in job.participants.keys() - job.dropouts(self._board.departed):
+            raise PeerError("not-a-participant", "this site may not have that file")
+        async for data in self._read(release, step, name):
+            yield data
+
+    async def for_follower(
+        self, inviter: str, step_id: str, name: str
+    ) -> AsyncGenerator[bytes, None]:
+        """Yield the history, or a file of the version that followers get; raises PeerError."""
+        if step_id not in self._by_step:
+            raise PeerError("no-such-file", "this node does not know that release")
+        release, step = self._by_step[step_id]
+        offered = for_followers(release.history)
+        if step not in offered or not any(inviter in each.sites for each in offered):
+            raise PeerError("not-for-followers", "the release's sites have not agreed to that")
+        if not (after := _AFTER.fullmatch(name)):
+            async for data in self._read(release, offered[-1], name):
+                yield data
+        elif offered[-1].number > int(after[1]):
+            data = history_bytes(offered)
+            for start in range(0, len(data), DATA_BYTES_MAX):
+                yield data[start : start + DATA_BYTES_MAX]
+
+    async def _read(self, release: Release, step: Step, name: str) -> AsyncGenerator[bytes, None]:
+        folder = place_of(self._board.site, release.name) / step.folder
+        try:
+            listing = await asyncio.to_thread(read_listing, folder)
+            if name not in {f"{step.folder}/{each}" for each in (LISTING, *listing)}:
+                raise FileNotFoundError
+            with Path(folder.parent, name).open("rb") as file:  # noqa: ASYNC230
+                while data := await asyncio.to_thread(file.read, DATA_BYTES_MAX):
+                    yield data
+        except (OSError, ValueError):
+            raise PeerError("no-such-file", "this node does not have that file") from None

@@ -1,0 +1,255 @@
+"""The signed history of a release, and whether a directory holds one of its versions.
+
+A *step* gives a name to a model, as a new version or as an earlier one. It takes effect once two
+quorums have signed it: one of that model's sites, and one of the sites of the model that has the
+name. Steps have rising numbers and a site signs one step for each, so no two take effect with one
+number, and a reader that remembers its number cannot be taken back.
+"""
+
+import json
+import re
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from shoal.node.verify.agreement import MALFORMED, RESULT, Record, checked_record, verify_result
+from shoal.node.verify.formats import MIB, Refused, hash_of, read_file
+from shoal.node.verify.verify import Proof, quorum, verify_checkpoint
+
+HISTORY, HISTORY_BYTES_MAX = "release.json", 64 * MIB
+# The folder with the signed results of evaluations, which stay at a site.
+EVALUATIONS = "evaluations"
+# The tasks of a model of `shoal fit`, and of a language model.
+FIT, CHAT = "table regression", "text-generation"
+_FOLDER = re.compile(r"v[0-9]{1,15}-[0-9a-f]{8}")
+
+
+def step_id(mesh: str, terms: Mapping[str, Any]) -> str:
+    """Return the id of the step with these terms."""
+    text = json.dumps([mesh, terms], sort_keys=True)
+    return hash_of(b"SHOAL-RELEASE-STEP\x01", text.encode()).hex()
+
+
+@dataclass(frozen=True, slots=True)
+class Step:
+    """A step's terms (jobs/records.py), and its signatures by site. The proposer's is first."""
+
+    id: str
+    mesh: str
+    terms: Mapping[str, Any]
+    signatures: dict[str, Record]
+
+    @property
+    def number(self) -> int:
+        """Its place among the steps of its name."""
+        return int(self.terms["number"])
+
+    @property
+    def version(self) -> int:
+        """The version that it makes current."""
+        return int(self.terms["version"])
+
+    @property
+    def model(self) -> Mapping[str, Any]:
+        """That version's job, root and sites."""
+        return dict(self.terms["model"])
+
+    @property
+    def sites(self) -> Mapping[str, str]:
+        """The names of the sites that made the model, by their ids."""
+        return dict(self.model["sites"])
+
+    @property
+    def folder(self) -> str:
+        """The version's folder in a release's directory. Rival proposals have one each."""
+        return f"v{self.version}-{self.model['root'][:8]}"
+
+    def place(self, folder: Path) -> Path:
+        """Return the checkpoint or the result in a copy of the version's folder."""
+        is_fit = self.model["task"] == FIT
+        return folder if is_fit else folder / "checkpoints" / str(int(self.model["height"]))
+
+    def lacks(self, sites: Collection[str]) -> int:
+        """Return how many more of these sites must sign for their quorum."""
+        return max(0, quorum(len(sites)) - len(self.signatures.keys() & sites))
+
+
+History = Sequence[Step]
+
+
+def steps_in(entries: Iterable[Mapping[str, str]]) -> list[Step]:
+    """Group signed records by the step that they sign; raises Refused."""
+    steps: dict[str, Step] = {}
+    for entry in entries:
+        record = {**checked_record(entry), "entry": entry}
+        if record["body"]["says"] == "sign":
+            mesh, terms = record["mesh"], record["body"]["step"]
+            own = step_id(mesh, terms)
+            step = steps.setdefault(own, Step(own, mesh, terms, {}))
+            step.signatures.setdefault(record["author"], record)
+    return [*steps.values()]
+
+
+def misfit(history: History, step: Step) -> str:
+    """Return why no signatures could make a step follow a history, or ""."""
+    if step.terms["parent"] not in (None, *(each.id for each in history)):
+        return "it follows a step that is not in the history"
+    if not history:
+        return ""
+    last = history[-1]
+    if (step.mesh, step.terms["name"]) != (last.mesh, last.terms["name"]):
+        return "it belongs to another release"
+    if step.number <= last.number:
+        return f"step {last.number} has already taken effect"
+    if step.model["task"] != last.model["task"]:
+        return f"its model is for {step.model['task']}, and the name for {last.model['task']}"
+    models = {each.version: each.model for each in history}
+    if step.version <= max(models) and models.get(step.version) != step.model:
+        return f"version {step.version} is taken"
+    return ""
+
+
+def electorates(history: History, step: Step) -> list[Mapping[str, str]]:
+    """Return the groups of sites of which a quorum must sign a step after a history."""
+    keepers = [last.sites for last in history[-1:] if last.sites.keys() != step.sites.keys()]
+    return [step.sites, *keepers]
+
+
+def shortfall(history: History, step: Step) -> int:
+    """Return the least number of further signatures that a step needs after a history."""
+    return max(map(step.lacks, electorates(history, step)))
+
+
+def history_from(first: Step, steps: Iterable[Step]) -> list[Step]:
+    """Return a step, and those that have taken effect after it."""
+    history = [first]
+    for step in sorted(steps, key=lambda each: (each.number, each.id)):
+        if not misfit(history, step) and not shortfall(history, step):
+            history.append(step)
+    return history
+
+
+def withholding(history: History, step: Step) -> list[str]:
+    """Return the sites of a step's model that have not agreed that followers get it."""
+    same = (it for it in (*history, step) if it.version == step.version and it.terms["followers"])
+    return sorted(step.sites.keys() - {site for each in same for site in each.signatures})
+
+
+def for_followers(history: History) -> History:
+    """Return the history up to the newest version that followers may get, if any."""
+    if not (history and history[-1].terms["followers"]):
+        return ()
+    ends = (at + 1 for at, step in enumerate(history) if not withholding(history, step))
+    return history[: max(ends, default=0)]
+
+
+def history_bytes(history: History) -> bytes:
+    """Return the content of release.json."""
+    entries = [each["entry"] for step in history for each in step.signatures.values()]
+    return json.dumps(entries, indent=1).encode()
+
+
+def parse_history(data: bytes, trust: bytes | None = None) -> list[Step]:
+    """Check every step of an untrusted release.json; raises Refused."""
+    history: list[Step] = []
+    try:
+        for step in steps_in(json.loads(data)):
+            if not _FOLDER.fullmatch(step.folder) or not step.place(Path()):
+                raise ValueError("a version has no valid folder")
+            what = f"step {step.number} (version {step.version})"
+            if why := misfit(history, step):
+                raise Refused("release-order", f"{what} cannot follow the one before it: {why}")
+            if count := shortfall(history, step):
+                raise Refused("release-quorum", f"{what} lacks {count} of the signatures it needs")
+            history.append(step)
+        mesh = history[0].mesh
+        for step in history:
+            step_facts(history, step)
+    except MALFORMED as error:
+        raise Refused("release-records", f"{HISTORY} is malformed: {error!r:.200}") from None
+    if trust is not None and mesh != trust.hex():
+        raise Refused("wrong-mesh", f"the release belongs to mesh {mesh}")
+    return history
+
+
+def read_history(directory: Path, trust: bytes | None = None) -> list[Step]:
+    """Check the history in a release's directory; raises Refused."""
+    return parse_history(read_file(directory, HISTORY, HISTORY_BYTES_MAX), trust)
+
+
+def is_later(history: History, held: Step) -> bool:
+    """Whether a history goes beyond a step; raises Refused unless that step's sites agreed."""
+    later = next((each for each in history if each.number > held.number), None)
+    if later is not None:
+        is_same = (later.mesh, later.terms["name"]) == (held.mesh, held.terms["name"])
+        if not is_same or later.lacks(held.sites):
+            raise Refused(
+                "release-quorum", f"the sites of version {held.version} did not sign what follows"
+            )
+    return later is not None
+
+
+def verify_version(folder: Path, step: Step) -> Proof | None:
+    """Check that a folder holds a step's model, and return a checkpoint's proof; raises Refused."""
+    place, proof = step.place(folder), None
+    if not place.is_dir():
+        raise Refused("missing-file", f"{place} is missing")
+    if step.model["task"] == FIT:
+        job, root = verify_result(place)
+    elif not (place / "certificate.bin").is_file():
+        raise Refused("missing-file", f"{place} has no certificate")
+    else:
+        proof = verify_checkpoint(place, deltas=False)
+        if proof.job is None:
+            raise Refused("release-model", f"{place} is not the checkpoint of a job")
+        job, root = proof.job, proof.record.anchor_root.hex()
+    found = job.proposal["mesh"], job.proposal["id"], root, {it["author"] for it in job.accepted}
+    if found != (step.mesh, step.model["job"], step.model["root"], {*step.sites}):
+        raise Refused("release-model", f"{place} is not the model of version {step.version}")
+    return proof
+
+
+def evaluations_in(directory: Path, mesh: str) -> list[dict[str, Any]]:
+    """Check the evaluations in a release's directory, and return them in order; raises Refused."""
+    found = []
+    for place in sorted((directory / EVALUATIONS).glob("[0-9a-f]*")):
+        job, _ = verify_result(place, bytes.fromhex(mesh))
+        try:
+            result = json.loads((place / RESULT).read_bytes())
+            roots = [str(each["root"]) for each in result["models"]]
+        except MALFORMED:
+            raise Refused("release-records", f"{place} is not an evaluation") from None
+        facts = {"job": job.proposal["body"]["name"], "job_id": job.proposal["id"]}
+        found.append(facts | {"time": job.proposal["at"], "roots": roots, "result": result})
+    return sorted(found, key=lambda each: each["time"])
+
+
+def step_facts(history: History, step: Step) -> dict[str, Any]:
+    """Return a step as JSON. It is in this history, or proposed after it."""
+    before = [each for each in history if each.number < step.number]
+    first = next(iter(step.signatures.values()))
+    is_known = any(each.version == step.version for each in before)
+    has_name = bool(before) and before[-1].version == step.version
+    return {
+        "id": step.id,
+        "number": step.number,
+        "version": step.version,
+        "action": "change" if has_name else "rollback" if is_known else "release",
+        "job": str(step.model["job_name"]),
+        "job_id": str(step.model["job"]),
+        "checkpoint": int(step.model["height"]) or None,
+        "root": str(step.model["root"]),
+        "sites": sorted(map(str, step.sites.values())),
+        "note": str(step.terms["note"]),
+        "proposer": str(first["name"]),
+        "time": first["at"],
+        "signed": [
+            {"node_id": site, "name": str(each["name"]), "at": each["at"]}
+            for site, each in step.signatures.items()
+        ],
+        "followers": bool(step.terms["followers"]),
+        "followers_wait_for": [
+            str(step.sites[site]) for site in withholding(history, step) if step.terms["followers"]
+        ],
+    }
