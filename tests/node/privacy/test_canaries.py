@@ -325,6 +325,8 @@ def test_only_what_is_declared_leaves_a_member(tmp_path, monkeypatch, child, tas
 
     # Only the sliced rounds of a large model have such a check.
     entries = [n for n in Disclosed(seen.genesis.privacy).entries if "a check" not in n.name]
+    # Only a job states rough sizes (tests/node/jobs/test_consent.py).
+    entries = [n for n in entries if n.name != "rough dataset size"]
     for entry in entries if is_complete else ():
         monkeypatch.setattr(disclosures, "DISCLOSURES", [n for n in DISCLOSURES if n is not entry])
         assert undeclared(seen), f'nothing shows that "{entry.name}" is disclosed'
