@@ -112,6 +112,8 @@ services:
       SHOAL_NODE__LISTEN: 0.0.0.0:7400
       SHOAL_NODE__METRICS: 0.0.0.0:7700
       SHOAL_LOG__FORMAT: json
+      # All these containers have one operator.
+      SHOAL_POLICY__ALLOW_READABLE_UPDATES: "true"
       # builtin:I/N, or a path, such as that of a folder that you mount.
       MEMBER_DATA: ${MEMBER_DATA:-builtin:0/1}
     volumes: ["/data", "invitation:/invitation:ro"]

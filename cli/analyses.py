@@ -8,10 +8,12 @@ from typing import Annotated, Any
 
 import typer
 
+from shoal.cli.consent import with_consent
 from shoal.cli.jobs import (
     DatasetOption,
     MinSites,
     Report,
+    Secure,
     Sites,
     Wait,
     jobs_of,
@@ -26,14 +28,6 @@ from shoal.node.common.progress import progress_bar, report_progress
 Name = Annotated[
     str | None,
     typer.Option("--job", metavar="NAME", help="A name for the job. Default: a new one."),
-]
-Secure = Annotated[
-    bool | None,
-    typer.Option(
-        "--secure-aggregation/--no-secure-aggregation",
-        help="Hide each site's own sums. Default: on, if at least three sites are asked.",
-        show_default=False,
-    ),
 ]
 TimeStep = Annotated[
     float,
@@ -83,9 +77,13 @@ def _analyse(
         raise ModuleNotFoundError(name=missing[0])
     if report and not report.parent.is_dir():
         raise UserError(f"--report: the directory {report.parent} does not exist")
-    jobs = jobs_of(directory)
-    with progress_bar("checking this site's table"):
-        name = jobs.propose_analysis(kind, sites=split_names(sites), **options)["name"]
+
+    def proposed(agrees: bool) -> dict[str, Any]:
+        with progress_bar("checking this site's table"):
+            jobs = jobs_of(directory, agrees)
+            return jobs.propose_analysis(kind, sites=split_names(sites), **options)
+
+    jobs, name = jobs_of(directory), with_consent(proposed)["name"]
     print(
         f"proposed job {name}; after Ctrl-C, continue with `shoal job wait {directory} {name}`",
         file=sys.stderr,

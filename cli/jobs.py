@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from shoal.cli import init
+from shoal.cli.consent import with_consent, without_consent
 from shoal.cli.options import (
     AsJson,
     Directory,
@@ -57,6 +58,15 @@ Wait = Annotated[
         "--min-sites.",
     ),
 ]
+Secure = Annotated[
+    bool | None,
+    typer.Option(
+        "--secure-aggregation/--no-secure-aggregation",
+        help="Hide each site's own updates or sums. Without it, each site must consent. Default: "
+        "on, if at least three sites are asked.",
+        show_default=False,
+    ),
+]
 Base = Annotated[
     Path | None,
     typer.Option(
@@ -81,11 +91,14 @@ class Until(StrEnum):
     FINISHED = "finished"
 
 
-def jobs_of(directory: Path) -> "Jobs":
+def jobs_of(directory: Path, agrees: bool = False) -> "Jobs":
     """Open a node's jobs, with notes on stderr."""
     from shoal.node.jobs.api import Jobs
 
-    return Jobs(directory, lambda note: print(printable(f"note: {note}"), file=sys.stderr))
+    def notify(note: str) -> None:
+        print(printable(f"note: {note}"), file=sys.stderr)
+
+    return Jobs(directory, notify, allow_readable_updates=agrees)
 
 
 def split_names(text: str) -> list[str]:
@@ -228,6 +241,7 @@ def propose(
     sites: Sites = "",
     min_sites: MinSites = None,
     wait: Wait = None,
+    secure_aggregation: Secure = None,
     model: init.ModelOption = None,
     task: init.TaskOption = None,
     labels: init.Labels = "",
@@ -251,7 +265,8 @@ def propose(
 
     Example: shoal job propose runs/mesh/node0 first --dataset notes --model hub:NAME --epochs 2
     """
-    flags = ({"train.seed": seed} if seed else {}) | parse_overrides(settings)
+    flags, agrees = without_consent(parse_overrides(settings))
+    flags = ({"train.seed": seed} if seed else {}) | flags
     avoid_spinning()
     jobs = jobs_of(directory)
     ask = jobs.asking(job, dataset, split_names(sites), min_sites, wait)
@@ -278,12 +293,17 @@ def propose(
             settings=flags,
         )
         if dry_run:
-            created = create_mesh(jobs.own_request(ask, request), dry_run=True)
+            created = create_mesh(jobs.own_request(ask, request, secure_aggregation), dry_run=True)
             facts = summary_facts(created)
             lines = [it for it in summary_lines(created) if not it.startswith(("where", "access"))]
-        else:
-            facts = jobs.propose_request(ask, request)
-            lines = facts["description"]
+
+    def proposed(agrees: bool) -> dict[str, Any]:
+        with progress_bar("loading"):
+            return jobs_of(directory, agrees).propose_request(ask, request, secure_aggregation)
+
+    if not dry_run:
+        facts = with_consent(proposed, agrees)
+        lines = facts["description"]
     answer(facts, lines, as_json=as_json)
 
 
@@ -329,7 +349,7 @@ def check(
 
     Example: shoal job check runs/mesh/node0 first
     """
-    own = parse_overrides(settings)
+    own, _ = without_consent(parse_overrides(settings))
     with progress_bar("checking"):
         facts = jobs_of(directory).check(job, base=base, task=task, strategy=strategy, settings=own)
     answer(facts, [*_data_lines(facts), f"this site can run job {facts['name']}"], as_json=as_json)
@@ -347,13 +367,19 @@ def accept(
 ) -> None:
     """Agree to a job, after checking it as `shoal job check` does.
 
+    If other operators could read this site's updates, the command asks first. In a script, pass
+    --set policy.allow_readable_updates=true.
+
     Example: shoal job accept runs/mesh/node0 first
     """
-    own = parse_overrides(settings)
-    with progress_bar("checking"):
-        facts = jobs_of(directory).accept(
-            job, base=base, task=task, strategy=strategy, settings=own
-        )
+    own, agrees = without_consent(parse_overrides(settings))
+
+    def accepted(agrees: bool) -> dict[str, Any]:
+        with progress_bar("checking"):
+            jobs = jobs_of(directory, agrees)
+            return jobs.accept(job, base=base, task=task, strategy=strategy, settings=own)
+
+    facts = with_consent(accepted, agrees)
     answer(facts, [*_data_lines(facts), f"accepted job {facts['name']}"], as_json=as_json)
 
 

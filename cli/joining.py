@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from shoal.cli.consent import Consent, consent_in, with_consent
 from shoal.cli.options import (
     AsJson,
     Device,
@@ -35,6 +36,7 @@ from shoal.training.process import loading, return_large_blocks
 
 if TYPE_CHECKING:
     from shoal.node.membership.join import MissingOptionsError
+    from shoal.node.settings.node_settings import Settings
 
 
 class Role(StrEnum):
@@ -66,12 +68,14 @@ def invite(
         int,
         typer.Option(min=1, max=255, help="Number of nodes that can join with this invitation."),
     ] = 1,
+    settings: Consent = [],  # noqa: B006 - typer reads the default, nobody changes it
     as_json: AsJson = False,
 ) -> None:
     """Print an invitation for a new member or follower.
 
     The invitation is a token, which `shoal join` and `shoal follow` take as --token TOKEN. Anyone
-    who has the token can use it, so send it over a private channel.
+    who has the token can use it, so send it over a private channel. If the new node could read
+    updates from your own data, the command asks first.
 
     Example: shoal invite runs/mesh/node0 --role validator --ttl 1h
     """
@@ -80,12 +84,16 @@ def invite(
     from shoal.node.membership.invitations import as_line
 
     ttl_ms = issue_invitation.parse_ttl(ttl or ("365d" if role is Role.FOLLOWER else "24h"))
-    made = issue_invitation.invite(
-        directory,
-        role=InvitedRole[role.name],
-        ttl_ms=ttl_ms,
-        uses=uses,
-        report=lambda warning: print(printable(warning), file=sys.stderr),
+    made = with_consent(
+        lambda agrees: issue_invitation.invite(
+            directory,
+            role=InvitedRole[role.name],
+            ttl_ms=ttl_ms,
+            uses=uses,
+            agrees=agrees,
+            report=lambda warning: print(printable(warning), file=sys.stderr),
+        ),
+        consent_in(settings),
     )
     if as_json:
         print(json.dumps(issue_invitation.as_plain(made)))
@@ -157,8 +165,9 @@ def join(
     """Join a running mesh with an invitation and start training.
 
     The command first prints what the mesh protects and what this node will disclose. It refuses a
-    mesh that is below the node's [policy] or [privacy] settings. The node then downloads and
-    verifies the newest checkpoint and the deltas that came after it.
+    mesh that is below the node's [policy] or [privacy] settings, and asks before it joins one
+    without protection with your own data; in a script, pass --set
+    policy.allow_readable_updates=true. The node then downloads and verifies the newest checkpoint.
 
     Example: shoal join --token shoal1.AAAA... --dir runs/fifth --data my-texts/
     """
@@ -187,23 +196,27 @@ def join(
 
         # A retry or an answered question would repeat it.
         announce = cache(lambda text: print(text, flush=True))
-        loaded = None
-        while loaded is None:
-            try:
-                with progress_bar("looking for a member"):
-                    loaded, summary = join_and_configure(
-                        asked,
-                        directory,
-                        data=data,
-                        listen=listen,
-                        advertise=advertise,
-                        preset=preset,
-                        flags=flags,
-                        suggest=child.suggest if child else suggest,
-                        report=lambda lines: announce("\n".join(lines)),
-                    )
-            except MissingOptionsError as missing:
-                flags |= _answers(missing, context.obj)
+
+        def joined(agrees: bool) -> tuple["Settings", tuple[str, ...]]:
+            while True:
+                try:
+                    with progress_bar("looking for a member"):
+                        return join_and_configure(
+                            asked,
+                            directory,
+                            data=data,
+                            listen=listen,
+                            advertise=advertise,
+                            preset=preset,
+                            flags=flags,
+                            agrees=agrees,
+                            suggest=child.suggest if child else suggest,
+                            report=lambda lines: announce("\n".join(lines)),
+                        )
+                except MissingOptionsError as missing:
+                    flags.update(_answers(missing, context.obj))
+
+        loaded, summary = with_consent(joined)
         for line in summary:
             print(f"data: {printable(line)}", flush=True)
         where, contacts = loaded.node.advertised, loaded.node.contacts

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from shoal.cli.consent import Consent, consent_in, with_consent
 from shoal.cli.options import AsJson, answer
 from shoal.node.common.terminal import printable
 
@@ -219,7 +220,12 @@ def retrain(
     _print_result((retrain_job if is_job else restoring.retrain)(directory, without), as_json)
 
 
-def replace(directory: Directory, member: MemberArgument, as_json: AsJson = False) -> None:
+def replace(
+    directory: Directory,
+    member: MemberArgument,
+    settings: Consent = [],  # noqa: B006 - typer reads the default, nobody changes it
+    as_json: AsJson = False,
+) -> None:
     """Replace a member that is permanently lost.
 
     Use this after a disk failure, for example. The command votes to expel the member and to promote
@@ -238,9 +244,12 @@ def replace(directory: Directory, member: MemberArgument, as_json: AsJson = Fals
         print(as_line(made), flush=True)
         _report("\n".join(issue_invitation.explanation(made)))
 
-    _print_result(
-        change_voters.replace(directory, member, invited=invited, report=_report), as_json
-    )
+    def replaced(agrees: bool) -> str:
+        return change_voters.replace(
+            directory, member, invited=invited, report=_report, agrees=agrees
+        )
+
+    _print_result(with_consent(replaced, consent_in(settings)), as_json)
 
 
 def parameters(

@@ -174,7 +174,8 @@ def _train(mesh: Mesh, experiment: Experiment, row: Row, data: str, options: lis
     # A node whose run is over must stay up without --until-done, so that others can join it.
     host = mesh.node(first, "run", first, *([] if row.start == LATE else ["--until-done"]))
     mesh.wait(lambda: mesh.status(host) is not None)
-    invitation = mesh.command("invite", first, "--role", "validator", "--uses", MEMBERS - 1)
+    consent = "--set=policy.allow_readable_updates=true"
+    invitation = mesh.command("invite", first, "--role=validator", "--uses", MEMBERS - 1, consent)
     token = next(word for word in invitation.split() if word.startswith("shoal1."))
     own_settings = [each for each in options if each.startswith(("--set=train.", "--set=policy."))]
     if isinstance(learner, Pretrained) and load_genesis(first / "genesis")[0].lora is not None:
@@ -184,7 +185,7 @@ def _train(mesh: Mesh, experiment: Experiment, row: Row, data: str, options: lis
         node = mesh.nodes[index]
         return mesh.node(
             node, "join", "--token", token, "--dir", node, "--data", data.format(index=index),
-            "--listen", f"127.0.0.1:{ports[index]}", "--until-done", *own_settings,
+            "--listen", f"127.0.0.1:{ports[index]}", "--until-done", consent, *own_settings,
         )  # fmt: skip
 
     joined = [*map(join, range(1, MEMBERS))]

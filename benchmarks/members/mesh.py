@@ -22,6 +22,7 @@ from shoal.node.common.free_ports import free_ports
 VALIDATORS = 4
 INVITATION_USES = 255
 STOP_S = 15.0
+CONSENT = "--set=policy.allow_readable_updates=true"
 
 
 @dataclass
@@ -93,6 +94,7 @@ class Mesh:
                 str(self.running[0].directory),
                 f"--uses={INVITATION_USES}",
                 "--json",
+                CONSENT,
             ]
             reply = subprocess.check_output([*SHOAL, *words], cwd=ROOT)
             self._token, self._uses_left = json.loads(reply)["invitation"], INVITATION_USES
@@ -102,7 +104,8 @@ class Mesh:
         self.invite(1)
         self._uses_left -= 1
         node, listen = self.directory / f"node{self._started}", f"127.0.0.1:{free_ports(1)[0]}"
-        return self._start(node, "join", "--token", self._token, "--dir", node, "--listen", listen)
+        where = "--dir", node, "--listen", listen
+        return self._start(node, "join", "--token", self._token, *where, CONSENT)
 
     def kill(self, daemons: list[Daemon]) -> None:
         """Send SIGKILL to these daemons and their descendants."""

@@ -121,15 +121,15 @@ def train(place: Path, model: str, tables: Sequence[Path], seed: int) -> list[fl
     )
     with (place / "node0.log").open("w") as log, (place / "node1.log").open("w") as other:
         members = [subprocess.Popen(shoal("run", first, "--until-done"), stdout=log, stderr=log)]
-        invitation = ""
+        invitation, consent = "", "--set=policy.allow_readable_updates=true"
         while not invitation:
             time.sleep(1)
             inviting = subprocess.run(
-                shoal("invite", first), capture_output=True, text=True, check=False
+                shoal("invite", first, consent), capture_output=True, text=True, check=False
             )
             invitation = inviting.stdout.strip()
         joining = shoal("join", "--token", invitation, "--dir", second, "--base", model, "--data",
-                        tables[1], "--until-done", "--listen",
+                        tables[1], consent, "--until-done", "--listen",
                         f"127.0.0.1:{free_ports(1)[0]}")  # fmt: skip
         members.append(subprocess.Popen(joining, stdout=other, stderr=other))
         used = []

@@ -109,7 +109,9 @@ def train(place: Path, model: Path, args: argparse.Namespace) -> dict[str, Any]:
             for node, log in zip(nodes, logs, strict=True)
         ]
         until(logs[0], "checkpoint.committed", *processes)
-        line = shoal("invite", nodes[0], "--role", "follower").strip()
+        # With --epsilon 0, the follower can read each update.
+        consent = "--set=policy.allow_readable_updates=true"
+        line = shoal("invite", nodes[0], "--role", "follower", consent).strip()
         following = ("follow", "--token", line, "--dir", ward, "--no-serve")
         stack.enter_context(running(place / "ward.log", *following))
         for log in logs:

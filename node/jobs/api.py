@@ -2,15 +2,15 @@
 
 import time
 import warnings
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
-from shoal.aggregation.sums.groups import MEMBERS_MIN
 from shoal.node.common.errors import UserError
 from shoal.node.common.grpc_environment import configure_grpc
-from shoal.node.jobs import analyses, consent, dataset_log
+from shoal.node.jobs import analyses, consent, dataset_log, protection
 from shoal.node.jobs.activity import Condition
 from shoal.node.jobs.datasets import add_dataset, new_dataset, read_datasets, remove_dataset
 from shoal.node.jobs.description import described, listing
@@ -57,11 +57,20 @@ class Jobs:
     Args:
         directory: The node directory.
         notify: Receives notes for the user. The default issues them as warnings.
+        allow_readable_updates: Agree to jobs without secure aggregation, in which other operators
+            can read this site's updates. The default is the node's [policy] setting of this name.
     """
 
-    def __init__(self, directory: str | Path, notify: Callable[[str], None] = _warn) -> None:
+    def __init__(
+        self,
+        directory: str | Path,
+        notify: Callable[[str], None] = _warn,
+        *,
+        allow_readable_updates: bool = False,
+    ) -> None:
         configure_grpc()
-        self.site, self._notify = Site.load(Path(directory)), notify
+        self.site = Site.load(Path(directory)).agreeing(allow_readable_updates)
+        self._notify = notify
 
     def add_dataset(
         self,
@@ -153,9 +162,10 @@ class Jobs:
         sites: Names = (),
         min_sites: int | None = None,
         wait: float | None = None,
+        secure_aggregation: bool | None = None,
         **options: Any,
     ) -> Facts:
-        """Propose a model that Shoal trains.
+        """Propose a model that Shoal trains, with secure aggregation if it asks three sites.
 
         `options` are those of `shoal init`, such as `model="hub:NAME"`, `lora=True` and
         `epochs=2`. Pass those of `--set` as a dictionary, `settings={"mesh.learning_rate": 1e-3}`.
@@ -163,26 +173,51 @@ class Jobs:
         ask = self.asking(job, dataset, sites, min_sites, wait)
         from shoal.node.creation.request import request_with
 
-        return self.propose_request(ask, request_with(Path(), **options))
+        return self.propose_request(ask, request_with(Path(), **options), secure_aggregation)
 
-    def propose_request(self, ask: Asking, request: "MeshRequest") -> Facts:
+    def propose_request(
+        self, ask: Asking, request: "MeshRequest", secure_aggregation: bool | None = None
+    ) -> Facts:
         """Like `propose`, with the options in a request."""
         from shoal.node.creation.create import create_mesh
         from shoal.node.creation.summary import summary_facts
 
-        with staging(self.site) as directory:
-            created = create_mesh(self.own_request(ask, replace(request, directory=directory)))
+        stated = protection.stated_choice(request, secure_aggregation)
+        with (
+            self._protecting(ask, stated, request.strategy) as (site, is_secure),
+            staging(site) as directory,
+        ):
+            own = self.own_request(ask, replace(request, directory=directory), is_secure)
+            created = create_mesh(own)
             facts = summary_facts(created)
             checked = DataCheck(
                 self.site.dataset(ask.dataset), facts["data"], memory_bytes=facts["memory_bytes"]
             )
             given = {**request.preset.settings, **request.flags}
             return self._facts(
-                propose_model(self.site, ask, directory / "node0", checked, given, request.model),
+                propose_model(site, ask, directory / "node0", checked, given, request.model),
                 True,
             )
 
-    def own_request(self, ask: Asking, request: "MeshRequest") -> "MeshRequest":
+    @contextmanager
+    def _protecting(
+        self, ask: Asking, stated: bool | None, recipe: Mapping[str, Any]
+    ) -> Iterator[tuple[Site, bool]]:
+        """Yield the proposing site, and whether its job is secure, before any data is read."""
+        is_secure, why = protection.choice(len(ask.sites), stated, recipe)
+        # Whoever turns it off agrees to that.
+        site = self.site.agreeing(stated is False)
+        risk = protection.readable_risk(site, ask.sites, is_secure=is_secure)
+        risk = f"{risk} ({why})" if why and risk else risk
+        protection.require_job_consent(site, risk, protection.TO_PROPOSE)
+        if why and len(ask.sites) > 1:
+            self._notify(f"{why}, so the sites see each other's own updates or sums")
+        with protection.naming_the_default(is_secure and stated is None):
+            yield site, is_secure
+
+    def own_request(
+        self, ask: Asking, request: "MeshRequest", secure_aggregation: bool | None = None
+    ) -> "MeshRequest":
         """Return the request for a mesh in which this site alone trains on the job's dataset."""
         site, dataset = self.site, self.site.dataset(ask.dataset)
         if own := sorted(it for it in request.node_flags if not it.startswith("train.")):
@@ -193,7 +228,10 @@ class Jobs:
         policy = consent.policy_for(site.settings.policy, dataset).model_dump(exclude_defaults=True)
         flags = {f"train.{name}": each for name, each in machine.items()}
         flags |= {f"policy.{name}": each for name, each in policy.items()}
-        return replace(request, nodes=1, data=dataset.source, flags={**flags, **request.flags})
+        request = replace(request, nodes=1, data=dataset.source, flags={**flags, **request.flags})
+        stated = protection.stated_choice(request, secure_aggregation)
+        is_secure, _ = protection.choice(len(ask.sites), stated, request.strategy)
+        return protection.with_protection(request, is_secure=is_secure)
 
     def propose_program(
         self,
@@ -204,12 +242,13 @@ class Jobs:
         sites: Names = (),
         min_sites: int | None = None,
         wait: float | None = None,
+        secure_aggregation: bool | None = None,
         **options: Any,
     ) -> Facts:
         """Propose a model that each site trains in its own training loop.
 
-        `model` and `options` are those of `shoal.create_mesh`. `examples` is for all sites that are
-        asked.
+        `model` and `options` are those of `shoal.create_mesh`. `secure_aggregation` is the default
+        if three or more sites are asked. `examples` is for all of them, and needs it turned off.
         """
         ask = self.asking(job, dataset, sites, min_sites, wait)
         from shoal.node.creation.api import create_mesh
@@ -218,13 +257,16 @@ class Jobs:
             raise UserError(f"{own[0]} does not apply to a job, which runs on the mesh's nodes")
         if options.get("examples"):
             options["examples"] = -(-options["examples"] // len(ask.sites))
-        with staging(self.site) as directory:
+        with (
+            self._protecting(ask, secure_aggregation, options) as (site, is_secure),
+            staging(site) as directory,
+        ):
             try:
-                (node,) = create_mesh(directory, model, **options)
+                (node,) = create_mesh(directory, model, secure_aggregation=is_secure, **options)
             except ValueError as error:
                 raise UserError(str(error)) from None
             checked = DataCheck(self.site.dataset(dataset))
-            return self._facts(propose_model(self.site, ask, node, checked, {}, model), True)
+            return self._facts(propose_model(site, ask, node, checked, {}, model), True)
 
     def propose_analysis(
         self,
@@ -243,15 +285,8 @@ class Jobs:
         ask = self.asking(
             job or analyses.new_name(self.site, kind), dataset, sites, min_sites, wait
         )
-        is_secure = (
-            len(ask.sites) >= MEMBERS_MIN if secure_aggregation is None else secure_aggregation
-        )
-        if secure_aggregation is None and not is_secure:
-            self._notify(
-                f"secure aggregation needs {MEMBERS_MIN} sites, so the sites see each other's own "
-                "sums"
-            )
-        return self._facts(propose_analysis(self.site, ask, request, is_secure=is_secure))
+        with self._protecting(ask, secure_aggregation, {}) as (site, is_secure):
+            return self._facts(propose_analysis(site, ask, request, is_secure=is_secure))
 
     def result(self, job: str, *, report: str | Path | None = None) -> "Result":
         """Wait for an analysis. The result's `frames()` are its tables as pandas data frames."""
@@ -308,6 +343,8 @@ class Jobs:
         found = self.site.job(job)
         if found.decision(self.site.id) != "accepted":
             consent.require_open(self.site, found)
+            consent.review(self.site, found)
+            consent.require_consent(self.site, found.terms)
             checked = self._check_data(
                 found, base=base, task=task, strategy=strategy, settings=settings
             )

@@ -17,6 +17,7 @@ from shoal.node.jobs.datasets import Dataset, names_of_data, read_datasets
 from shoal.node.jobs.draft import TOKENIZER, read_draft, require_arrived
 from shoal.node.jobs.job import ACCEPTED, NOT_ASKED, Job
 from shoal.node.jobs.parties import parties_of, statement
+from shoal.node.jobs.protection import TO_ACCEPT, readable_risk, require_job_consent
 from shoal.node.jobs.records import REASON_MAX, Accept, Decline, Propose
 from shoal.node.jobs.site import DataCheck, Site, keep_data_check
 from shoal.node.jobs.store import Store
@@ -26,6 +27,7 @@ from shoal.node.membership.join import (
     suggestion,
     train_settings,
 )
+from shoal.node.membership.readable_updates import SETTING, NeedsConsent
 from shoal.node.settings.disclosures import Disclosed
 from shoal.node.settings.hub import PREFIX, base_setting
 from shoal.node.settings.node_settings import PolicySettings
@@ -144,6 +146,12 @@ def require_permitted(site: Site, terms: Propose, genesis: Genesis | None) -> Da
     except UserError as error:
         raise Unacceptable(error, AGAINST_POLICY) from None
     return dataset
+
+
+def require_consent(site: Site, terms: Propose, option: str = TO_ACCEPT) -> None:
+    """Raise NeedsConsent if other operators could read the site's updates unasked."""
+    risk = readable_risk(site, terms.sites, is_secure=terms.is_secure)
+    require_job_consent(site, risk, option)
 
 
 def _protection(terms: Propose) -> Privacy:
@@ -304,6 +312,7 @@ def accept(site: Site, job: Job, checked: DataCheck, *, unless_decided: bool = F
         if job.decision(site.id) == ACCEPTED or (unless_decided and site.id in job.decisions):
             return
         require_open(site, job)
+        require_consent(site, job.terms)
         require_budget(store, site, job.terms, job.id)
         keep_data_check(site.place(job), checked)
         site.say(store, job, acceptance(site, job, checked))
@@ -334,9 +343,12 @@ def decide(site: Site, job: Job, outcome: DataCheck | Unacceptable | None = None
         # The proposer configures such a task, and a configuration may name files.
         if (genesis := review(site, job)[1]) and genesis.workload.runs_user_code:
             return f"it runs the task {genesis.workload.task}, so only the operator can accept it"
+        require_consent(site, job.terms)
         if isinstance(outcome, Unacceptable):
             raise outcome
         accept(site, job, outcome or check_data(site, job, {}), unless_decided=True)
+    except NeedsConsent as error:
+        return f"{error.risk}; only the operator can accept it, unless {SETTING} is set"
     except MissingOptionsError as error:
         return missing_options_text(site, job, error)
     except Unacceptable as error:

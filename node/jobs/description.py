@@ -2,12 +2,13 @@
 
 import json
 from collections.abc import Iterator, Mapping
+from functools import partial
 from typing import Any
 
 from shoal.analysis.disclosure import disclosures, protection
 from shoal.analysis.request import Limits
 from shoal.analysis.study import Study
-from shoal.consensus.quorum import faults, quorum
+from shoal.consensus.quorum import faults
 from shoal.node.common.clock import time_text
 from shoal.node.common.errors import UserError
 from shoal.node.common.memory import gib, needed_bytes
@@ -19,9 +20,12 @@ from shoal.node.jobs.draft import read_draft
 from shoal.node.jobs.job import ACCEPTED, DECLINED, UNDECIDED, Job
 from shoal.node.jobs.parties import inviters_of, parties_of, statement
 from shoal.node.jobs.places import full_name
+from shoal.node.jobs.protection import readable_risk
 from shoal.node.jobs.records import Accept, Body, Decline, End, Propose, Record, Start
 from shoal.node.jobs.site import Site
 from shoal.node.jobs.standing import Standing
+from shoal.node.jobs.state import needed_sites
+from shoal.node.membership.readable_updates import BY_FLAG
 from shoal.node.settings.disclosures import JOB_DISCLOSURES, Disclosed
 from shoal.node.settings.policy import limits_of
 from shoal.node.settings.toml_file import assignments
@@ -195,7 +199,7 @@ def _sites(job: Job, facts: Mapping[str, Any], inviters: Mapping[str, str]) -> I
         inviter = inviters[each["node_id"]]
         origin = f"invited by {inviter}" if inviter else "an initial member"
         yield "sites", f"{each['name']}: {'; '.join(filter(None, (*words, origin)))}"
-    terms, count = job.terms, len(job.participants)
+    terms, count, faulty = job.terms, len(job.participants), partial(_faulty, job)
     if not job.start:
         when = "all have answered" if terms.wait_s is None else f"{terms.wait_s:g} s have passed"
         yield (
@@ -205,20 +209,21 @@ def _sites(job: Job, facts: Mapping[str, Any], inviters: Mapping[str, str]) -> I
     if terms.kind == "analysis":
         yield "faults", "the job waits for a site that is offline, and ends if one withdraws"
     elif count:
-        yield "faults", f"its sites are its validators; with {count}, it tolerates {_faulty(count)}"
+        yield "faults", f"its sites are its validators; with {count}, it tolerates {faulty(count)}"
     else:
         most = len(terms.sites) - sum(job.decision(each) == DECLINED for each in terms.sites)
-        least = f", and {terms.minimum} tolerate {_faulty(terms.minimum)}" * (most > terms.minimum)
-        yield "faults", f"its sites will be its validators; {most} tolerate {_faulty(most)}{least}"
+        least = f", and {terms.minimum} tolerate {faulty(terms.minimum)}" * (most > terms.minimum)
+        yield "faults", f"its sites will be its validators; {most} tolerate {faulty(most)}{least}"
 
 
 def _counted(number: float, noun: str) -> str:
     return f"{number:g} {noun}{'s' * (number != 1)}"
 
 
-def _faulty(validators: int) -> str:
+def _faulty(job: Job, validators: int) -> str:
     validators = max(1, validators)
-    return f"{validators - quorum(validators)} offline and {faults(validators)} Byzantine"
+    offline = max(0, validators - needed_sites(job, validators))
+    return f"{offline} offline and {faults(validators)} Byzantine"
 
 
 def _event(job: Job, record: Record[Body]) -> str:
@@ -253,5 +258,7 @@ def _next_step(site: Site, job: Job, state: str) -> Iterator[Line]:
                 "next",
                 f"`shoal job check {where}` tests whether the data fits, and sends nothing",
             )
+        if risk := readable_risk(site, job.terms.sites, is_secure=job.terms.is_secure):
+            yield "next", f"{risk}; a script must accept it with {BY_FLAG}"
         yield "next", f"`shoal job accept {where}` agrees to all of the above"
     yield "next", f"`shoal job decline {where}` refuses"

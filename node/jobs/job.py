@@ -151,7 +151,9 @@ class Job:
             return f"{reason}. With --min-sites, an analysis runs without such sites"
         if self.undecided(departed) or self.ready(departed):
             return ""
-        return "; ".join(("too few sites have accepted", *self.absences()))
+        is_for_masks = self.terms.is_secure and len(self._willing) < MEMBERS_MIN
+        why = f"; secure aggregation needs {MEMBERS_MIN}" * is_for_masks
+        return "; ".join(("too few sites have accepted", *self.absences())) + why
 
     def undecided(self, departed: Collection[str]) -> list[str]:
         """Return the members that have not answered."""
@@ -185,7 +187,10 @@ class Job:
         reason = self.reason(first)
         if first in self.ends and self.ends[first].body.is_general:
             return reason
-        return f"it cannot continue without {self.site_name(first)}{f': {reason}' * bool(reason)}"
+        is_for_masks = self.terms.is_secure and count - len(dropouts) < MEMBERS_MIN and spare
+        why = f": {reason}" * bool(reason)
+        why += f"; secure aggregation needs {MEMBERS_MIN} sites" if is_for_masks else ""
+        return f"it cannot continue without {self.site_name(first)}{why}"
 
     def _last_order(self, site: str) -> int:
         return max(each.order for each in self.records if each.author == site)

@@ -17,7 +17,13 @@ from shoal.analysis.request import Request
 from shoal.node.common.atomic_files import settle, write_durably
 from shoal.node.common.errors import UnreachableError, UserError
 from shoal.node.common.memory import needed_bytes
-from shoal.node.jobs.consent import acceptance, check_table, require_budget, require_permitted
+from shoal.node.jobs.consent import (
+    acceptance,
+    check_table,
+    require_budget,
+    require_consent,
+    require_permitted,
+)
 from shoal.node.jobs.datasets import require_name
 from shoal.node.jobs.draft import (
     DRAFT,
@@ -29,6 +35,7 @@ from shoal.node.jobs.draft import (
 )
 from shoal.node.jobs.job import Job
 from shoal.node.jobs.places import claim
+from shoal.node.jobs.protection import TO_PROPOSE
 from shoal.node.jobs.records import SITES_MAX, Propose
 from shoal.node.jobs.site import DataCheck, Site, keep_data_check
 from shoal.node.jobs.store import Store
@@ -247,6 +254,7 @@ def propose_analysis(site: Site, ask: Asking, request: Request, *, is_secure: bo
 
 def _publish(site: Site, terms: Propose, files: Path, checked: DataCheck) -> Job:
     """Store a proposal with its files and this site's acceptance, all or nothing."""
+    require_consent(site, terms, TO_PROPOSE)
     keep_data_check(files, checked)
     with site.store(writes=True) as store:
         _require_new(store, site, terms.name)

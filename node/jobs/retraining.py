@@ -24,7 +24,8 @@ ARRIVAL_S = 20.0
 
 def retrain_job(place: Path, without: str) -> str:
     """Propose the job in `place` without a site, or accept that proposal; raises UserError."""
-    site = Site.load(place.absolute().parents[1])
+    # The site has agreed to the same terms with more sites.
+    site = Site.load(place.absolute().parents[1]).agreeing()
     job = site.job(owner(place) or place.name)
     left_out = _participant(job, without)
     if left_out == site.id:

@@ -4,7 +4,7 @@ import json
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, NamedTuple, Self
 
@@ -76,6 +76,12 @@ class Site:
     def id(self) -> str:
         """The node's id in hex."""
         return self.identity.node_id.hex()
+
+    def agreeing(self, agrees: bool = True) -> Self:
+        """Return the site with its operator's consent to readable updates, for one command."""
+        policy = self.settings.policy.model_copy(update={"allow_readable_updates": True})
+        settings = self.settings.model_copy(update={"policy": policy})
+        return replace(self, settings=settings) if agrees else self
 
     def place(self, job: Job) -> Path:
         """Return a job's directory, which is a node directory once a model is trained in it."""

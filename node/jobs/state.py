@@ -7,6 +7,8 @@ returns, and the queue acts on it.
 from collections.abc import Collection, Iterable, Mapping
 from typing import NamedTuple
 
+from shoal.aggregation.sums.groups import MEMBERS_MIN
+from shoal.consensus.quorum import faults as tolerated
 from shoal.consensus.quorum import quorum
 from shoal.node.common.clock import time_text
 from shoal.node.jobs.activity import BUSY, Condition
@@ -227,10 +229,16 @@ def _started(job: Job, me: str, sites: Reports, start_s: int) -> State:
     return State(name, since_s, text, awaited, cause, _advice(job, me, name, awaited), share)
 
 
+def needed_sites(job: Job, count: int) -> int:
+    """Return how many of a model's `count` sites must be online for it to advance."""
+    count = max(1, count)
+    return max(MEMBERS_MIN, count - tolerated(count)) if job.terms.is_secure else quorum(count)
+
+
 def _advances(job: Job, sites: Reports) -> bool:
     """Whether enough sites are up, and one of them is at work or has just seen progress."""
     up = [each for each in sites.values() if each.condition not in _DOWN]
-    needed = len(sites) if job.terms.kind == "analysis" else quorum(max(1, len(sites)))
+    needed = len(sites) if job.terms.kind == "analysis" else needed_sites(job, len(sites))
     # Once a site has finished, the others need only its last checkpoint.
     if len(up) < needed and not any(map(job.has_finished, sites)):
         return False

@@ -55,11 +55,17 @@ def promote_enough(directory: Path, *, report: Report) -> str:
 
 
 def replace(
-    directory: Path, member: str, *, invited: Callable[[Invitation], None], report: Report
+    directory: Path,
+    member: str,
+    *,
+    invited: Callable[[Invitation], None],
+    report: Report,
+    agrees: bool = False,
 ) -> str:
     """Expel a lost member and promote another in its place; returns a summary.
 
-    `invited` is called with an invitation if there is no replacement yet. Raises UserError.
+    `invited` is called with an invitation if there is no replacement yet, and `agrees` is as in
+    `invite_from`. Raises UserError.
     """
 
     async def work() -> str:
@@ -72,7 +78,7 @@ def replace(
         votes = _require_lost(lost, status, directory)
         if not votes or not voters(status).willing:
             role = InvitedRole.VALIDATOR if votes else InvitedRole.MEMBER
-            invited(invite_from(directory, identity, status, role=role))
+            invited(invite_from(directory, identity, status, role=role, agrees=agrees))
         newcomer = await _successor(directory, lost, report) if votes else ()
 
         changes = [Change(ChangeKind.EXPEL, bytes.fromhex(lost)), *_promotions(newcomer)]

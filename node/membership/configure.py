@@ -11,6 +11,7 @@ from shoal.node.common.free_ports import free_address
 from shoal.node.common.own_address import own_address
 from shoal.node.membership.invitations import keep_invitation
 from shoal.node.membership.join import Suggest, join_mesh, require_options, training_settings
+from shoal.node.membership.readable_updates import has_own_data, require_mesh_consent
 from shoal.node.membership.whom_to_ask import JoinTarget
 from shoal.node.settings.data_sources import absolute_source
 from shoal.node.settings.hub import local_data
@@ -50,6 +51,7 @@ def join_and_configure(
     advertise: str,
     preset: Path | None,
     flags: Mapping[str, object],
+    agrees: bool = False,
     suggest: Suggest = suggest,
     report: Callable[[list[str]], None] = lambda lines: None,
 ) -> tuple[Settings, tuple[str, ...]]:
@@ -58,7 +60,8 @@ def join_and_configure(
     Calling this again resumes an interrupted join. An existing node receives the new invitation and
     the given settings. `data` is None for the built-in text. `flags` are further settings by dotted
     name, which are also written to node.toml. `report` receives what the mesh protects and what
-    this node will disclose, before any data is read. Returns the settings and a data summary.
+    this node will disclose, before any data is read. `agrees` is consent to readable updates that
+    is not stored. Returns the settings and a data summary.
 
     Raises UserError for invalid input, before any request, NotAdmittedError for an invitation from
     another history, UnreachableError if no member answers, and the errors of `join_mesh`.
@@ -72,7 +75,9 @@ def join_and_configure(
 
     def review(genesis: Genesis) -> None:
         stored = flatten(read_toml(directory / CONFIG_NAME)) if is_node else {}
-        policy = load_settings(None, with_preset(chosen, stored, flags)).policy
+        given = stored if data is None else stored | {"train.data": data}
+        planned = load_settings(None, with_preset(chosen, given, flags))
+        policy = planned.policy
         if genesis.has_no_model:
             report([NO_MODEL_STATEMENT, *_unused(chosen)])
             if data is not None:
@@ -87,6 +92,10 @@ def join_and_configure(
         report([*origin, *lines, *_unused(chosen)])
         require_policy(policy, genesis.privacy, genesis.access)
         require_same_plan(table, genesis.privacy)
+        has_shared = is_node and has_own_data(genesis, load_settings(directory).train)
+        if has_own_data(genesis, planned.train) and not (agrees or has_shared):
+            readers = "its members, and whomever they invite, can read this node's updates"
+            require_mesh_consent(policy, genesis, readers)
 
     if is_node:
         review(load_genesis(directory / "genesis")[0])

@@ -21,6 +21,7 @@ from shoal.node.common.errors import UserError
 from shoal.node.identity.identity import Identity
 from shoal.node.membership.governance import own_node
 from shoal.node.membership.invitations import as_line, expiry_text, sign_invitation
+from shoal.node.membership.readable_updates import has_own_data, require_mesh_consent
 from shoal.node.settings.access import approval_rule
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.genesis import load_document
@@ -166,13 +167,16 @@ def invite(
     role: InvitedRole,
     ttl_ms: int,
     uses: int,
+    agrees: bool = False,
     report: Callable[[str], None] = lambda warning: None,
 ) -> Invitation:
     """Create an invitation from the running node of this directory; raises UserError."""
 
     async def work() -> Invitation:
         identity, _, _, status = await own_node(directory)
-        made = invite_from(directory, identity, status, role=role, ttl_ms=ttl_ms, uses=uses)
+        made = invite_from(
+            directory, identity, status, role=role, ttl_ms=ttl_ms, uses=uses, agrees=agrees
+        )
         if role is not InvitedRole.FOLLOWER and (warning := risk_of_forgetting(status, directory)):
             report(warning)
         if role is not InvitedRole.FOLLOWER and (note := _approval_note(status, directory)):
@@ -190,8 +194,17 @@ def invite_from(
     role: InvitedRole,
     ttl_ms: int = TTL_MS,
     uses: int = 1,
+    agrees: bool = False,
 ) -> Invitation:
-    """Create an invitation with the status of the running node; raises UserError."""
+    """Create an invitation with the status of the running node; raises UserError.
+
+    `agrees` is the operator's consent to readable updates, which followers receive too.
+    """
+    settings, (genesis, _) = load_settings(directory), load_document(directory / "genesis")
+    # A node that does not train still holds the updates of those that were created with it.
+    if not agrees and (has_own_data(genesis, settings.train) or genesis.builtin_text is False):
+        readers = "the invited node can read each member's updates"
+        require_mesh_consent(settings.policy, genesis, readers)
     made_ms = now_ms()
     return make_invitation(
         identity,
@@ -200,7 +213,7 @@ def invite_from(
         uses=uses,
         number=next_number(directory, status.consensus.invitation_floor, made_ms),
         expires_ms=made_ms + ttl_ms,
-        hint=first_contact(load_settings(directory).node.join_advertised, status),
+        hint=first_contact(settings.node.join_advertised, status),
     )
 
 

@@ -209,6 +209,8 @@ class PolicySettings(_Section):
     """require differential privacy with at most this delta; 0: not required"""
     secure_aggregation: bool = False
     """require secure aggregation"""
+    allow_readable_updates: bool = False
+    """agree to meshes and jobs in which other operators can read unprotected updates"""
     closed_mesh: bool = False
     """require that only members and invited nodes can download the model"""
     min_members: Annotated[int, Field(ge=0, le=1024)] = 0

@@ -41,6 +41,7 @@ from tests.support import emulated_gpu
 from tests.support.forks.python import PYTHON
 from tests.support.mesh import TEXT, found_mesh
 from tests.support.processes import (
+    CONSENT,
     Process,
     invite,
     materialised_height,
@@ -395,7 +396,7 @@ def test_join_trains_on_the_accelerator(cases, tmp_path):
         words = ("--token", invite(home), "--dir", new, "--base", base, "--data", tmp_path / "text")
         words += ("--listen", listen, "--device", DEVICE)
         extra = (f"node.inspect={inspect}",)
-        nodes.append(Process(new, "join", *words, extra=extra, program=WITH_GPU))
+        nodes.append(Process(new, "join", *words, *CONSENT, extra=extra, program=WITH_GPU))
         wait_until(lambda: (reply := status(inspect)) and reply.training.round, nodes)
         assert status(inspect).training.device == DEVICE
     finally:

@@ -21,6 +21,7 @@ from shoal.node.settings.node_settings import CONFIG_NAME, load_settings
 from shoal.node.storage.checkpoint_heights import checkpoint_directories
 from tests.chaos.cluster import SETTINGS, Cluster, node_id_of, place_of
 from tests.chaos.observer import Observer
+from tests.support.processes import CONSENT
 
 WAY_BACK = "this key can no longer vote safely. To replace it"
 # As a supervisor does it, or somebody who does not believe it.
@@ -114,7 +115,7 @@ class _Successor:
             for other in self._others:
                 directory = str(self._cluster.directories[other])
                 code, printed = await self._cluster.shoal(
-                    other, "invite", directory, "--role", "validator"
+                    other, "invite", directory, "--role", "validator", *CONSENT
                 )
                 if code == 0:
                     line = printed.strip()
@@ -126,6 +127,7 @@ class _Successor:
             for word in ("--set", f"{name}={json.dumps(value)}")
         ]
         words = ["join", "--token", line, "--dir", str(new), "--data", settings.train.data]
+        words += CONSENT
         while True:
             code, _ = await self._cluster.shoal(self._index, *words, *where, *flags, "--no-start")
             if code == 0:

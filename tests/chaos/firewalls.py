@@ -18,6 +18,7 @@ from shoal.cli.demo.processes import clean_environment
 from shoal.node.storage.checkpoint_heights import checkpoint_directories
 from tests.chaos.netns import PORT, Spaces, made_spaces, node_host
 from tests.support.mesh import TEXT
+from tests.support.processes import CONSENT
 
 PRESET = """
 [mesh]
@@ -82,13 +83,14 @@ class Mesh:
 
     def invite(self, index: int, role: str) -> None:
         made = subprocess.run(
-            self.command(0, "invite", self.directory(0), "--role", role),
+            self.command(0, "invite", self.directory(0), "--role", role, *CONSENT),
             check=True,
             capture_output=True,
             text=True,
         )
         address = f"{node_host(index)}:{PORT}"
         where = ["--listen", address, "--advertise", address, "--data", self.place / "text"]
+        where += CONSENT
         self.start(index, "join", "--token", made.stdout, "--dir", self.directory(index), *where)
 
     def height(self, index: int) -> int:

@@ -39,6 +39,8 @@ SMALLER = {
 SMALL_MESH = "[mesh]\nlocal_steps = 40\nrounds_per_checkpoint = 2\n"
 SHOAL = """#!/bin/sh
 given=" $* " more=""
+# The answer of a reader, who has a terminal.
+YES="--set policy.allow_readable_updates=true"
 unless_given() { case "$given" in *" $1 "*) ;; *) more="$more $*" ;; esac; }
 case "$1" in
     init) unless_given --port "$FIRST_PORT"; unless_given --host 127.0.0.1
@@ -48,7 +50,9 @@ case "$1" in
               *) unless_given --model small/config.json; unless_given --preset small/mesh.toml ;;
           esac
           case "$given" in *" runs/chat "*) unless_given --epochs 0.2 ;; esac ;;
-    join) unless_given --listen "$FREE_ADDRESS" ;;
+    join) unless_given --listen "$FREE_ADDRESS"
+          case "$given" in *" --data "*) more="$more $YES" ;; esac ;;
+    invite) case "$given" in *" runs/chat/"*|*" runs/lora/"*) more="$YES" ;; esac ;;
     serve|follow) unless_given --listen "127.0.0.1:$SERVE_PORT" ;;
     dashboard) unless_given --listen "127.0.0.1:$DASHBOARD_PORT" ;;
 esac

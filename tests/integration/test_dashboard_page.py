@@ -271,7 +271,7 @@ def test_the_jobs_of_a_mesh_are_listed_compared_and_inspected(
             expect(page.locator(part)).to_be_hidden()
 
         (home / "pause").touch()
-        sites.propose("first", by=1)
+        sites.propose("first", by=1, secure_aggregation=False)
         row = page.locator("#jobs tbody tr")
         expect(row).to_contain_text("awaits your decision", timeout=60_000)
         sites.accept("first", 0)

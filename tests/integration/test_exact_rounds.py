@@ -16,7 +16,7 @@ from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.audit import audit_all
 from shoal.node.storage.checkpoint_dirs import best_height, newest_checkpoint
 from shoal.node.verify.verify import verify_checkpoint
-from tests.support.processes import Process, command, invite, run_node, status, wait_until
+from tests.support.processes import CONSENT, Process, command, invite, run_node, status, wait_until
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.xdist_group("processes")]
 
@@ -147,7 +147,7 @@ def test_own_strategy_needs_consent_and_its_state_reaches_a_newcomer(lab, tmp_pa
         add(mesh, 100)
         assert mesh.receive()["w"][0] == 1
         new = tmp_path / "new"
-        words = ["join", "--token", invite(lab.nodes[0]), "--dir", new]
+        words = ["join", "--token", invite(lab.nodes[0]), "--dir", new, *CONSENT]
         words += ["--listen", f"127.0.0.1:{free_ports(1)[0]}"]
         refused = subprocess.run(command(*words), capture_output=True, text=True, check=False)
         assert refused.returncode and "--strategy clipped:Clipped" in refused.stderr

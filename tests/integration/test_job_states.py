@@ -234,7 +234,7 @@ def test_a_result_names_a_dropout_and_a_removed_job_ends_at_a_late_site(sites):
     late, leaves, stays = random.Random(SEED).sample(SITES, len(SITES))
     options = {"dataset": "any", "rounds": 10, "min_updates": 2, "round_deadline_s": 1}
     for name in ("left", "missed"):
-        sites.propose(name, by=stays, **options)
+        sites.propose(name, by=stays, secure_aggregation=False, **options)
     with pytest.raises(shoal.UserError, match="rounds cannot end a job"):
         sites.propose("endless", by=stays, strategy="delta-log")
 

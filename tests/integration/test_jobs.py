@@ -41,7 +41,7 @@ def sites(tmp_path_factory):
 @pytest.fixture(scope="module")
 def first(sites):
     """A finished job that the last site has declined."""
-    sites.propose("first")
+    sites.propose("first", secure_aggregation=False)
     sites.accept("first", 1, 2)
     sites.reach("first", "proposed")
     say("job", "decline", sites.directories[3], "first", "--reason", "no approval")
@@ -159,7 +159,7 @@ def test_the_other_sites_can_repeat_a_finished_job_without_one(sites, first):
 
 
 def test_a_minimum_starts_a_job_without_the_silent_sites_and_stop_ends_it(sites, first):
-    sites.propose("endless", rounds=0, min_sites=2, wait=0.5)
+    sites.propose("endless", rounds=0, min_sites=2, wait=0.5, secure_aggregation=False)
     sites.accept("endless", 2)
     place = sites.jobs[0].directory("endless")
     sites.until(lambda: any(place.glob("checkpoints/*/model.safetensors")))

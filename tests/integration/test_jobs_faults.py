@@ -63,7 +63,7 @@ def test_kills_at_every_stage_lose_no_job_and_repeat_no_decision(sites):
 def test_a_site_that_was_down_at_the_end_still_gets_the_model(sites):
     for each in (pauses := [it / "pause" for it in sites.directories]):
         each.touch()
-    sites.propose("missed", rounds=3, min_updates=3, round_deadline_s=1)
+    sites.propose("missed", rounds=3, min_updates=3, round_deadline_s=1, secure_aggregation=False)
     sites.until(lambda: has_checkpoint(sites, 3, "missed"))
     sites.kill(3)
     for each in pauses:

@@ -12,7 +12,7 @@ import pytest
 import shoal
 from shoal.node.common.free_ports import free_ports
 from shoal.node.settings.node_settings import load_settings
-from tests.support.processes import Process, command, invite, run_node, wait_until
+from tests.support.processes import CONSENT, Process, command, invite, run_node, wait_until
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.xdist_group("processes")]
 
@@ -37,7 +37,7 @@ def libraries(log):
 
 def join(directory, token, port, *extra):
     words = ("join", "--token", token, "--dir", directory, "--listen", f"127.0.0.1:{port}")
-    return Process(directory, *words, extra=extra, program=SHOAL)
+    return Process(directory, *words, *CONSENT, extra=extra, program=SHOAL)
 
 
 def test_nodes_without_a_model_are_one_process_without_torch(tmp_path):
@@ -63,7 +63,7 @@ def test_nodes_without_a_model_are_one_process_without_torch(tmp_path):
         stack.callback(lambda: [node.stop() for node in nodes])
         train(first)
         wait_until(lambda: nodes[0].events("checkpoint.committed"), nodes)
-        token = shoal_says("invite", first, "--uses", "2")
+        token = shoal_says("invite", first, "--uses", "2", *CONSENT)
         nodes.append(join(tmp_path / "trains", token, port + 1))
         nodes.append(join(tmp_path / "relays", token, port + 2, "train.enabled=false"))
         wait_until((tmp_path / "trains" / "node.toml").exists, nodes)

@@ -18,6 +18,7 @@ from shoal.node.membership.invitations import INVITATION_NAME
 from shoal.node.settings.node_settings import load_settings
 from tests.support.mesh import any_address, found_mesh
 from tests.support.processes import (
+    CONSENT,
     SLOW,
     SLOW_STEPS,
     Process,
@@ -96,6 +97,7 @@ def _a_fifth_joins(processes: list[Process], directory: Path, addresses: list[st
             listen,
             "--data",
             source,
+            *CONSENT,
             program=SLOW,
         )
     )

@@ -29,6 +29,7 @@ from tests.support.mesh import (
     running,
     until,
 )
+from tests.support.processes import CONSENT
 from tests.training.base_models import write_base
 from tests.training.tasks import tiny
 
@@ -188,7 +189,7 @@ def test_an_invitation_warns_of_offline_members_and_a_vote_keeps_the_adapters(
 
     async def invitation(*options):
         capsys.readouterr()
-        assert await shoal("invite", home, *options) == 0
+        assert await shoal("invite", home, *options, *CONSENT) == 0
         return capsys.readouterr().err
 
     async def add_member(name, nodes):
@@ -231,7 +232,7 @@ def test_an_invitation_warns_that_shrinking_erases_a_member_that_left(
             leave(nodes[1])
             await until(lambda: first.node.status().consensus.members_left, [first])
             capsys.readouterr()
-            assert await shoal("invite", home) == 0
+            assert await shoal("invite", home, *CONSENT) == 0
 
     asyncio.run(story())
     warning = capsys.readouterr().err

@@ -55,6 +55,8 @@ QUICK: dict[str, object] = {
     "consensus.candidate_timeout_s": 1.0,
     "train.offline_wait_s": 2.0,
 }
+# For tests that join or invite, but are about something else.
+CONSENTING = {"policy.allow_readable_updates": True}
 TEXT = "The shoal has no leader; each fish watches its neighbours, and it turns as one.\n"
 
 
@@ -109,6 +111,7 @@ def found_mesh(
         ports=free_ports(nodes),
         data=f"{text}{options}",
         model=base or model,
+        flags=CONSENTING,
         preset=Preset(
             parameters, lora=lora or {}, privacy=privacy.to_json() if privacy else {}, access=access
         ),

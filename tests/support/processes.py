@@ -30,6 +30,8 @@ QUICK = (
 
 # The command line, as Python runs it.
 SHOAL = (PYTHON, "-m", "shoal.node")
+# For tests that join or invite, but are about something else.
+CONSENT = ("--set", "policy.allow_readable_updates=true")
 SLOW = (PYTHON, "-m", "tests.support.slow_node")
 # So many of its steps make a round of about a second.
 SLOW_STEPS = 4
@@ -93,7 +95,7 @@ class Process:
 def invite(directory: Path, *words: str) -> str:
     """The line that `shoal invite DIRECTORY` prints."""
     done = subprocess.run(
-        command("invite", directory, *words),
+        command("invite", directory, *words, *CONSENT),
         capture_output=True,
         text=True,
         timeout=120,

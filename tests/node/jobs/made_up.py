@@ -49,7 +49,7 @@ def started(*sites, **changes):
     return after(job, 0, Start(accepted=[each.id for each in job.ready(())]))
 
 
-def lone_site(place, **options):
+def lone_site(place, agrees=True, **options):
     """The jobs of a node that is not running."""
     (directory,) = shoal.create_mesh(place, WEIGHTS, host="127.0.0.1", **options)
-    return shoal.Jobs(directory, notify=lambda note: None)
+    return shoal.Jobs(directory, notify=lambda note: None, allow_readable_updates=agrees)

@@ -186,7 +186,9 @@ def test_a_job_needs_the_sites_that_its_settings_do(jobs, monkeypatch, setting):
         sites = dict.fromkeys([jobs.site.id, *IDS[:others]], "")
         ask = propose.Asking(name, "table", sites, minimum, None)
         monkeypatch.setattr(jobs, "asking", lambda *_: ask)
-        return jobs.propose_program(name, WEIGHTS, dataset="table", **setting)
+        return jobs.propose_program(
+            name, WEIGHTS, dataset="table", secure_aggregation=False, **setting
+        )
 
     for arguments in ((1,), (3, 2)):
         with pytest.raises(shoal.UserError, match="needs at least 3 sites for its strategy"):

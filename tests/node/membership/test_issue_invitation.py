@@ -14,6 +14,7 @@ from shoal.node.membership.membership import MembershipEnded
 from shoal.node.settings.node_settings import load_settings
 from tests.node.test_growth import leave
 from tests.support.mesh import QUICK, RunningNode, found_mesh, until
+from tests.support.processes import CONSENT
 
 Printed = pytest.CaptureFixture[str]
 
@@ -44,7 +45,7 @@ def test_what_one_command_prints_the_other_takes(tmp_path: Path, capsys: Printed
             port = free_ports(1)[0]
             options = ("--listen", f"127.0.0.1:{port}", "--data", load_settings(home).train.data)
             second = tmp_path / "second"
-            joining = ("join", "--dir", second, "--no-start", *options)
+            joining = ("join", "--dir", second, "--no-start", *options, *CONSENT)
             assert await shoal(*joining, "--token", line) == 0
             assert (second / INVITATION_NAME).stat().st_mode & 0o777 == 0o600
             guest = await started(second)

@@ -31,7 +31,7 @@ def test_a_newcomer_learns_what_the_mesh_cannot_use(tmp_path):
 
             def join(data):
                 return asyncio.to_thread(
-                    join_and_configure, target, directory, data=str(data), **options
+                    join_and_configure, target, directory, data=str(data), agrees=True, **options
                 )
 
             with pytest.raises(UserError, match=r'no label "cat".*its labels are blue, green, red'):

@@ -44,7 +44,7 @@ from tests.support.mesh import (
     until,
     until_rebuilt,
 )
-from tests.support.processes import Process, command
+from tests.support.processes import CONSENT, Process, command
 from tests.support.tinyproxy import PASSWORD, SOURCE, USER, tinyproxy
 
 SECRETS = (PASSWORD, base64.b64encode(f"{USER}:{PASSWORD}".encode()).decode())
@@ -286,7 +286,7 @@ def test_members_behind_a_proxy_join_train_and_commit(tmp_path):
         stack.push_async_callback(bank.stop)
         words = ("join", named, "--token", as_line(invitation_by(first)), "--dir", directory)
         addresses = ("--listen", any_address(), "--advertise", closed[1], "--proxy", real.url)
-        hospital = Process(directory, *words, "--data", data, *addresses)
+        hospital = Process(directory, *words, "--data", data, *addresses, *CONSENT)
         stack.callback(hospital.kill)
         nodes = [first, bank]
 
