@@ -63,18 +63,31 @@ def evaluate_model(
     return found, skipped
 
 
-def _scorable(request: Request, model: Model, source: str) -> tuple[Rows, dict[str, int]]:
+def _inputs(request: Request, model: Model) -> tuple[list[Expression], list[str], dict[str, Entry]]:
     design, time = model.design, request.parsed.time
     values = [each.value for each in (design.outcome, *design.factors, time) if each]
     values += filter(None, [design.offset])
     names = columns_of([*values, *request.conditions])
     entries = {name: it for name in names if (it := request.entry(name))} | model.entries
+    return values, names, entries
+
+
+def unscorable_rows(request: Request, model: Model, source: str) -> tuple[Rows, Mask]:
+    """Return all rows of a table, and those that a model cannot score; raises TableError."""
+    values, names, entries = _inputs(request, model)
     rows = model.read(source, names, entries)
     conditions = [rows.column(each).values for each in request.conditions]
-    left = np.isnan(model.score(rows) + design.outcome.read(rows))
+    left = np.isnan(model.score(rows) + model.design.outcome.read(rows))
     left |= _any_missing(rows, values) | np.any([each != 1 for each in conditions], axis=0)
+    return rows, left
+
+
+def _scorable(request: Request, model: Model, source: str) -> tuple[Rows, dict[str, int]]:
+    rows, left = unscorable_rows(request, model, source)
     if not left.any():
         return rows, {}
+    values, names, entries = _inputs(request, model)
+    conditions = [rows.column(each).values for each in request.conditions]
     # A column of a filter matters only in the rows for which the filter has no answer.
     needs = {name: np.zeros(len(rows), bool) for name in names}
     for value in (*values, *request.conditions):

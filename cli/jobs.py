@@ -242,6 +242,21 @@ def propose(
     min_sites: MinSites = None,
     wait: Wait = None,
     secure_aggregation: Secure = None,
+    from_job: Annotated[
+        str | None,
+        typer.Option(
+            "--from",
+            metavar="JOB",
+            help="Continue this job's model, or JOB:CHECKPOINT, and compare the result with it.",
+        ),
+    ] = None,
+    alone: Annotated[
+        bool, typer.Option("--alone", help="Also compare with training alone, at each site.")
+    ] = False,
+    labels_from: Annotated[
+        str | None,
+        typer.Option(metavar="JOB", help="Add the labels that `shoal job labels` has collected."),
+    ] = None,
     model: init.ModelOption = None,
     task: init.TaskOption = None,
     labels: init.Labels = "",
@@ -293,13 +308,24 @@ def propose(
             settings=flags,
         )
         if dry_run:
+            from shoal.node.jobs.continuing import continued, parent_named
+
+            parent = parent_named(jobs.site, from_job) if from_job else None
+            request = continued(jobs.site, request, dataset, parent, labels_from)
             created = create_mesh(jobs.own_request(ask, request, secure_aggregation), dry_run=True)
             facts = summary_facts(created)
             lines = [it for it in summary_lines(created) if not it.startswith(("where", "access"))]
 
     def proposed(agrees: bool) -> dict[str, Any]:
         with progress_bar("loading"):
-            return jobs_of(directory, agrees).propose_request(ask, request, secure_aggregation)
+            return jobs_of(directory, agrees).propose_request(
+                ask,
+                request,
+                secure_aggregation,
+                from_job=from_job,
+                labels_from=labels_from,
+                alone=alone,
+            )
 
     if not dry_run:
         facts = with_consent(proposed, agrees)

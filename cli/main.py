@@ -29,6 +29,7 @@ from shoal.cli import (
     follow,
     identity,
     init,
+    job_evaluation,
     jobs,
     joining,
     membership,
@@ -260,6 +261,8 @@ for command in (
     *(proofs.verify, proofs.audit, proofs.average, proofs.own),
 ):
     app.command()(command)
+jobs.job_commands.command()(job_evaluation.evaluate)
+jobs.job_commands.command()(job_evaluation.labels)
 jobs.dataset_commands.command()(dataset_log.log)
 jobs.dataset_commands.command()(dataset_log.forget)
 app.add_typer(identity.identity, name="identity")

@@ -76,7 +76,7 @@ CORE_FLOORS = {
         {"models"},
         {"optim", "client", "own_rates"},
         {"privacy"},
-        {"settings", "rounds"},
+        {"settings", "rounds", "items"},
         {"workload"},
         {"lm", "tasks", "user"},
         {"optional"},

@@ -156,6 +156,8 @@ class SessionConfig(WorkloadSettings):
     spent: list[Any] = []
     # The fields of an Account (privacy/spending_log.py), for a node with differential privacy.
     account: list[Any] = []
+    # In a job, the file for the hashes of the training rows (items.py).
+    trained_rows: str = ""
 
     @classmethod
     def from_json(cls, values: Mapping[str, Any]) -> Self:

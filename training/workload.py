@@ -19,6 +19,7 @@ from shoal.recipe.choose import Choices
 from shoal.training.data.documents import ReadProgress
 from shoal.training.data.report import Report
 from shoal.training.errors import TrainingError
+from shoal.training.items import Item
 from shoal.training.models.flat_model import FlatModel
 from shoal.training.optim.local_steps import Sampler
 from shoal.training.optim.optimiser import Optimiser
@@ -229,6 +230,27 @@ class Workload(ABC):
     def continue_text(self, model: Any, prompt: str, tokens: int, temperature: float) -> str:
         """Generate up to `tokens` tokens after a prompt."""
         raise TrainingError("this model does not generate text")
+
+    # Evaluation jobs, which score each record by itself.
+
+    # The most records to score, those in one score, and whether `Score.labels` applies.
+    scored_max, scored_together, counts_labels = 2000, 1, False
+
+    def trained_items(self, source: str, data: Any) -> Iterable[Item]:
+        """Return at least the items of a source that are in its training split."""
+        return ()
+
+    def test_items(self, source: str) -> tuple[list[Item], int]:
+        """Return the items that `evaluate_source` scores, and the number of unusable rows."""
+        raise AssertionError("only Shoal's own data formats have items")
+
+    def scorer(self, module: Any, device: torch.device) -> FlatModel:
+        """Return the model for an opened checkpoint."""
+        raise AssertionError("only Shoal's own data formats have items")
+
+    def score_items(self, model: Any, contents: Sequence[Any]) -> Score:
+        """Score the contents of some items."""
+        raise AssertionError("only Shoal's own data formats have items")
 
     # Differential privacy.
 

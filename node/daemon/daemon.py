@@ -50,6 +50,7 @@ from shoal.node.daemon.trainer import TrainerProcess
 from shoal.node.daemon.trainer_process import ProgramThread, Trainer, TrainerChild
 from shoal.node.identity.identity import Identity, short
 from shoal.node.identity.key_backup import backup_warnings
+from shoal.node.jobs.places import owner, trained_rows
 from shoal.node.jobs.site import keep_outcome
 from shoal.node.member.member import restore_replica
 from shoal.node.membership.membership import MembershipEnded
@@ -307,6 +308,8 @@ def worker_configuration(
     if train.program:
         return {"program": {**_program(settings, genesis), "proximal_mu": proximal_mu}}
     sizes = [member.shard_tokens for member in genesis.initial_members]
+    place = settings.node.directory
+    job = genesis.job and owner(place)
     return {
         **train.model_dump(include=set(TrainingOptions.model_fields)),
         **workload_values(genesis, train, settings.node.directory),
@@ -323,6 +326,7 @@ def worker_configuration(
         "schedule_tokens": mesh.schedule_tokens,
         "residual": place_of_residual(train, genesis),
         "spent": list(spent),
+        "trained_rows": str(trained_rows(place.absolute().parents[1], job)) if job else "",
     }
 
 

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from shoal.analysis.errors import AnalysisError
 from shoal.analysis.request import COX, FIT, Request
 from shoal.analysis.result_file import RESULT_FILE
+from shoal.analysis.scoring.request import Scoring
 from shoal.node.common.errors import PeerError, UserError
 from shoal.node.jobs.analysis_run import keep_certificate, plan_of
 from shoal.node.jobs.job import Job
@@ -119,8 +120,11 @@ def verified_result(directory: Path, trust: bytes | None) -> tuple[dict[str, Any
     agreement, digest = verify_result(directory, trust)
     is_stored = (directory / "sums").is_dir()
     try:
-        has_sums = is_stored and read_result(directory).format == Result.format
-        what = Request.from_json(agreement.proposal["body"]["analysis"]).describe()
+        if scoring := agreement.proposal["body"].get("evaluation"):
+            has_sums, what = is_stored, Scoring.from_json(scoring).describe()
+        else:
+            has_sums = is_stored and read_result(directory).format == Result.format
+            what = Request.from_json(agreement.proposal["body"]["analysis"]).describe()
         is_same = not has_sums or _recomputed(directory) == (directory / RESULT_FILE).read_bytes()
     except (AnalysisError, PeerError, OSError, ValueError) as error:
         raise Refused("result-sums", f"the result cannot be computed again: {error}") from None

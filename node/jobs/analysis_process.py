@@ -22,7 +22,7 @@ from shoal.analysis.chance import Key
 from shoal.analysis.errors import AnalysisError
 from shoal.analysis.memory import DisclosedSums, Memory
 from shoal.analysis.protocol import analyse
-from shoal.analysis.query import Query, drive
+from shoal.analysis.query import Query, Steps, drive
 from shoal.analysis.reading import read_rows
 from shoal.analysis.request import Limits, Request
 from shoal.analysis.result_file import RESULT_FILE
@@ -52,6 +52,17 @@ class Plan(NamedTuple):
     is_secure: bool
     # The party of each site, by its id.
     parties: Mapping[str, str]
+    # For an evaluation, its dataset.
+    scored: str = ""
+
+    def steps(self) -> Steps[Any]:
+        """Return the generator of the job's result."""
+        if not self.scored:
+            return analyse(self.study())
+        from shoal.analysis.scoring.protocol import evaluate
+        from shoal.analysis.scoring.request import Scoring
+
+        return evaluate(Scoring.from_json(self.request), self.scored, self.sites, self.parties)
 
     def study(self) -> Study:
         """Return the analysis, under the disclosure control that satisfies every site."""
@@ -85,10 +96,61 @@ def compute(plan: Plan, place: Path, prepare: Callable[[SignedSum, Query], None]
 
     try:
         first = plan.first.with_keys(parts(0))
-        result = drive(analyse(plan.study()), total)
+        result = drive(plan.steps(), total)
     except PeerError as error:
         raise AnalysisError(str(error).replace(error.reason, plan.sites[error.reason])) from None
     return json.dumps(result.to_json(), sort_keys=True, indent=1).encode() + b"\n"
+
+
+class Summer:
+    """One site in the sums of a job.
+
+    `state` has whatever could change an answer. It also changes the key, so that no mask ever hides
+    two answers.
+    """
+
+    def __init__(
+        self,
+        plan: Plan,
+        place: Path,
+        identity: Identity,
+        state: bytes,
+        tell: Callable[[object], None],
+    ) -> None:
+        self._plan, self._place, self._identity, self._tell = plan, place, identity, tell
+        self.own = [*plan.sites].index(identity.node_id.hex())
+        (place / "sums").mkdir(exist_ok=True)
+        if not (place / SEED_FILE).exists():
+            if (place / file_name(0, self.own)).exists():
+                raise AnalysisError(
+                    "an earlier version of Shoal began it; propose the analysis again"
+                )
+            write_durably(place / SEED_FILE, os.urandom(KEY_BYTES), private=True)
+        self.private = derived_key((place / SEED_FILE).read_bytes(), hashlib.sha256(state).digest())
+
+    def _send(self, number: int, part: bytes) -> None:
+        if not (path := self._place / file_name(number, self.own)).exists():
+            write_durably(path, part)
+        elif path.read_bytes() != part:
+            raise TableError(CHANGED)
+        self._tell({"sum": number})
+        if not sys.stdin.readline():
+            sys.exit(1)
+
+    def run(self, answer: Callable[[Query, Sequence[bytes]], Integers]) -> str:
+        """Store the result, and return its hash. `answer` also gets the site's `pair_keys`."""
+        plan, identity, keys = self._plan, self._identity, list[bytes]()
+        self._send(0, plan.first.signed(identity, public_key(self.private)))
+
+        def exchange(this: SignedSum, query: Query) -> None:
+            if not keys:
+                keys.extend(pair_keys(self.private, this.publics, self.own))
+            masks = keys * plan.is_secure
+            self._send(this.number, this.summand(identity, answer(query, keys), masks))
+
+        result = compute(plan, self._place, exchange)
+        write_durably(self._place / RESULT_FILE, result)
+        return hashlib.sha256(result).hexdigest()
 
 
 class _Reading:
@@ -134,38 +196,17 @@ def _take_part(order: Mapping[str, Any], reading: _Reading, tell: Callable[[obje
         fingerprint=before,
     )
     memory = Memory(shelf_of(Path(order["node"])), disclosure, plan.parties)
-    (place / "sums").mkdir(exist_ok=True)
-    if not (place / SEED_FILE).exists():
-        if (place / file_name(0, own)).exists():
-            raise AnalysisError("an earlier version of Shoal began it; propose the analysis again")
-        write_durably(place / SEED_FILE, os.urandom(KEY_BYTES), private=True)
-    # Whatever could change an answer also changes the key, so no mask ever hides two answers.
     earlier = () if study.request.epsilon else memory.earlier
     state = json.dumps([before, [each.job for each in earlier]]).encode()
-    private = derived_key((place / SEED_FILE).read_bytes(), hashlib.sha256(state).digest())
-
-    def send(number: int, part: bytes) -> None:
-        if not (path := place / file_name(number, own)).exists():
-            write_durably(path, part)
-        elif path.read_bytes() != part:
-            raise TableError(CHANGED)
-        tell({"sum": number})
-        if not sys.stdin.readline():
-            sys.exit(1)
-
-    send(0, plan.first.signed(identity, public_key(private)))
+    summer = Summer(plan, place, identity, state, tell)
     lasting = Key(derived_key(identity.shared_with(identity.node_id), b"SHOAL-ANALYSIS-BLUR\x01"))
-    data, keys = SiteData(study, own, rows, passed, [], lasting, memory), list[bytes]()
+    data = SiteData(study, own, rows, passed, [], lasting, memory)
 
-    def exchange(this: SignedSum, query: Query) -> None:
-        if not keys:
-            keys.extend(pair_keys(private, this.publics, own))
-            data.keys = [*map(Key, keys)]
-        send(this.number, this.summand(identity, answer_query(data, query), keys * plan.is_secure))
+    def answer(query: Query, keys: Sequence[bytes]) -> Integers:
+        data.keys = data.keys or [*map(Key, keys)]
+        return answer_query(data, query)
 
-    result = compute(plan, place, exchange)
-    write_durably(place / RESULT_FILE, result)
-    return hashlib.sha256(result).hexdigest()
+    return summer.run(answer)
 
 
 def main() -> None:

@@ -24,7 +24,6 @@ from shoal.node.jobs.parties import parties_of
 from shoal.node.jobs.processes import exit_text, first_of
 from shoal.node.jobs.records import REASON_MAX, End
 from shoal.node.jobs.site import DataCheck
-from shoal.node.jobs.standby import Standby
 from shoal.node.jobs.summands import SEED_FILE
 from shoal.node.verify.agreement import CERTIFICATE
 
@@ -32,6 +31,7 @@ from shoal.node.verify.agreement import CERTIFICATE
 ATTEMPTS = 3
 # After this long, `shoal job list` says whom a sum waits for.
 PATIENCE_S = 3.0
+Starter = Callable[[], AbstractAsyncContextManager[Process]]
 
 
 class AnalysisFailed(UserError):
@@ -45,7 +45,7 @@ class AnalysisFailed(UserError):
 def plan_of(job: Job) -> dict[str, Any]:
     """Return the fields of the `Plan` of a job that has started (analysis_process.py)."""
     assert job.start is not None
-    sites = job.participants
+    sites, is_evaluation = job.participants, job.terms.kind == "evaluation"
     uses = Counter(each.name for each in sites.values())
     names = {
         site: each.name if uses[each.name] == 1 else f"{each.name} ({site[:8]})"
@@ -55,15 +55,16 @@ def plan_of(job: Job) -> dict[str, Any]:
         "start": job.start.id,
         # By name, because the first site is the reference of a term for the site.
         "sites": dict(sorted(names.items(), key=lambda item: item[1])),
-        "request": job.terms.analysis,
+        "request": job.terms.analysis or job.terms.evaluation,
         "limits": [each.body.limits or {} for each in sites.values()],
-        "is_secure": job.terms.is_secure,
+        "is_secure": job.terms.is_secure or is_evaluation,
         "parties": parties_of(job),
+        **({"scored": job.terms.dataset} if is_evaluation else {}),
     }
 
 
-async def run(board: Board, job: Job, checked: DataCheck, standby: Standby) -> str:
-    """Return the hash of the result; raises UserError."""
+async def run(board: Board, job: Job, checked: DataCheck, start: Starter) -> str:
+    """Return the hash of the result of the process that `start` yields; raises UserError."""
     site = board.site
     plan = plan_of(job)
     order = {
@@ -77,20 +78,19 @@ async def run(board: Board, job: Job, checked: DataCheck, standby: Standby) -> s
             "time": time_text(time.time()),
         },
         "source": checked.dataset.source,
+        "settings": site.settings.model_dump_json(exclude_unset=True, exclude={"node": {"proxy"}}),
     }
     board.report(job, Condition.STARTING)
     (site.place(job) / "sums").mkdir(exist_ok=True)
     parts = _Parts(board, job, [*plan["sites"]])
-    return str(
-        await first_of(_drive(board, order, parts, partial(standby.process, job)), parts.follow())
-    )
+    return str(await first_of(_drive(board, order, parts, start), parts.follow()))
 
 
 async def _drive(
     board: Board,
     order: dict[str, Any],
     parts: "_Parts",
-    start: Callable[[], AbstractAsyncContextManager[Process]],
+    start: Starter,
 ) -> str:
     for _ in range(ATTEMPTS):
         async with start() as process:
@@ -152,7 +152,7 @@ class _Parts:
 
 def keep_certificate(job: Job, place: Path, *, unless_kept: bool = False) -> None:
     """Store the records of an analysis beside its result, so that both can be verified offline."""
-    if job.terms.kind != "analysis" or not place.is_dir():
+    if not job.terms.is_summed or not place.is_dir():
         return
     # The daemon and a command both get here at the job's end, and `shoal job remove` may follow.
     with locked(place):

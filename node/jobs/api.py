@@ -12,14 +12,25 @@ from shoal.node.common.errors import UserError
 from shoal.node.common.grpc_environment import configure_grpc
 from shoal.node.jobs import analyses, consent, dataset_log, protection
 from shoal.node.jobs.activity import Condition
+from shoal.node.jobs.analysis_run import keep_certificate
+from shoal.node.jobs.continuing import (
+    continued,
+    is_following_up,
+    parent_named,
+    plain,
+    program_options,
+)
 from shoal.node.jobs.datasets import add_dataset, new_dataset, read_datasets, remove_dataset
 from shoal.node.jobs.description import described, listing
 from shoal.node.jobs.draft import DRAFT
+from shoal.node.jobs.evaluation.proposing import models_named, propose_evaluation, scoring_with
 from shoal.node.jobs.job import Job
 from shoal.node.jobs.places import clear_out
 from shoal.node.jobs.propose import (
     Asking,
     asking,
+    ids_named,
+    members_of,
     propose_analysis,
     propose_model,
     staging,
@@ -27,11 +38,12 @@ from shoal.node.jobs.propose import (
 )
 from shoal.node.jobs.records import REASON_MAX, Decline, Start, Stop
 from shoal.node.jobs.site import DataCheck, Site, keep_data_check
-from shoal.node.jobs.standing import Standing
+from shoal.node.jobs.standing import FRESH_S, Standing
 from shoal.node.jobs.state import FAULTS
 from shoal.node.membership.join import MissingOptionsError
 from shoal.node.settings.hub import base_setting
 from shoal.node.telemetry.job_view import has_ended
+from shoal.training.tasks.registry import TASKS
 
 if TYPE_CHECKING:
     from shoal.analysis.result import Result
@@ -163,30 +175,46 @@ class Jobs:
         min_sites: int | None = None,
         wait: float | None = None,
         secure_aggregation: bool | None = None,
+        from_job: str | None = None,
+        labels_from: str | None = None,
+        alone: bool = False,
         **options: Any,
     ) -> Facts:
         """Propose a model that Shoal trains, with secure aggregation if it asks three sites.
 
         `options` are those of `shoal init`, such as `model="hub:NAME"`, `lora=True` and
         `epochs=2`. Pass those of `--set` as a dictionary, `settings={"mesh.learning_rate": 1e-3}`.
+        `from_job` is `--from`.
         """
         ask = self.asking(job, dataset, sites, min_sites, wait)
         from shoal.node.creation.request import request_with
 
-        return self.propose_request(ask, request_with(Path(), **options), secure_aggregation)
+        request = request_with(Path(), **options)
+        earlier = {"from_job": from_job, "labels_from": labels_from}
+        return self.propose_request(ask, request, secure_aggregation, alone=alone, **earlier)
 
     def propose_request(
-        self, ask: Asking, request: "MeshRequest", secure_aggregation: bool | None = None
+        self,
+        ask: Asking,
+        request: "MeshRequest",
+        secure_aggregation: bool | None = None,
+        *,
+        from_job: str | None = None,
+        labels_from: str | None = None,
+        alone: bool = False,
     ) -> Facts:
         """Like `propose`, with the options in a request."""
         from shoal.node.creation.create import create_mesh
         from shoal.node.creation.summary import summary_facts
 
         stated = protection.stated_choice(request, secure_aggregation)
+        parent = parent_named(self.site, from_job) if from_job else None
+        further = {"alone": alone, **(parent.terms if parent else {})}
         with (
             self._protecting(ask, stated, request.strategy) as (site, is_secure),
             staging(site) as directory,
         ):
+            request = continued(site, request, ask.dataset, parent, labels_from)
             own = self.own_request(ask, replace(request, directory=directory), is_secure)
             created = create_mesh(own)
             facts = summary_facts(created)
@@ -195,7 +223,9 @@ class Jobs:
             )
             given = {**request.preset.settings, **request.flags}
             return self._facts(
-                propose_model(site, ask, directory / "node0", checked, given, request.model),
+                propose_model(
+                    site, ask, directory / "node0", checked, given, request.model, **further
+                ),
                 True,
             )
 
@@ -236,25 +266,38 @@ class Jobs:
     def propose_program(
         self,
         job: str,
-        model: "Model",
+        model: "Model | None" = None,
         *,
         dataset: str,
         sites: Names = (),
         min_sites: int | None = None,
         wait: float | None = None,
         secure_aggregation: bool | None = None,
+        from_job: str | None = None,
+        alone: bool = False,
+        hyperparameters: Mapping[str, bool | int | float | str] | None = None,
         **options: Any,
     ) -> Facts:
         """Propose a model that each site trains in its own training loop.
 
         `model` and `options` are those of `shoal.create_mesh`. `secure_aggregation` is the default
         if three or more sites are asked. `examples` is for all of them, and needs it turned off.
+        `from_job` continues a job's model instead, by default with its settings. The programs read
+        `hyperparameters` as `mesh.hyperparameters`.
         """
         ask = self.asking(job, dataset, sites, min_sites, wait)
         from shoal.node.creation.api import create_mesh
 
         if own := sorted(options.keys() & {"nodes", "host", "port"}):
             raise UserError(f"{own[0]} does not apply to a job, which runs on the mesh's nodes")
+        further: dict[str, Any] = {"alone": alone, "hyperparameters": plain(hyperparameters or {})}
+        if from_job and model is None:
+            parent = parent_named(self.site, from_job)
+            model, options = parent.checkpoint, program_options(parent, options)
+            inherited = parent.job.terms.hyperparameters | further["hyperparameters"]
+            further |= {**parent.terms, "hyperparameters": inherited}
+        elif from_job or model is None:
+            raise UserError("pass either a model or from_job")
         if options.get("examples"):
             options["examples"] = -(-options["examples"] // len(ask.sites))
         with (
@@ -266,7 +309,46 @@ class Jobs:
             except ValueError as error:
                 raise UserError(str(error)) from None
             checked = DataCheck(self.site.dataset(dataset))
-            return self._facts(propose_model(site, ask, node, checked, {}, model), True)
+            return self._facts(propose_model(site, ask, node, checked, {}, model, **further), True)
+
+    def propose_evaluation(
+        self,
+        job: str,
+        models: Names,
+        *,
+        dataset: str,
+        sites: Names = (),
+        by_site: bool = False,
+        alone: bool = False,
+        min_sites: int | None = None,
+        wait: float | None = None,
+    ) -> Facts:
+        """Run `shoal job evaluate`. The job's `outcome` will have `own` and `evaluation`."""
+        named = models_named(
+            self.site, [models] if isinstance(models, str) else models, alone=alone
+        )
+        ask = asking(self.site, job, dataset, sites, min_sites, wait, reads_own=False)
+        return self._ask_to_score(ask, sites, models=named, by_site=by_site, alone=alone)
+
+    def propose_labels(
+        self,
+        job: str,
+        *,
+        dataset: str,
+        sites: Names = (),
+        task: str = "text-classification",
+        min_sites: int | None = None,
+        wait: float | None = None,
+    ) -> Facts:
+        """Run `shoal job labels`. The labels will be in the job's `outcome["evaluation"]`."""
+        if task not in TASKS:
+            raise UserError(f"--task {task} is not a built-in task; use one of {', '.join(TASKS)}")
+        ask = asking(self.site, job, dataset, sites, min_sites, wait, reads_own=False)
+        return self._ask_to_score(ask, sites, models=(), task=task)
+
+    def _ask_to_score(self, ask: Asking, sites: Names, **fields: Any) -> Facts:
+        request = scoring_with(ask, ids_named(self.site, sites) if sites else ask.sites, **fields)
+        return self._facts(propose_evaluation(self.site, ask, request, members_of(self.site)), True)
 
     def propose_analysis(
         self,
@@ -411,6 +493,7 @@ class Jobs:
     ) -> Facts:
         """Wait until a job has finished, or until this site runs it.
 
+        This includes the comparisons of `alone` and `from_job`, unless another site holds them up.
         Raises UserError if it ends otherwise. `progress` receives the job while it has not.
         """
         deadline = time.monotonic() + (float("inf") if timeout is None else timeout)
@@ -432,7 +515,22 @@ class Jobs:
                 told = ()
             progress(facts)
             time.sleep(POLL_S)
+        if until == "finished" and (found.terms.alone or found.terms.parent_height):
+            while time.monotonic() < deadline and is_following_up(
+                standing, self.site.job(found.id)
+            ):
+                progress(facts | {"detail": "comparing the model"})
+                time.sleep(FRESH_S)
+            return self._facts(found)
+        if until == "finished" and found.terms.evaluation:
+            self._await_signatures(found)
         return facts
+
+    def _await_signatures(self, job: Job) -> None:
+        deadline = time.monotonic() + analyses.SIGNATURES_S
+        while not (job := self.site.job(job.id)).is_over(()) and time.monotonic() < deadline:
+            time.sleep(POLL_S)
+        keep_certificate(job, self.site.place(job), unless_kept=True)
 
     def remove(self, job: str, *, force: bool = False) -> Facts:
         """Delete the files of a job that has ended. Its records and spent budget remain.

@@ -15,6 +15,8 @@ from shoal.node.common.errors import UserError
 from shoal.node.common.memory import needed_bytes, require_memory
 from shoal.node.jobs.datasets import Dataset, names_of_data, read_datasets
 from shoal.node.jobs.draft import TOKENIZER, read_draft, require_arrived
+from shoal.node.jobs.evaluation.lineage import lineage, scoring_of
+from shoal.node.jobs.evaluation.terms import only_consents
 from shoal.node.jobs.job import ACCEPTED, NOT_ASKED, Job
 from shoal.node.jobs.parties import parties_of, statement
 from shoal.node.jobs.protection import TO_ACCEPT, readable_risk, require_job_consent
@@ -114,10 +116,15 @@ def request_of(job: Job) -> Request:
 
 def require_permitted(site: Site, terms: Propose, genesis: Genesis | None) -> Dataset:
     """Return the dataset for a job that the site's policy allows. An analysis has no genesis."""
+    if only_consents(site, terms):
+        return Dataset("")
     try:
         dataset = site.dataset(terms.dataset)
     except UserError as error:
         raise Unacceptable(error, NO_DATASET) from None
+    # The policy decides only what leaves the site (evaluation/scored_records.py).
+    if terms.kind == "evaluation":
+        return dataset
     # Budgets count the epsilon of the terms, but an analysis adds the noise of its request.
     if genesis is None and terms.epsilon != (terms.analysis or {}).get("epsilon", 0):
         raise Unacceptable(
@@ -150,8 +157,10 @@ def require_permitted(site: Site, terms: Propose, genesis: Genesis | None) -> Da
 
 def require_consent(site: Site, terms: Propose, option: str = TO_ACCEPT) -> None:
     """Raise NeedsConsent if other operators could read the site's updates unasked."""
-    risk = readable_risk(site, terms.sites, is_secure=terms.is_secure)
-    require_job_consent(site, risk, option)
+    # An evaluation sends metrics, which `policy.share_metrics` covers.
+    if terms.kind != "evaluation":
+        risk = readable_risk(site, terms.sites, is_secure=terms.is_secure)
+        require_job_consent(site, risk, option)
 
 
 def _protection(terms: Propose) -> Privacy:
@@ -178,6 +187,8 @@ def renewed(site: Site, job: Job) -> DataCheck:
     """Return how to run a job that starts or resumes, under the site's present limits."""
     if (checked := site.data_check(job)) is None:
         raise UserError(f"the files of job {job.name} are missing from {site.place(job)}")
+    if not checked.dataset.source:
+        return checked
     if job.terms.dataset not in read_datasets(site.directory):
         raise Unacceptable(f"dataset {job.terms.dataset} has been removed", WITHDRAWN)
     genesis = read_draft(job, site.place(job)) if job.terms.draft else None
@@ -199,7 +210,8 @@ def renewed(site: Site, job: Job) -> DataCheck:
 
 def is_current(site: Site, job: Job, checked: DataCheck) -> bool:
     """Whether a running job's dataset is still registered as `renewed` found it."""
-    return read_datasets(site.directory).get(job.terms.dataset) == checked.dataset
+    found = read_datasets(site.directory).get(job.terms.dataset)
+    return found == checked.dataset or not checked.dataset.source
 
 
 def review(site: Site, job: Job) -> tuple[Dataset, Genesis | None]:
@@ -224,6 +236,8 @@ def check_data(site: Site, job: Job, options: Mapping[str, object]) -> DataCheck
 
     Raises MissingOptionsError if the job needs a model or code that the operator has not allowed.
     """
+    if job.terms.kind == "evaluation":
+        return check_evaluation(site, job.terms, options)
     dataset, genesis = review(site, job)
     if genesis is None:
         return check_table(site, request_of(job), dataset)
@@ -233,12 +247,37 @@ def check_data(site: Site, job: Job, options: Mapping[str, object]) -> DataCheck
     chosen |= {"train.data": dataset.source, "train.program": genesis.workload.needs_program}
     chosen |= {name: value for name, value in options.items() if value is not None}
     if genesis.lora and not chosen.get("train.base"):
-        chosen["train.base"] = _allowed_base(site.settings.policy.allowed_models, genesis.lora.base)
+        chosen["train.base"] = _base_for(site, genesis.lora.base, job.terms.parent)
     require_options(genesis, chosen, of="job")
     try:
         return _check_model(site.place(job), genesis, dataset, chosen)
     except (UserError, TrainingError) as error:
         raise Unacceptable(error, DOES_NOT_FIT) from None
+
+
+def check_evaluation(site: Site, terms: Propose, options: Mapping[str, object]) -> DataCheck:
+    """Like `check_data`. No data is read, because the models arrive only after the start."""
+    dataset = require_permitted(site, terms, None)
+    settings = {name: value for name, value in options.items() if value is not None}
+    for number, model in enumerate(scoring_of(terms).models if dataset.source else ()):
+        if model.base:
+            base = settings.get("train.base") or _base_for(site, model.base, model.job)
+            # A site that only has to consent need not get a base model for that.
+            if not base and site.id not in terms.needed:
+                hint = f"{PREFIX}{model.base}" if "/" in model.base else ""
+                raise MissingOptionsError(
+                    f"this job needs the model {model.base}", {"--base": hint}
+                )
+            settings[f"base.{number}"] = base
+    return DataCheck(dataset, settings=settings)
+
+
+def _base_for(site: Site, name: str, job_id: str | None) -> str:
+    """Return the base model that the site has allowed for a job, its ancestors or all jobs."""
+    for job in lineage(site.jobs_by_id(), job_id) if job_id else ():
+        if (checked := site.data_check(job)) and (base := checked.settings.get("train.base")):
+            return str(base)
+    return _allowed_base(site.settings.policy.allowed_models, name)
 
 
 def _allowed_base(allowed: Iterable[str], name: str) -> str:
@@ -283,9 +322,9 @@ def acceptance(site: Site, job: Job, checked: DataCheck) -> Accept:
     is_analysis = terms.kind == "analysis"
     return Accept(
         minimum=policy.min_members,
-        size=0 if is_analysis else _stated_size(site, job, checked.size),
+        size=0 if terms.is_summed else _stated_size(site, job, checked.size),
         limits=limits_of(policy).to_json() if is_analysis else None,
-        invited_by=statement(site, terms.sites, job.proposal.author) if is_analysis else {},
+        invited_by=statement(site, terms.sites, job.proposal.author) if terms.is_summed else {},
     )
 
 

@@ -2,14 +2,18 @@
 
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Any
 
 from shoal.analysis.memory import DisclosedSums
+from shoal.analysis.scoring.request import OPEN
 from shoal.node.common.clock import time_text
 from shoal.node.common.errors import DamagedError, UserError
 from shoal.node.jobs.consent import request_of
 from shoal.node.jobs.datasets import names_of_data
 from shoal.node.jobs.disclosed_sums import shelf_of
+from shoal.node.jobs.evaluation.lineage import scoring_of
+from shoal.node.jobs.evaluation.outcome import read_findings
 from shoal.node.jobs.job import Job
 from shoal.node.jobs.site import Site
 from shoal.tables.errors import TableError
@@ -107,6 +111,10 @@ def _work(job: Job) -> str:
         except UserError:
             # An earlier version may have allowed what is now refused.
             return f"the analysis {job.terms.analysis}"
+    if job.terms.kind == "evaluation":
+        with suppress(UserError):
+            return scoring_of(job.terms).describe()
+        return "an evaluation"
     return f"training of {job.terms.origin or 'a model'}"
 
 
@@ -114,7 +122,11 @@ def _disclosed(site: Site, job: Job | None, disclosure: DisclosedSums) -> Iterat
     yield from (each.text for each in disclosure.parts)
     if job is None or disclosure.parts:
         return
-    if job.terms.kind != "analysis":
+    if job.terms.kind == "evaluation":
+        own = read_findings(site.place(job))
+        is_silent = (job.terms.evaluation or {}).get("alone") or (own and own.stance < OPEN)
+        yield "nothing" if is_silent else "at most metrics, or the names of frequent labels"
+    elif job.terms.kind != "analysis":
         yield "model updates, and the trained model"
     elif job.terms.epsilon:
         yield "sums with noise"

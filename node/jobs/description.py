@@ -14,9 +14,10 @@ from shoal.node.common.errors import UserError
 from shoal.node.common.memory import gib, needed_bytes
 from shoal.node.common.terminal import printable
 from shoal.node.jobs.consent import policy_for, request_of, review, spent_on
-from shoal.node.jobs.datasets import read_datasets
+from shoal.node.jobs.datasets import Dataset, read_datasets
 from shoal.node.jobs.disclosed_sums import overlapping
 from shoal.node.jobs.draft import read_draft
+from shoal.node.jobs.evaluation.terms import evaluation_lines, training_lines
 from shoal.node.jobs.job import ACCEPTED, DECLINED, UNDECIDED, Job
 from shoal.node.jobs.parties import inviters_of, parties_of, statement
 from shoal.node.jobs.places import full_name
@@ -73,7 +74,7 @@ def described(standing: Standing, job: Job) -> dict[str, Any]:
         "minimum": job.terms.minimum,
         "epsilon": job.terms.epsilon,
         "secure_aggregation": job.terms.is_secure,
-        "faults_tolerated": 0 if job.terms.kind == "analysis" else faults(count),
+        "faults_tolerated": 0 if job.terms.is_summed else faults(count),
         "records": [json.loads(each.text) | {"id": each.id} for each in job.history],
         "description": aligned(lines),
     }
@@ -100,8 +101,15 @@ def _work(site: Site, job: Job) -> Iterator[Line]:
     try:
         if job.terms.kind == "analysis":
             yield from _analysis(site, job)
+            return
+        dataset = read_datasets(site.directory).get(job.terms.dataset, Dataset(""))
+        policy = policy_for(site.settings.policy, dataset)
+        if job.terms.kind == "evaluation":
+            yield from evaluation_lines(site, job, policy)
+            yield from (("all members see", each) for each in JOB_DISCLOSURES)
         else:
             yield from _model(site, job, read_draft(job, site.place(job)))
+            yield from training_lines(site, job, policy)
     except UserError as error:
         yield "work", str(error)
 
@@ -176,6 +184,9 @@ def _model(site: Site, job: Job, genesis: Genesis) -> Iterator[Line]:
 
 def _data(site: Site, job: Job, spent: float) -> Iterator[Line]:
     name, checked = job.terms.dataset, site.data_check(job)
+    if checked and not checked.dataset.source:
+        yield "data", "none at this site"
+        return
     has_run = site.id in job.ends
     dataset = checked.dataset if checked and has_run else read_datasets(site.directory).get(name)
     if dataset is None:
@@ -206,7 +217,7 @@ def _sites(job: Job, facts: Mapping[str, Any], inviters: Mapping[str, str]) -> I
             "start",
             f"once it is accepted by {_counted(terms.minimum, 'site')} or more, and {when}",
         )
-    if terms.kind == "analysis":
+    if terms.is_summed:
         yield "faults", "the job waits for a site that is offline, and ends if one withdraws"
     elif count:
         yield "faults", f"its sites are its validators; with {count}, it tolerates {faulty(count)}"
@@ -258,7 +269,8 @@ def _next_step(site: Site, job: Job, state: str) -> Iterator[Line]:
                 "next",
                 f"`shoal job check {where}` tests whether the data fits, and sends nothing",
             )
-        if risk := readable_risk(site, job.terms.sites, is_secure=job.terms.is_secure):
+        risk = readable_risk(site, job.terms.sites, is_secure=job.terms.is_secure)
+        if risk and job.terms.kind != "evaluation":
             yield "next", f"{risk}; a script must accept it with {BY_FLAG}"
         yield "next", f"`shoal job accept {where}` agrees to all of the above"
     yield "next", f"`shoal job decline {where}` refuses"

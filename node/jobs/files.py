@@ -18,6 +18,7 @@ from shoal.node.common.signals import Watch
 from shoal.node.common.threads import aside
 from shoal.node.jobs.board import Board
 from shoal.node.jobs.draft import ANCHOR, DRAFT, TOKENIZER, TOKENIZER_BYTES_MAX, read_draft
+from shoal.node.jobs.evaluation.models import MODEL_FILE
 from shoal.node.jobs.job import Job
 from shoal.node.jobs.summands import BYTES_MAX, SUMS_MAX, file_name
 from shoal.node.network.checked_stubs import strict_stub
@@ -111,7 +112,7 @@ async def fetch_file(
 
 
 def _is_private(name: str) -> bool:
-    return bool(name == ANCHOR or _SUMMAND.fullmatch(name))
+    return bool(name == ANCHOR or _SUMMAND.fullmatch(name) or MODEL_FILE.fullmatch(name))
 
 
 async def download(

@@ -114,6 +114,8 @@ class Job:
             return INCOMPLETE
         if len({each.author for each in chosen if each.order < order}) < len(chosen):
             return "it must follow one acceptance of each site"
+        if not {*self.terms.needed} <= {each.author for each in chosen}:
+            return "a site that trained its model has not accepted"
         is_enough = len(chosen) >= self._minimum(chosen)
         return "" if is_enough else "too few sites have accepted"
 
@@ -128,7 +130,7 @@ class Job:
         chosen.sort(key=lambda each: each.body.minimum)
         while chosen and len(chosen) < self._minimum(chosen):
             chosen.pop()
-        return chosen
+        return chosen if {*self.terms.needed} <= {each.author for each in chosen} else []
 
     def absences(self) -> list[str]:
         """Return each site that was asked and has not accepted, with its reason."""
@@ -149,6 +151,8 @@ class Job:
         if misfits and self.terms.kind == "analysis" and self.terms.wait_s is None:
             reason = f"{self.site_name(misfits[0])}: {self.reason(misfits[0])}"
             return f"{reason}. With --min-sites, an analysis runs without such sites"
+        if against := [each for each in self.terms.needed if self.decision(each) == DECLINED]:
+            return f"it needs the consent of {self.site_names(against)}, which has declined"
         if self.undecided(departed) or self.ready(departed):
             return ""
         is_for_masks = self.terms.is_secure and len(self._willing) < MEMBERS_MIN
@@ -180,7 +184,7 @@ class Job:
             return f"{proposer} has left the mesh" if self.proposal.author in departed else ""
         dropouts, count = self.dropouts(departed), len(self.participants)
         # The sums of an analysis are comparable only if they all cover the same rows.
-        spare = 0 if self.terms.kind == "analysis" else count - quorum(count)
+        spare = 0 if self.terms.is_summed else count - quorum(count)
         if len(dropouts) <= min(spare, count - self._minimum(self.participants.values())):
             return ""
         first = min(dropouts, key=lambda site: (self._last_order(site), site))

@@ -19,6 +19,11 @@ def full_name(name: str, job_id: str) -> str:
     return f"{name}.{job_id[:6]}"
 
 
+def trained_rows(node: Path, job_id: str) -> Path:
+    """Return the file with the hashes of a job's training rows. Other jobs may outlive it."""
+    return node / "trained" / job_id
+
+
 def claim(place: Path, job_id: str) -> None:
     """Create a job's directory, and mark it as that job's."""
     if not (place / ID_FILE).exists():

@@ -33,6 +33,7 @@ from shoal.node.jobs.draft import (
     facts_of,
     read_draft,
 )
+from shoal.node.jobs.evaluation.lineage import owners_needed
 from shoal.node.jobs.job import Job
 from shoal.node.jobs.places import claim
 from shoal.node.jobs.protection import TO_PROPOSE
@@ -47,7 +48,7 @@ from shoal.node.settings.node_settings import CONFIG_NAME
 from shoal.node.settings.presets import flatten
 from shoal.node.settings.toml_file import read_toml
 from shoal.node.storage.enclosing_node import JOBS
-from shoal.node.storage.genesis import load_document
+from shoal.node.storage.genesis import Genesis, load_document
 
 # With a stated minimum, how long the remaining sites may still answer.
 WAIT_S = 30.0
@@ -123,10 +124,14 @@ def asking(
     sites: Sequence[str] = (),
     minimum: int | None = None,
     wait_s: float | None = None,
+    *,
+    reads_own: bool = True,
 ) -> Asking:
     """Check the frame of a proposal before any data is read. `sites` are names or id prefixes."""
     require_name(name, "job")
-    site.dataset(dataset)
+    if reads_own:
+        site.dataset(dataset)
+    require_name(dataset, "dataset")
     if not (minimum is None or minimum >= 1) or not 0 <= (wait_s or 0) <= WAIT_S_MAX:
         raise UserError(
             f"--min-sites must be positive, and --wait at most {WAIT_S_MAX:.0f} seconds"
@@ -142,6 +147,17 @@ def asking(
     if len(asked) > SITES_MAX:
         raise UserError(f"a job can ask at most {SITES_MAX} sites; choose them with --sites")
     return Asking(name, dataset, asked, minimum, None if wait_s is None else float(wait_s))
+
+
+def members_of(site: Site) -> dict[str, str]:
+    """Return the members' names by their ids."""
+    return {each.node_id.hex(): each.name for each in _members(site)}
+
+
+def ids_named(site: Site, names: Sequence[str]) -> set[str]:
+    """Return the ids of members that are given by name or by the start of their id."""
+    members = _members(site)
+    return {_member_named(members, each).node_id.hex() for each in names}
 
 
 def _members(site: Site) -> Sequence[MemberSite]:
@@ -185,11 +201,18 @@ def staging(site: Site) -> Iterator[Path]:
 
 
 def propose_model(
-    site: Site, ask: Asking, node: Path, checked: DataCheck, given: Mapping[str, Any], model: object
+    site: Site,
+    ask: Asking,
+    node: Path,
+    checked: DataCheck,
+    given: Mapping[str, Any],
+    model: object,
+    **further: Any,
 ) -> Job:
     """Propose the model of a one-node mesh that was created in `staging`.
 
     `given` has the settings that the user chose, by dotted name, and `model` is as in `--model`.
+    `further` has fields of the proposal.
     """
     genesis, tokenizer = load_document(node / "genesis")
     if sum(map(len, tokenizer.values())) > TOKENIZER_BYTES_MAX:
@@ -202,10 +225,13 @@ def propose_model(
         )
     if genesis.access != Access():
         raise UserError("[access] does not apply to a job, whose model only its sites receive")
+    if further.get("alone"):
+        require_alone(genesis)
     draft, size = draft_of(genesis, ask.name), genesis.initial_members[0].shard_tokens
     terms = ask.terms(
         max(genesis.parameters.min_members, genesis.parameters.min_updates),
         **facts_of(genesis),
+        **_descent(site, ask, genesis) | further,
         draft=hashlib.sha256(draft).hexdigest(),
         train={key: given[f"train.{key}"] for key in SHARED_SETTINGS if f"train.{key}" in given},
         size=size if genesis.privacy else 0,
@@ -219,16 +245,53 @@ def propose_model(
         (node / each).unlink()
     write_durably(node / DRAFT, draft)
     memory = checked.memory_bytes or needed_bytes(genesis.schema.weights.layout.total)
-    return _publish(
+    return publish(
         site, terms, node, checked._replace(size=size, settings=settings, memory_bytes=memory)
     )
+
+
+def require_alone(genesis: Genesis) -> None:
+    """Refuse a job whose recipe a site cannot follow by itself."""
+    mesh = genesis.parameters
+    if genesis.budget:
+        raise UserError(
+            "--alone does not apply to differential privacy, whose recipe is for a mesh"
+        )
+    if genesis.workload.runs_user_code:
+        raise UserError("--alone does not apply to a custom task")
+    if not (mesh.ends or (mesh.rounds and genesis.recipe.is_exact)):
+        raise UserError("--alone needs a job with an end; pass --epochs or --rounds")
+
+
+def _descent(site: Site, ask: Asking, genesis: Genesis) -> dict[str, Any]:
+    """Return the job whose model a new one continues, and the sites that must consent to that."""
+    jobs = site.jobs_by_id() if genesis.origin else {}
+    found = (
+        job
+        for each in genesis.origin
+        for job in jobs.values()
+        if (job.terms.name, job.terms.dataset) == (each.job, each.dataset) and job.participants
+    )
+    # Two jobs may have one name, and this site has trained only one of them.
+    if (parent := min(found, key=lambda it: site.id not in it.participants, default=None)) is None:
+        return {}
+    owners = owners_needed(jobs, [parent.id], ask.sites)
+    needed = owners and owners & members_of(site).keys()
+    if absent := needed - ask.sites.keys():
+        names = ", ".join(sorted(members_of(site)[each] or each[:8] for each in absent))
+        raise UserError(
+            f"the model of job {parent.name} would reach further sites, which needs the consent of "
+            f"{names}. Ask them too, or first run `shoal job evaluate` at the new sites, to which "
+            "they can consent without training"
+        )
+    return {"parent": parent.id, "needed": sorted(needed)}
 
 
 def propose_again(site: Site, ask: Asking, job: Job, draft: bytes, checked: DataCheck) -> Job:
     """Propose the model of an earlier job, from the same initial weights, with a new draft."""
     place = site.place(job)
     genesis = read_draft(job, place)
-    frame = {"name", "dataset", "sites", "minimum", "wait_s"}
+    frame = {"name", "dataset", "sites", "minimum", "wait_s", "needed"}
     terms = ask.terms(
         max(genesis.parameters.min_members, genesis.parameters.min_updates),
         **job.terms.model_dump(exclude=frame) | {"draft": hashlib.sha256(draft).hexdigest()},
@@ -238,7 +301,7 @@ def propose_again(site: Site, ask: Asking, job: Job, draft: bytes, checked: Data
         shutil.copytree(place / "genesis", directory / "job/genesis")
         (directory / "job/genesis/genesis.json").unlink()
         write_durably(directory / "job" / DRAFT, draft)
-        return _publish(site, terms, directory / "job", checked)
+        return publish(site, terms, directory / "job", checked)
 
 
 def propose_analysis(site: Site, ask: Asking, request: Request, *, is_secure: bool) -> Job:
@@ -249,10 +312,10 @@ def propose_analysis(site: Site, ask: Asking, request: Request, *, is_secure: bo
     dataset = require_permitted(site, terms, None)
     checked = check_table(site, request, dataset)
     with staging(site) as directory:
-        return _publish(site, terms, directory / "job", checked)
+        return publish(site, terms, directory / "job", checked)
 
 
-def _publish(site: Site, terms: Propose, files: Path, checked: DataCheck) -> Job:
+def publish(site: Site, terms: Propose, files: Path, checked: DataCheck) -> Job:
     """Store a proposal with its files and this site's acceptance, all or nothing."""
     require_consent(site, terms, TO_PROPOSE)
     keep_data_check(files, checked)

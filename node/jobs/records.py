@@ -64,6 +64,22 @@ class Propose(_Strict):
     origin: Annotated[str, Field(max_length=256)] = ""
     # For an analysis: its request.
     analysis: dict[str, Any] | None = None
+    # For an evaluation: its request.
+    evaluation: dict[str, Any] | None = None
+    # The sites without which it cannot start, since it gives their model to further sites.
+    needed: Annotated[list[_Hex], Field(max_length=SITES_MAX)] = []
+    # The job whose model it continues, and the checkpoint of that to compare with afterwards.
+    parent: _Hex | None = None
+    parent_height: _Count = 0
+    # Whether each site afterwards compares the model with training alone.
+    alone: bool = False
+    # For the sites' programs.
+    hyperparameters: dict[str, bool | int | float | str] = {}
+
+    @property
+    def is_summed(self) -> bool:
+        """Whether the job is a series of sums over all of its sites, instead of a mesh."""
+        return self.kind in ("analysis", "evaluation")
 
 
 class Accept(_Strict):

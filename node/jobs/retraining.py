@@ -45,7 +45,7 @@ def retrain_job(place: Path, without: str) -> str:
         again = propose_again(site, ask, job, draft, consent.check_data(site, job, options))
         done = "proposed"
     else:
-        frame = {"name", "sites", "minimum", "wait_s", "draft"}
+        frame = {"name", "sites", "minimum", "wait_s", "draft", "needed"}
         if (
             again.terms.draft != hashlib.sha256(draft).hexdigest()
             or again.terms.sites.keys() != sites

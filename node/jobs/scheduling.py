@@ -26,7 +26,7 @@ Turn = tuple[int, int]
 
 
 def _class_of(job: Job) -> str:
-    if job.terms.kind == "analysis":
+    if job.terms.kind == "analysis" or (job.terms.is_summed and not job.terms.is_large):
         return "analysis"
     return "large" if job.terms.is_large else "small"
 

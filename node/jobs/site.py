@@ -100,6 +100,11 @@ class Site:
             f"{self.directory} knows no job {name}; see `shoal job list {self.directory}`"
         )
 
+    def jobs_by_id(self) -> dict[str, Job]:
+        """Return all jobs, in order of arrival."""
+        with self.store() as store:
+            return {each.id: each for each in store.jobs()}
+
     def dataset(self, name: str) -> Dataset:
         """Return a registered dataset; raises UserError."""
         if found := read_datasets(self.directory).get(name):

@@ -7,6 +7,7 @@ from typing import Any
 
 from shoal.node.common.clock import time_text
 from shoal.node.jobs.activity import Condition
+from shoal.node.jobs.evaluation.outcome import evaluation_outcome, with_follow_ups
 from shoal.node.jobs.job import Job
 from shoal.node.jobs.site import FAILURE_FILE, Attendance, Site, read_attendance, read_outcome
 from shoal.node.jobs.state import (
@@ -85,6 +86,9 @@ class Standing:
         if notes := [*_dropout_notes(job, attendance)]:
             summary = outcome.get("summary", [])
             outcome["summary"] = [*summary[:1], *notes, *summary[1:]]
+        if job.terms.kind == "evaluation":
+            outcome |= evaluation_outcome(site, job)
+        outcome = with_follow_ups(site, job, outcome)
         return {
             "id": job.id,
             "name": job.name,

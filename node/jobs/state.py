@@ -238,7 +238,7 @@ def needed_sites(job: Job, count: int) -> int:
 def _advances(job: Job, sites: Reports) -> bool:
     """Whether enough sites are up, and one of them is at work or has just seen progress."""
     up = [each for each in sites.values() if each.condition not in _DOWN]
-    needed = len(sites) if job.terms.kind == "analysis" else needed_sites(job, len(sites))
+    needed = len(sites) if job.terms.is_summed else needed_sites(job, len(sites))
     # Once a site has finished, the others need only its last checkpoint.
     if len(up) < needed and not any(map(job.has_finished, sites)):
         return False
@@ -250,7 +250,7 @@ def _progress(job: Job, report: Report) -> str:
         return f"{report.done} of {report.total} rounds done"
     if report.share:
         return f"{report.share:.0%} done"
-    unit = "sum" if job.terms.kind == "analysis" else "checkpoint"
+    unit = "sum" if job.terms.is_summed else "checkpoint"
     return f"at {unit} {report.done}" * bool(report.done)
 
 

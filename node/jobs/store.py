@@ -219,9 +219,9 @@ class Store:
             )
 
     def _add_job(self, record: Record[Body], terms: Propose) -> None:
-        is_model = terms.kind != "analysis"
-        describes_its_work = bool(terms.draft) == is_model and bool(terms.analysis) != is_model
-        if record.author not in terms.sites or not describes_its_work:
+        work = bool(terms.draft), bool(terms.analysis), bool(terms.evaluation)
+        expected = not terms.is_summed, terms.kind == "analysis", terms.kind == "evaluation"
+        if not {record.author, *terms.needed} <= terms.sites.keys() or work != expected:
             raise Refused("the proposal is incomplete")
         self.require_capacity(record.author)
         name = name_for(self._directory, terms.name, record.id, self._is_used)

@@ -24,6 +24,9 @@ from shoal.node.jobs.activity import Condition
 from shoal.node.jobs.board import Board, logged
 from shoal.node.jobs.consent import Unacceptable, accepts_automatically, decide, is_current, renewed
 from shoal.node.jobs.description import listing
+from shoal.node.jobs.evaluation.follow_ups import is_agreed
+from shoal.node.jobs.evaluation.proposing import propose_follow_ups
+from shoal.node.jobs.evaluation.run import run_evaluation
 from shoal.node.jobs.job import ACCEPTED, NOT_ASKED, UNDECIDED, Job
 from shoal.node.jobs.model_run import ModelRun, last_checkpoint
 from shoal.node.jobs.parties import Lineage, initial_members, keep_lineage
@@ -141,6 +144,10 @@ class Supervisor:
         job = await board.until(job, lambda it: it.start or it.obstacle(board.departed))
         if self._me in job.participants and self._me not in job.ends:
             await board.say(job, await self._take_part(job))
+        if job.proposal.author == self._me and (job.terms.alone or job.terms.parent_height):
+            with logged(job):
+                now = board.jobs.get(job.id, job)
+                await aside(partial(propose_follow_ups, board.site, now, board.departed), None)
         # Other sites' jobs decide how long this site's are queued.
         job = await board.until(job, lambda it: it.is_over(board.departed))
         if obstacle := job.obstacle(board.departed):
@@ -156,7 +163,9 @@ class Supervisor:
                 job = board.jobs[job.id]
                 is_open, decision = not (job.start or job.stop), job.decision(self._me)
                 if is_open and decision == UNDECIDED:
-                    is_automatic = accepts_automatically(site.settings.policy, job)
+                    is_automatic = accepts_automatically(site.settings.policy, job) or (
+                        job.terms.kind == "evaluation" and await self._is_agreed(job)
+                    )
                     await board.note(job, "proposed", "checking the data" * is_automatic)
                     if is_automatic:
                         await self._decide(job)
@@ -166,6 +175,9 @@ class Supervisor:
                 await board.note(job, "proposed", str(error))
         await asyncio.Event().wait()
 
+    async def _is_agreed(self, job: Job) -> bool:
+        return is_agreed(await aside(self.board.site.jobs_by_id, None), job, self._me)
+
     async def _decide(self, job: Job) -> None:
         async def decided(why: str) -> None:
             await self.board.refresh()
@@ -173,8 +185,8 @@ class Supervisor:
 
         if job.terms.kind == "analysis":
             await self._standby.prepare(job, decided)
-        elif job.terms.kind == "program":
-            # Only the site's program reads such data.
+        elif job.terms.kind in ("program", "evaluation"):
+            # Only the site's program, or the job itself, reads such data.
             await decided(await aside(partial(decide, self.board.site, job), None))
         else:
             async with self._checking:
@@ -222,7 +234,7 @@ class Supervisor:
             end = error.end if isinstance(error, analysis_run.AnalysisFailed) else end
         if isinstance(end, Job):
             end = End(outcome="stopped")
-        if job.terms.kind == "analysis":
+        if job.terms.is_summed:
             return end
         height, root = await aside(partial(last_checkpoint, place), None)
         return End(outcome=end.outcome, reason=end.reason, height=height, root=root)
@@ -270,8 +282,10 @@ class Supervisor:
     async def _run_on(self, job: Job, checked: DataCheck) -> End:
         board = self.board
         if job.terms.kind == "analysis":
-            root = await analysis_run.run(board, job, checked, self._standby)
+            root = await analysis_run.run(board, job, checked, partial(self._standby.process, job))
             return End(outcome="finished", root=root)
+        if job.terms.kind == "evaluation":
+            return End(outcome="finished", root=await run_evaluation(board, job, checked))
         self._runs[job.id] = ModelRun(board, job, checked)
         try:
             await self._runs[job.id].train()

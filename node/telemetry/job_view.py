@@ -72,7 +72,7 @@ def _by_dataset(jobs: Sequence[Facts]) -> dict[str, list[Facts]]:
     groups: dict[str, list[Facts]] = {}
     for job in jobs:
         has_begun = job["state"] not in ("proposed", "queued")
-        if job["kind"] != "analysis" and job["decision"] == "accepted" and has_begun:
+        if job["kind"] in ("training", "program") and job["decision"] == "accepted" and has_begun:
             groups.setdefault(job["dataset"], []).append(job)
     return groups
 

@@ -73,6 +73,7 @@ UNTYPED = {
     "docs/tasks.md": "needs a pretrained encoder; tests/training/tasks types these commands",
     "docs/statistics.md": "needs tables at several sites; tests/integration/test_jobs.py has some",
     "docs/dictionary.md": "needs an export; tests/tables/test_commands.py types these commands",
+    "docs/lifecycle.md": "has a mesh of its own; tests/docs/test_lifecycle.py types it",
     "docs/consortium.md": "has a mesh of its own; tests/docs/test_consortium.py types it",
     "docs/study.md": "has a mesh of its own; tests/docs/test_study.py types it",
     "docs/follow.md": "tests/integration/test_privacy.py types these commands",

@@ -128,6 +128,11 @@ class ArrayTraining(AbstractContextManager["ArrayTraining"]):
         return self._genesis.constants()
 
     @property
+    def hyperparameters(self) -> dict[str, Any]:
+        """The values that the job's proposal has for your program. Outside a job, none."""
+        return self._genesis.hyperparameters
+
+    @property
     def learning_rate(self) -> float | None:
         """The mesh's `learning_rate`, which only your program can apply. None before `receive`."""
         self._noticed.add("learning_rate")
@@ -212,7 +217,8 @@ class ArrayTraining(AbstractContextManager["ArrayTraining"]):
                     self._set_learning_rate(message.get("learning_rate"))
                     self.steps, self.done, self.has_weights = int(steps), False, True
                 case {"word": "measure"}:
-                    self._channel.send("measured", values=self._evaluate())
+                    values = self._evaluate()
+                    self._channel.send("measured", values=values, dataset_size=self._dataset_size)
                 case {"word": "done"} if not self.done:
                     self.done = True
                     return True

@@ -3,9 +3,10 @@
 `shoal run DIRECTORY -- COMMAND...` starts `python -m shoal.training.client.command DIRECTORY
 COMMAND...`, which runs the command once per round. In the command, {weights} and {result} stand for
 the two safetensors files, and {steps}, {learning_rate} and {proximal_mu} for the attributes of
-ArrayTraining with these names.
+ArrayTraining with these names. {hyperparameters} stands for that attribute as JSON.
 """
 
+import json
 import signal
 import subprocess
 import sys
@@ -52,6 +53,7 @@ def train(mesh: ArrayTraining, command: Sequence[str], scratch: Path) -> None:
         placeholders = {
             "{weights}": str(weights),
             "{result}": str(result),
+            "{hyperparameters}": json.dumps(mesh.hyperparameters),
             # Reading a setting tells the client that the command uses it.
             **{f"{{{n}}}": str(getattr(mesh, n)) for n in SETTINGS if f"{{{n}}}" in command},
         }

@@ -26,6 +26,12 @@ class GenesisFiles:
         """The patterns of the tensors that stay at each member."""
         return [*self.document.get("model", {}).get(LOCAL, ())]
 
+    @property
+    def hyperparameters(self) -> dict[str, Any]:
+        """The values in the proposal of a job, which is the first of its records."""
+        records = self.document.get("job")
+        return json.loads(records[0]["text"])["body"].get("hyperparameters", {}) if records else {}
+
     def constants(self) -> dict[str, NDArray[Any]]:
         """Return the constants by name."""
         if not self.document:

@@ -13,7 +13,7 @@ file at a time:
 | | `metrics`; weights in the file |
 | `warn`: `text` for the program's log | |
 | `refused`: `why` the weights were rejected | |
-| `measure` | `measured`: `values` by name, or {} if it does not evaluate |
+| `measure` | `measured`: `values` by name, or {} if it does not evaluate; `dataset_size` |
 | `done`: the run has reached its end for now; the mesh's weights are in the file | |
 
 `ProgramServer` is the node's side, and arrays.py implements the program's side.

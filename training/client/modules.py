@@ -114,6 +114,11 @@ class ModuleTraining(AbstractContextManager["ModuleTraining"]):
         self.close(finish=error_type is None)
 
     @property
+    def hyperparameters(self) -> dict[str, Any]:
+        """The values that the job's proposal has for your program. Outside a job, none."""
+        return GenesisFiles(self._directory).hyperparameters
+
+    @property
     def learning_rate(self) -> float | None:
         """The mesh's `learning_rate`, which affects your optimiser only if you apply it."""
         return self._learning_rate if self._client is None else self._client.learning_rate

@@ -179,6 +179,30 @@ def documents_of(
     return builtin_documents(index=int(shard[1]), shards=int(shard[2]))
 
 
+def trained_documents(source: str, conversations: int, *, by_record: bool) -> Iterator[Document]:
+    """Yield at least the documents that `load` trains on, without tokenising them."""
+    documents = documents_of(source)
+    by_record, splits, lowest, is_any_high = (
+        by_record or _is_grouped(documents),
+        set[str](),
+        list[bytes](),
+        False,
+    )
+    count = 0
+    for split, batch in _batches_by_split(documents):
+        digests = [_digest(each, by_record=by_record) for each in batch]
+        splits, count = splits | {split}, count + len(batch)
+        lowest = sorted({*lowest, *digests})[:LEAST_HELD_OUT]
+        is_any_high = is_any_high or not is_held_out(max(digests), DOCUMENTS_SHARE)
+    last = lowest[: 1 if by_record else max(1, conversations // LEAST_OF)][-1:]
+    for split, batch in _batches_by_split(documents):
+        for each in batch:
+            digest = _digest(each, by_record=by_record)
+            is_low = [digest] <= last or (is_any_high and is_held_out(digest, DOCUMENTS_SHARE))
+            if count == 1 or not (split == VALIDATION if any(splits) else is_low):
+                yield each
+
+
 def summarise(documents: Iterable[Document], encoder: DocumentEncoder) -> Summary:
     """Summarise documents without keeping their tokens. Raises TrainingError."""
     return _collect(documents, encoder)[0]

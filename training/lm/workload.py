@@ -12,9 +12,10 @@ import numpy as np
 import torch
 
 from shoal.recipe.choose import Choices, LanguageFacts, for_language_model, for_own_code
-from shoal.training.data.conversations import Document, Question
+from shoal.training.data.conversations import Document, Question, record_of
 from shoal.training.data.documents import FileDocuments, ReadProgress
 from shoal.training.errors import TrainingError, fall_back
+from shoal.training.items import Item
 from shoal.training.lm import generation, label_answers, plan, sizing
 from shoal.training.lm.activations import TokenActivations
 from shoal.training.lm.build import (
@@ -25,7 +26,7 @@ from shoal.training.lm.build import (
     outline,
 )
 from shoal.training.lm.checkpoint import load_checkpoint
-from shoal.training.lm.corpus import Corpus, documents_of, load
+from shoal.training.lm.corpus import Corpus, batches, documents_of, load, trained_documents
 from shoal.training.lm.encoding import FIRST, TARGET, DocumentEncoder
 from shoal.training.lm.evaluation import document_batches, validation_batches
 from shoal.training.lm.model import Batch, LanguageModel
@@ -51,7 +52,7 @@ from shoal.training.models.weights_file import load_weights
 from shoal.training.optional import seam
 from shoal.training.privacy.fingerprints import Fingerprint
 from shoal.training.privacy.record_gradients import SYNTHETIC_TOKENS
-from shoal.training.scores import ScreeningLoss
+from shoal.training.scores import Score, ScreeningLoss
 from shoal.training.settings import Defaults, Machine, WorkloadSettings
 from shoal.training.workload import Evaluation, Feed, ModelRequest, Preview, Proposal, Workload
 
@@ -331,6 +332,30 @@ class LanguageWorkload(Workload):
     ) -> str:
         return generation.sample(model, self.tokenizer, prompt, tokens, temperature)
 
+    def trained_items(self, source: str, data: Corpus) -> Iterator[Item]:
+        by_record = self.settings.privacy is not None
+        return map(
+            _item, trained_documents(source, data.summary.conversations, by_record=by_record)
+        )
+
+    def test_items(self, source: str) -> tuple[list[Item], int]:
+        encoder, items = DocumentEncoder(self.tokenizer, one_stream=self._masked), list[Item]()
+        for batch in batches(documents_of(source, for_test=True)):
+            encoded = zip(batch, encoder.encode(batch), strict=True)
+            items += (_item(each) for each, (tokens, _) in encoded if len(tokens) > 1)
+        return items, sum(encoder.refused.values())
+
+    def scorer(self, module: Any, device: torch.device) -> LanguageModel:
+        model = LanguageModel(module, device)
+        model.chunks_loss = True
+        return model
+
+    def score_items(self, model: LanguageModel, contents: Sequence[Document]) -> Score:
+        # The length must not depend on a site's settings, or its losses could not be pooled.
+        sequence = min(EVALUATION_SEQUENCE, model.context_length or EVALUATION_SEQUENCE)
+        encoder = DocumentEncoder(self.tokenizer, one_stream=self._masked)
+        return model.score(document_batches(contents, encoder, sequence))
+
     @property
     def privacy_obstacle(self) -> str:
         return "a masked language model" if self._masked else ""
@@ -379,6 +404,10 @@ class LanguageWorkload(Workload):
         # A larger loss would overflow.
         means = {**score.means, "perplexity": math.exp(min(score["loss"], 700))}
         return Evaluation(replace(score, means=means), skipped, sequence)
+
+
+def _item(document: Document) -> Item:
+    return Item.of(document, "\n".join(_texts_of(document)), "", record_of(document))
 
 
 def _texts_of(document: Document) -> list[str]:

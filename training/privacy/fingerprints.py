@@ -26,7 +26,7 @@ class Fingerprint(NamedTuple):
         """Hash the inputs that were read from a data source. Raises OSError."""
         parsed = DataSource.parse(source)
         location = "?".join((str(parsed.path.resolve()), *parsed.patterns))
-        digests = b"".join(map(_digest, contents))
+        digests = b"".join(map(digest_of, contents))
         return cls(location, np.unique(np.frombuffer(digests, "<u8")))
 
     def overlaps(self, other: "Fingerprint") -> bool:
@@ -36,7 +36,8 @@ class Fingerprint(NamedTuple):
         return self.location == other.location or shared >= max(SHARED_MIN, SHARED_SHARE * smaller)
 
 
-def _digest(content: str | bytes | Path) -> bytes:
+def digest_of(content: str | bytes | Path) -> bytes:
+    """Return eight bytes that stand for a text, whatever its case and spacing, or for a file."""
     if isinstance(content, Path):
         content = content.read_bytes()
     if isinstance(content, str):

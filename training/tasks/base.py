@@ -59,6 +59,9 @@ class BuiltinTask(ABC):
     # then runs all layers on groups of similar length.
     splits_batches: ClassVar[bool] = False
 
+    # The examples that an evaluation job scores at once, if the metrics compare them.
+    scored_together: ClassVar[int] = 1
+
     # `task_of` sets the mesh's.
     recipe = Recipe(fine_tunes=True)
 

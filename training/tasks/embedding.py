@@ -38,7 +38,7 @@ class Embedder(BuiltinTask):
     )
     # The other examples of a batch are the negatives, so small batches train poorly.
     batch_range = (16, 32)
-    splits_batches = True
+    splits_batches, scored_together = True, 16
 
     def __init__(self, config: Mapping[str, Any], files: Path) -> None:
         super().__init__(config, files)

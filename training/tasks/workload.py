@@ -17,6 +17,7 @@ from shoal.recipe.recipe import ALIGNED, FIXED, PROBE, SEPARATE, STOCK
 from shoal.training.data.documents import ReadProgress
 from shoal.training.data.examples import Example
 from shoal.training.errors import TrainingError, fall_back, task_errors
+from shoal.training.items import Item
 from shoal.training.models.build import seeded
 from shoal.training.models.config import ADAPTER_PREFIX, ADAPTER_WEIGHTS, KEPT_TENSORS
 from shoal.training.models.flat_model import shared_tensors
@@ -59,6 +60,8 @@ from shoal.training.workload import (
 
 # Generation is slow, so a full evaluation generates only this many times the usual number of texts.
 FULL_PREDICTED_TIMES = 4
+# The records for which an evaluation job generates texts.
+GENERATED_MAX = 500
 
 
 class BuiltinWorkload(Workload):
@@ -77,6 +80,9 @@ class BuiltinWorkload(Workload):
         self._new_output: str | None = None
         self._kept_rows: pretrained_head.KeptRows | None = None
         self._datasets: dict[str, Dataset] = {}
+        self.scored_max = GENERATED_MAX if self.task.predicted_max else FULL_EXAMPLES_MAX
+        self.scored_together = self.task.scored_together
+        self.counts_labels = len(self.task.labels) > 1
 
     @classmethod
     def plan(cls, request: ModelRequest) -> Proposal:
@@ -303,6 +309,20 @@ class BuiltinWorkload(Workload):
         limit = self.task.predicted_max
         return limit and limit * (FULL_PREDICTED_TIMES if full else 1)
 
+    def trained_items(self, source: str, data: Dataset) -> Iterator[Item]:
+        return map(_item, data.train)
+
+    def test_items(self, source: str) -> tuple[list[Item], int]:
+        with task_errors(self.task.name):
+            data = read_examples(self.task, source, for_test=True)
+            return [*map(_item, data.examples)], data.unusable
+
+    def scorer(self, module: Any, device: torch.device) -> BuiltinModel:
+        return BuiltinModel(self.task, module, device, has_adapters=False)
+
+    def score_items(self, model: BuiltinModel, contents: Sequence[Example]) -> Score:
+        return model.score(batched(contents, self.task.batch))
+
     @property
     def privacy_obstacle(self) -> str:
         return "" if self.task.supports_privacy else self.task.name
@@ -353,6 +373,10 @@ def _feature_norm(task: BuiltinTask, module: Any, output: str, examples: list[Ex
     sample = [examples[index] for index in _spaced(len(examples), task.batch)]
     tensors = task.encode([each.inputs for each in sample], [each.target for each in sample])
     return float(input_of(module.get_submodule(output), module, tensors).norm(dim=-1).mean())
+
+
+def _item(example: Example) -> Item:
+    return Item.of(example, example.inputs, example.target, example.record)
 
 
 def _length(example: Example) -> int:

@@ -12,6 +12,7 @@ import os
 import threading
 from collections.abc import Mapping
 from functools import cache, partial
+from pathlib import Path
 from typing import Any, NoReturn
 
 from shoal.training.errors import TrainingError
@@ -55,6 +56,7 @@ def _serve(inbox: Inbox, outbox: Outbox) -> NoReturn:
 
     torch.set_num_threads(int(configuration.get("threads", 1)))
     from shoal.training.device import keeps_residual
+    from shoal.training.items import add_keys, keys_of
     from shoal.training.optional.seam import use_grouped_query_kernel
     from shoal.training.session import TrainingSession, read_data
     from shoal.training.settings import SessionConfig
@@ -79,6 +81,8 @@ def _serve(inbox: Inbox, outbox: Outbox) -> NoReturn:
     # The node needs this number to join, while building the model takes seconds more.
     about = workload.describe([data])
     outbox.send("text", shard_tokens=workload.size(data), about=about, is_shared=data.is_shared)
+    if config.trained_rows:
+        add_keys(Path(config.trained_rows), keys_of(workload.trained_items(config.data, data)))
     if importing is not None:
         importing.join()
     if leader is not None:

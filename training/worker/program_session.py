@@ -9,7 +9,7 @@ import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, NoReturn, Self
 
@@ -77,6 +77,7 @@ class ProgramSession:
         # Whether the program currently holds the weights and cannot answer requests.
         self.is_training = False
         self._learning_rate: float | None = None
+        self._dataset_size = 0
         # The last warning that came while no program was connected.
         self._missed_warning = ""
 
@@ -204,6 +205,19 @@ class ProgramSession:
         del full  # The program chooses its own validation data.
         return self._measure(path, np.empty(0, np.float32))
 
+    def measure(self, meanwhile: Callable[[], None]) -> Score:
+        """Wait for a program, and have it evaluate the current weights, with its dataset's size."""
+        self._server.await_program(meanwhile)
+        score = self._measure(None, np.empty(0, np.float32))
+        return replace(score, weight=Weight(self._dataset_size, Basis.DATASET))
+
+    def named_weights(self) -> dict[str, Array]:
+        """Return the current weights."""
+        parts = zip(
+            self._config.tensors, np.split(self._weights, np.cumsum(self._sizes)), strict=False
+        )
+        return {name: each.reshape(shape) for (name, shape), each in parts}
+
     def screening_loss(self, path: Path | None, step: Array, seed: int) -> ScreeningLoss | None:
         """Have the program evaluate a checkpoint plus a step; None if it does not evaluate."""
         del seed
@@ -223,7 +237,8 @@ class ProgramSession:
             read_checkpoint(path, self._shared)
         self._shared[: len(step)] += step
         program.send("measure")
-        metrics = (self._server.reply(program) or {}).get("values", {})
+        reply = self._server.reply(program) or {}
+        metrics, self._dataset_size = reply.get("values", {}), int(reply.get("dataset_size") or 0)
         return Score({str(name): float(value) for name, value in metrics.items()})
 
     def answers(self, path: Path | None) -> list[str]:

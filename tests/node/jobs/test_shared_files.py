@@ -16,7 +16,7 @@ from shoal.node.jobs.places import clear_out
 from shoal.node.verify.agreement import CERTIFICATE
 
 WRITERS = range(32)
-JOB = SimpleNamespace(terms=SimpleNamespace(kind="analysis"), history=[])
+JOB = SimpleNamespace(terms=SimpleNamespace(is_summed=True), history=[])
 
 
 def at_once(write):

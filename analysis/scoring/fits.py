@@ -1,0 +1,145 @@
+"""Score fitted models on the rows of a table that none of them was fitted to."""
+
+import hashlib
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+
+import numpy as np
+
+from shoal.analysis.evaluation import unscorable_rows
+from shoal.analysis.models.glm import deviances, mean_of
+from shoal.analysis.models.model import Model
+from shoal.analysis.reading import read_rows, select_rows
+from shoal.analysis.request import BINOMIAL, COX, GAUSSIAN, Request
+from shoal.analysis.site_data import USED
+from shoal.tables.dictionary import Entry, Kind
+from shoal.tables.read import fingerprint, read_table, record_column
+from shoal.tables.table import Column, Floats, Mask
+
+# Counting each row's pairs takes quadratic time, so a larger table is sampled.
+PEOPLE_MAX, _PAIRS_AT_ONCE = 50_000, 1 << 22
+
+
+class Fitted(NamedTuple):
+    """A model. If this site has fitted it, `source` is its table then and `place` its place."""
+
+    request: Request
+    model: Model
+    source: str = ""
+    place: int = 0
+
+
+class Scored(NamedTuple):
+    """The terms of `totals_of`, a hash of each record, and the rows that were left out."""
+
+    terms: dict[str, Floats]
+    records: list[int]
+    trained: int = 0
+    unusable: int = 0
+
+
+def hash_of(*content: object) -> int:
+    """Return a hash of texts and numbers that is the same in every process."""
+    return int.from_bytes(hashlib.sha256(repr(content).encode()).digest()[:8])
+
+
+def score_fits(fits: Sequence[Fitted], source: str) -> Scored:
+    """Return the terms of each person's rows; raises TableError."""
+    cells, people = _cells(source), _people(source, fits[0].request)
+    read = [unscorable_rows(each.request, each.model, source) for each in fits]
+    is_trained = np.any([_trained(each, source, len(read[0][1])) for each in fits], axis=0)
+    is_unusable = np.any([left for _, left in read], axis=0) & ~is_trained
+    # Equal rows without an id are different people.
+    seen, contents = Counter[object](), [*zip(*cells.values(), strict=True)]
+    rows_of: dict[int, list[int]] = {}
+    for row in np.flatnonzero(~is_trained & ~is_unusable).tolist():
+        seen[contents[row]] += 1
+        person = people[row] if people else (contents[row], seen[contents[row]])
+        rows_of.setdefault(hash_of(person), []).append(row)
+    chosen = sorted(rows_of.items())[:PEOPLE_MAX]
+    rows = np.array([row for _, own in chosen for row in own], np.int64)
+    starts = np.cumsum([0, *(len(own) for _, own in chosen)])[:-1]
+    terms: dict[str, list[Floats]] = {}
+    for (request, model, *_), (table, _) in zip(fits, read, strict=True) if chosen else ():
+        time = request.parsed.time
+        linear, outcome = model.score(table)[rows], model.design.outcome.read(table)[rows]
+        times = table.numbers(time.value)[rows] if time else -outcome
+        for name, pair in _terms(model.family, linear, outcome, times).items():
+            terms.setdefault(name, []).append(np.add.reduceat(pair, starts))
+    return Scored(
+        {name: np.stack(each, axis=1) for name, each in terms.items()},
+        [hash_of(person, [contents[row] for row in own]) for person, own in chosen],
+        int(is_trained.sum()),
+        int(is_unusable.sum()),
+    )
+
+
+def _terms(family: str, linear: Floats, outcome: Floats, times: Floats) -> dict[str, Floats]:
+    if family == COX:
+        return {"concordance": pairs_of_rows(times, outcome == 1, linear)}
+    errors, deviance = outcome - mean_of(family, linear), deviances(family, outcome, linear)
+    values = {"rmse": errors**2, "mae": abs(errors)}
+    if family == BINOMIAL:
+        values = {"brier": errors**2, "log_loss": deviance / 2}
+    elif family != GAUSSIAN:
+        values["deviance"] = deviance
+    terms = {name: np.column_stack([each, np.ones(len(each))]) for name, each in values.items()}
+    if family == BINOMIAL:
+        terms["auroc"] = pairs_of_rows(times, outcome == 1, linear)
+    return terms
+
+
+def pairs_of_rows(times: Floats, is_event: Mask, risks: Floats) -> Floats:
+    """Return the concordant and the comparable pairs that each row is in, as `concordant_pairs`."""
+    counts, events = np.zeros((len(times), 2)), np.flatnonzero(is_event)
+    for part in np.array_split(events, 1 + len(events) * len(times) // _PAIRS_AT_ONCE):
+        time, risk = times[part, None], risks[part, None]
+        comparable = (times > time) | ((times == time) & ~is_event)
+        concordant = (comparable & (risk > risks)) + 0.5 * (comparable & (risk == risks))
+        for column, each in enumerate((concordant, comparable)):
+            counts[part, column] += each.sum(axis=1)
+            counts[:, column] += each.sum(axis=0)
+    return counts
+
+
+def _trained(fit: Fitted, source: str, count: int) -> Mask:
+    """Return the rows of a table that a model was fitted to, or whose people it was."""
+    if not fit.source:
+        return np.zeros(count, bool)
+    whole = read_rows(fit.source, fit.request)
+    used = select_rows(whole, fit.request, fit.place)[0][USED].places
+    if fingerprint(fit.source) == fingerprint(source):
+        return np.isin(np.arange(count), used)
+    old, new = _people(fit.source, fit.request), _people(source, fit.request)
+    if not (old and new):
+        # Other columns, such as a row's number, may differ between two copies of a row.
+        tables = _cells(fit.source), _cells(source)
+        common = [name for name in tables[0] if name in tables[1]]
+        own = [name for name in common if name in fit.request.sources]
+        old, new = ([*zip(*(it[name] for name in own), strict=True)] for it in tables)
+        # But if the model's columns do not tell people apart, all columns must.
+        if len({*old}) < len(old) / 2:
+            old, new = ([*zip(*(it[name] for name in common), strict=True)] for it in tables)
+    known = {old[each] for each in used.tolist()}
+    return np.array([each in known for each in new], bool)
+
+
+def _cells(source: str) -> dict[str, list[object]]:
+    columns = read_table(source, [], with_others=True, strict=False).columns
+    return {name: [*_values(each)] for name, each in sorted(columns.items())}
+
+
+def _people(source: str, request: Request) -> Sequence[object]:
+    """Return each row's id, or nothing if the table has none."""
+    declared = [name for name, each in request.entries.items() if each.kind is Kind.IDENTIFIER]
+    if not (name := record_column(source) or (declared[0] if len(declared) == 1 else "")):
+        return []
+    return [*_values(read_table(source, [name], {name: Entry(Kind.CATEGORY)}).columns[name])]
+
+
+def _values(column: Column) -> Iterable[object]:
+    for each in column.values.tolist():
+        yield (
+            None if np.isnan(each) else column.categories[int(each)] if column.categories else each
+        )

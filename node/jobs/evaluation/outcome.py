@@ -1,0 +1,76 @@
+"""What evaluations add to a job's `outcome` at one site. All calls block."""
+
+import json
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from shoal.analysis.errors import AnalysisError
+from shoal.analysis.scoring.request import Findings
+from shoal.analysis.scoring.text import evaluation_lines, scores_lines, warnings_of
+from shoal.node.common.errors import UserError
+from shoal.node.common.terminal import printable
+from shoal.node.jobs.evaluation.follow_ups import FollowUp, follow_ups, proposed_for
+from shoal.node.jobs.evaluation.results import evaluated
+from shoal.node.jobs.job import Job
+from shoal.node.jobs.site import Site
+
+FINDINGS_FILE = "own.json"
+Facts = dict[str, Any]
+
+
+def read_findings(place: Path) -> Findings | None:
+    """Return what this site has found in an evaluation, once it has scored the models."""
+    with suppress(OSError, ValueError, AnalysisError):
+        return Findings.from_json(json.loads((place / FINDINGS_FILE).read_bytes()))
+    return None
+
+
+def evaluation_outcome(site: Site, job: Job) -> Facts:
+    """Return `own`, `evaluation` and their `summary`, as far as they exist."""
+    outcome: Facts = {}
+    lines, warnings = list[str](), list[str]()
+    if own := read_findings(site.place(job)):
+        outcome["own"] = {it: own.to_json()[it] for it in ("models", "scores", "notes")}
+        if own.scores:
+            lines += scores_lines("At this site", own.scores, own.models)
+            warnings += warnings_of("at this site", own.scores, own.models)
+        lines += (f"Note: {each}." for each in own.notes)
+    if job.has_finished(site.id):
+        try:
+            result = evaluated(site, job).result
+        except UserError as error:
+            lines.append(f"Note: {error}.")
+        else:
+            outcome["evaluation"] = result.to_json()
+            lines += (f"Note: the result does not include {each}." for each in job.absences())
+            lines += evaluation_lines(result)
+    return outcome | ({"summary": [*map(printable, lines + warnings)]} if lines else {})
+
+
+def later_jobs(site: Site, job: Job) -> list[tuple[FollowUp, Job | None]]:
+    """Return the follow-ups of a job that has finished here, each with its job once it exists."""
+    if not ((job.terms.alone or job.terms.parent_height) and job.has_finished(site.id)):
+        return []
+    jobs = site.jobs_by_id()
+    return [(each, proposed_for(jobs, job, each)) for each in follow_ups(jobs, job)]
+
+
+def with_follow_ups(site: Site, job: Job, outcome: Facts) -> Facts:
+    """Add `alone`, `comparison` and `retention` to the outcome of a job that has them."""
+    for planned, later in later_jobs(site, job):
+        found = evaluation_outcome(site, later) if later else {}
+        other = "training alone" if planned.is_alone else "its parent"
+        title = f"Comparison with {other} on dataset {planned.dataset}"
+        if later is None:
+            title += ": not proposed yet; `shoal job evaluate` can also run it"
+        elif later.has_finished(site.id):
+            title += f" (job {later.name}):"
+        elif undecided := not later.start and not later.stop and later.undecided(()):
+            title += f": job {later.name} waits for {later.site_names(undecided)} to decide"
+        else:
+            title += f": job {later.name} has not finished here; see `shoal job list`"
+        summary = [*outcome.get("summary", ()), title, *found.pop("summary", ())]
+        outcome = outcome | {planned.suffix: {"job": later and later.name, **found}}
+        outcome["summary"] = summary
+    return outcome
