@@ -1,15 +1,17 @@
-"""The wall time and bytes of a FedAvg round in Shoal and in Flower. Prints JSON lines.
+"""The wall time and bytes of a round in Shoal and in Flower. Prints JSON lines.
 
     python -m benchmarks.round_time [--members 4] [--parameters 1000000] [--work epoch none]
         [--systems shoal shoal-secure flower flower-secure superlink] [--mbit 0 100]
-        [--server-mbit 1000] [--rounds 10] [--repeats 3] [--keep FOLDER] [--data FOLDER]
+        [--server-mbit 1000] [--strategy diloco] [--model gpt2] [--rounds 10] [--repeats 3]
+        [--keep FOLDER] [--data FOLDER]
 
 Every node, server and client is a process of its own, and all clients run rounds/work.py. `epoch`
 is one epoch of an MLP on hashed words of a member's share of Banking77. `none` shows the overhead
 alone. `flower` is `start_server` and `start_client`, which are deprecated but faster than
 `superlink`, the recommended deployment, and `flower-secure` adds SecAgg+ to them. rivals/install.sh
 installs them. Flower runs without TLS and stores nothing, whereas Shoal signs, encrypts and stores
-as usual. Shoal runs with this interpreter and its PYTHONPATH.
+as usual. Shoal runs with this interpreter and its PYTHONPATH. `--model gpt2 --parameters 124000000`
+has the 148 tensors of GPT-2.
 
 Each member and Flower's server is a site with a network namespace and a link (network.py). The
 systems take turns. A run's time is the mean over its rounds after the first two, and a line has the
@@ -17,7 +19,7 @@ median of the runs. Bytes come from the sites' interfaces. Transfers overlap the
 so a run of few rounds gives only a rough count. Memory and disk are those of the largest Shoal node
 or of Flower's server: `peak_mib` is the highest sample without files and shared memory,
 `peak_rss_mib` the kernel's exact peak with them. The benchmark fails unless every member ends with
-the model that FedAvg defines.
+the model that the strategy defines.
 """
 
 import argparse
@@ -48,7 +50,7 @@ from benchmarks.federated.processes import ROOT, SHOAL, exit_on_signals
 from benchmarks.federated.sources import fetch
 from benchmarks.network import Star, enter
 from benchmarks.rivals.places import FLOWER_PORT, FLOWER_READY, MESH_PORT, RIVALS
-from benchmarks.rounds.work import FEATURES, Work, expected_model, flat, initial_weights
+from benchmarks.rounds.work import FEATURES, MODELS, Work, expected_model, flat, initial_weights
 
 FLOWER = RIVALS / "flower" / "bin"
 HOST = "127.0.0.1"
@@ -128,11 +130,11 @@ def start_shoal(run: Run, work: Work, is_secure: bool = False) -> list[int]:
     """Start the nodes and programs; returns the ids of the processes that aggregate."""
     nodes = shoal.create_mesh(
         run.directory / "mesh",
-        initial_weights(work.parameters),
+        work.initial_weights(),
         nodes=work.members,
         host="10.88.{index}.1",
         port=MESH_PORT,
-        strategy="fedavg",
+        strategy=work.strategy,
         secure_aggregation=is_secure,
         rounds=work.rounds,
     )
@@ -283,7 +285,7 @@ def take_turns(
 ) -> dict[str, list[dict[str, float]]]:
     """Return the figures of each system's runs; ends the benchmark if a model is wrong."""
     members, rates = row["members"], (row["mbit"], row["server_mbit"])
-    first, expected = flat(initial_weights(row["parameters"])), None
+    first, expected = flat(initial_weights(row["parameters"], row["model"])), None
     runs: dict[str, list[dict[str, float]]] = {system: [] for system in args.systems}
     with Star(members + 1, rates_mbit=[rates[0]] * members + [rates[1]]) as star:
         for repeat, system in product(range(args.repeats), runs):
@@ -305,9 +307,7 @@ def take_turns(
                     expected = expected_model(run.directory)
                 error = model_error([*run.directory.glob("final*")], first, expected)
             if not error <= TOLERANCE[row["work"]]:
-                sys.exit(
-                    f"{name}: the model is not the mean; it is off by {error:.2g} of its change"
-                )
+                sys.exit(f"{name}: the model is wrong; it is off by {error:.2g} of its change")
             figures["busiest_models"] = figures["busiest_mb"] * 1e6 / first.nbytes
             runs[system].append(figures | {"model_error": error})
             print(f"{run.directory.name}: {figures['seconds']:.3f} s", file=sys.stderr)
@@ -335,6 +335,8 @@ def main() -> None:
     add("--systems", nargs="+", choices=SYSTEMS, default=["shoal", "flower"])
     add("--members", nargs="+", type=int, default=[4])
     add("--parameters", nargs="+", type=int, default=[1_000_000])
+    add("--model", choices=MODELS, default="mlp", help="the shapes of the tensors")
+    add("--strategy", choices=["fedavg", "diloco"], default="fedavg")
     add("--work", nargs="+", choices=TOLERANCE, default=["epoch", "none"])
     add("--mbit", nargs="+", type=float, default=[0], help="each site's link; 0: no limit")
     add("--server-mbit", type=float, help="the link of Flower's server; default: like a site's")
@@ -347,6 +349,10 @@ def main() -> None:
     args = parser.parse_args()
     if min(args.rounds, args.repeats, *args.members, *args.parameters) < 1:
         parser.error("--rounds, --repeats, --members and --parameters must be at least 1")
+    if args.model != "mlp" and "epoch" in args.work:
+        parser.error(f"--model {args.model} needs --work none")
+    if "superlink" in args.systems and (args.model, args.strategy) != ("mlp", "fedavg"):
+        parser.error("superlink runs only --model mlp and --strategy fedavg")
     if not (FLOWER / "python").exists() and any("shoal" not in it for it in args.systems):
         parser.error(f"{FLOWER} is missing; run benchmarks/rivals/install.sh, or set SHOAL_RIVALS")
     # Before the network is left behind.
@@ -357,6 +363,7 @@ def main() -> None:
     rows = product(args.members, args.parameters, args.mbit, args.work)
     for members, parameters, mbit, work in rows:
         row = {"members": members, "parameters": parameters, "work": work, "rounds": args.rounds}
+        row |= {"model": args.model, "strategy": args.strategy}
         row |= {"mbit": mbit, "server_mbit": mbit if args.server_mbit is None else args.server_mbit}
         for line in summarize(take_turns(args, row, dataset if work == "epoch" else None)):
             machine = {"cpu": cpu_name(), "load": round(os.getloadavg()[0], 1)}

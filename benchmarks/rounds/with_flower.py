@@ -7,18 +7,19 @@ The server's index follows the last client's.
 
 import sys
 import time
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from flwr.client import NumPyClient, start_client
-from flwr.common import ndarrays_to_parameters
+from flwr.common import ndarrays_to_parameters, parameters_to_ndarrays
 from flwr.server import Server, ServerConfig, SimpleClientManager, start_server
 from flwr.server.strategy import FedAvg
 
 from benchmarks.network import Star
 from benchmarks.rivals.places import FLOWER_PORT
 from benchmarks.rounds.flower_secagg import MaskingClient, MaskingServer
-from benchmarks.rounds.work import Work, initial_weights
+from benchmarks.rounds.work import MODELS, Weights, Work, outer_step
 
 # The largest that gRPC allows.
 MESSAGE_BYTES = 2**31 - 1
@@ -28,11 +29,25 @@ class Client(NumPyClient):  # type: ignore[misc]
     """A member."""
 
     def __init__(self, work: Work) -> None:
-        self._work = work
+        self._work, self._names = work, sorted(MODELS[work.model](work.parameters))
 
     def fit(self, parameters: list[Any], config: object) -> tuple[list[Any], int, dict[str, Any]]:
-        examples = self._work.train(dict(zip(("hidden", "output"), parameters, strict=False)))
+        examples = self._work.train(dict(zip(self._names, parameters, strict=True)))
         return parameters, examples, {}
+
+
+class DiLoCo(FedAvg):  # type: ignore[misc]
+    """FedAvg with an outer Nesterov step, which Flower's FedAvgM lacks."""
+
+    def __init__(self, model: Weights, **settings: Any) -> None:
+        super().__init__(**settings)
+        self._model, self._velocity = model, Weights()
+
+    def aggregate_fit(self, *results: Any) -> tuple[Any, Any]:
+        parameters, metrics = super().aggregate_fit(*results)
+        mean = dict(zip(self._model, parameters_to_ndarrays(parameters), strict=True))
+        model = outer_step(self._model, mean, self._velocity, "diloco")
+        return ndarrays_to_parameters([*model.values()]), metrics
 
 
 def main(directory: Path, index: int, is_secure: bool) -> None:
@@ -48,12 +63,13 @@ def main(directory: Path, index: int, is_secure: bool) -> None:
         client = Client(work).to_client()
         start_client(**link, client=MaskingClient(client) if is_secure else client, insecure=True)
         return
-    strategy = FedAvg(
+    kind = FedAvg if work.strategy == "fedavg" else partial(DiLoCo, work.initial_weights())
+    strategy = kind(
         fraction_evaluate=0.0,
         min_fit_clients=work.members,
         min_evaluate_clients=0,
         min_available_clients=work.members,
-        initial_parameters=ndarrays_to_parameters([*initial_weights(work.parameters).values()]),
+        initial_parameters=ndarrays_to_parameters([*work.initial_weights().values()]),
     )
     parts = {"client_manager": SimpleClientManager(), "strategy": strategy}
     server = MaskingServer(work, **parts) if is_secure else Server(**parts)

@@ -1,6 +1,7 @@
 """The arithmetic of the comparisons with Flower, and the work that their clients do."""
 
 import json
+import math
 
 import numpy as np
 import pytest
@@ -14,8 +15,11 @@ from benchmarks.rounds.work import (
     epoch,
     expected_model,
     flat,
+    gpt2_shapes,
     initial_weights,
+    outer_step,
 )
+from shoal.aggregation.strategies.diloco import DiLoCo
 
 
 def test_a_round_begins_with_its_first_member_and_the_warm_up_does_not_count(tmp_path):
@@ -54,10 +58,24 @@ def test_the_model_has_the_stated_size_and_learns():
     assert (logits.argmax(axis=1) == labels).mean() > 0.9
 
 
+def test_the_language_model_has_the_tensors_of_gpt2():
+    shapes = gpt2_shapes(124_000_000).values()
+    assert (len(shapes), sum(map(math.prod, shapes))) == (148, 124_439_808)
+
+
+def test_the_outer_step_is_that_of_diloco():
+    model, velocity, state, expected = {"w": np.zeros(1)}, {}, {"velocity": np.zeros(1)}, 0
+    for round, update in enumerate(np.array([[1.0], [-3.0], [2.0]])):
+        model = outer_step(model, {"w": model["w"] + update}, velocity, "diloco")
+        expected += DiLoCo().step(update, state, round)
+    assert model["w"] == pytest.approx(expected)
+
+
 def prepared(directory, members, rounds):
     table = directory / "dev"
     table.write_text("  eth0: " + "7 " * 16)
     settings = {"members": members, "rounds": rounds, "parameters": 100, "trains": False}
+    settings |= {"model": "mlp", "strategy": "fedavg"}
     settings["tables"] = [str(table)] * (members + 1)
     (directory / "work.json").write_text(json.dumps(settings))
     return [Work(directory, index) for index in range(members)]
