@@ -78,6 +78,8 @@ class Anchor:
         self._values = values
         # The Merkle leaves that cover only frozen values, once computed. Copies share the list.
         self._frozen_leaves: list[bytes] = []
+        # The addresses of its chunks. Whoever sets them promises that the values no longer change.
+        self.addresses: tuple[bytes, ...] = ()
         if isinstance(values, np.ndarray):
             assert values.flags.c_contiguous, "an anchor must be contiguous"
         else:

@@ -44,7 +44,7 @@ class Manifest:
     @classmethod
     def of(cls, anchor: Anchor) -> "Manifest":
         """Compute an anchor's manifest."""
-        addresses = chunk_addresses(anchor.merkle_leaves())
+        addresses = anchor.addresses or chunk_addresses(anchor.merkle_leaves())
         digest, total = anchor.schema.digest, anchor.schema.layout.total
         return cls(digest, total, bind_root(digest, total, addresses), addresses)
 

@@ -185,6 +185,7 @@ class ExactRule(Rule):
         problems: tuple[str, ...],
     ) -> Outcome:
         if any(shares.values()):
+            anchor = anchor.copy() if anchor.addresses else anchor
             problems += take_step(
                 anchor, self.strategy, combined, terms.rounds or 0, self.statistics
             )
@@ -272,6 +273,8 @@ class ExactTally(Tally):
         held = () if self.rule.is_masked else self._held.values()
         self.norms = {it.sender: length for it, length in held if it.key in cut}
         self._held = {id: it for id, it in self._held.items() if self.index.get(it[0].key) == it[0]}
+        # A checkpoint that takes no step then needs neither a copy nor its hashes.
+        outcome.anchor.addresses = outcome.manifest.addresses
         self._move_to(outcome.anchor, earlier)
         return [Closed(frozenset(outcome.shares))]
 
@@ -309,6 +312,7 @@ class ExactTally(Tally):
         live = self.live
 
         def finish(base: DeltaIndex, cut: Deltas, terms: DeltaTerms, surplus: Deltas) -> Outcome:
-            return self.rule.apply_cut(base, live.copy(), cut, terms, earlier)
+            anchor = live if live.addresses else live.copy()
+            return self.rule.apply_cut(base, anchor, cut, terms, earlier)
 
         return Shortcut((), finish)

@@ -25,6 +25,7 @@ def take_step(
 
     combined: returns the combined update of a piece. statistics: as in ExactRule.
     """
+    assert not anchor.addresses, "a committed anchor must not change"
     schema, layout = anchor.schema, anchor.schema.trainable.layout
     words = anchor.array.view(np.float32)
     names = (each.name.removeprefix(STATE_PREFIX) for each in schema.tensors[::-1][: schema.state])

@@ -1,6 +1,7 @@
 """A member's part in sliced rounds: its update, the sum of its slice, and its answers."""
 
 from collections.abc import Callable
+from functools import partial
 from typing import NamedTuple
 
 from shoal.aggregation.rules.exact_senders import ExactMaskedSender
@@ -23,14 +24,19 @@ WIDE_ROUNDS = 8
 
 
 class _Own(NamedTuple):
-    """The member's last update, before and after masking. It is kept until its sum is checked."""
+    """The member's last update, which is kept until its sum is checked."""
 
     height: int
     weight: int
-    words: Unsigned
+    unmasked: Callable[[], Unsigned]
     head: Head
     masked: memoryview
     mask_key: bytes
+
+    @property
+    def words(self) -> Unsigned:
+        """The words without their masks, which are computed again to save memory."""
+        return self.unmasked()
 
 
 class SlicedSender(ExactMaskedSender):
@@ -79,7 +85,8 @@ class SlicedSender(ExactMaskedSender):
         tally.offered = {
             it: masked[part] for it, part in zip(head.hashes, round.slices, strict=True)
         }
-        self._own = _Own(begun.height, size, words, head, masked, mask_key)
+        unmasked = partial(update.rounded, round.scale)
+        self._own = _Own(begun.height, size, unmasked, head, masked, mask_key)
         self._spoke_at = begun.height
         return head.to_bytes()
 

@@ -135,6 +135,7 @@ class Check:
         self._repaired: tuple[Total, dict[bytes, str]] | None = None
         self._cells: dict[int, Cell] = {}
         self._values: dict[tuple[int, bytes], int] = {}
+        self._within: dict[Statement, bool] = {}
 
     # --- answers --------------------------------------------------------------------------------
 
@@ -197,20 +198,21 @@ class Check:
     @cached_property
     def _total(self) -> Total:
         if self._sums:
-            return self._unmasked(
-                self.round.words(b"".join(it.words[:] for it in self._sums.values()))
-            )
+            return self._unmasked(self.round.joined(self._sums.values()))
         wholes = {who: it.words for who, it in self._updates.items() if isinstance(it, Whole)}
         return self._unmasked(self.round.total(wholes))
 
     def _unmasked(self, words: Unsigned) -> Total:
+        """Remove the known masks in place."""
         masks = (mask for each in self._known.values() for mask in each)
         weight, words = with_masks(sum(it.weight for it in self._updates.values()), words, [*masks])
         return Total(weight, words, sketch(words, self.seed))
 
     def _is_within(self, stated: Statement) -> bool:
-        is_light = stated.weight_bits <= WEIGHT_MAX.bit_length()
-        return is_light and self._is_short(self.round.words(stated.cells), 1)
+        if stated not in self._within:
+            is_light = stated.weight_bits <= WEIGHT_MAX.bit_length()
+            self._within[stated] = is_light and self._is_short(self.round.words(stated.cells), 1)
+        return self._within[stated]
 
     def _is_short(self, cells: Unsigned, members: int) -> bool:
         return squared_norm(cells) <= (NORM_SLACK * members * self.round.scale.norm_max) ** 2
@@ -245,7 +247,7 @@ class Check:
     def _repair(self, wholes: Mapping[bytes, Whole]) -> tuple[Total, dict[bytes, str]]:
         words = self.round.total({member: each.words for member, each in wholes.items()})
         right, parts = words.view(np.uint8), zip(self._sums.items(), self.round.slices, strict=True)
-        wrong = (owner for (owner, it), part in parts if right[part].tobytes() != it.words[:])
+        wrong = [owner for (owner, it), part in parts if right[part].tobytes() != it.words[:]]
         return self._unmasked(words), dict.fromkeys(wrong, WRONG_SLICE)
 
     def _cell(self, cell: int, weight: int, words: Unsigned, masks: list[Mask]) -> int:
@@ -254,7 +256,7 @@ class Check:
             return with_masks(weight, words[:0], masks)[0]
         if cell not in self._cells:
             self._cells[cell] = Cell(cell, self.seed, self.round.size)
-        return self._cells[cell](with_masks(weight, words, masks)[1])
+        return self._cells[cell](with_masks(weight, words.copy(), masks)[1])
 
     def _pair_value(self, cell: int, mask: Mask) -> int:
         """Return how much more a pair's mask adds to a cell of the update than of the statement."""

@@ -22,7 +22,7 @@ from shoal.aggregation.sliced.sketch import Unsigned
 from shoal.aggregation.sums.messages import Keys, RoundIntent
 from shoal.aggregation.sums.recovery import Round
 from shoal.aggregation.sums.sum import Mask, Sum, masked
-from shoal.compression.blob import Blob
+from shoal.compression.blob import PIECE_BYTES, Blob
 
 
 @dataclass(frozen=True, eq=False)
@@ -70,6 +70,15 @@ class SlicedRound:
         """Read words."""
         return np.frombuffer(data[:], self.scale.dtype)
 
+    def joined(self, sums: Iterable[SliceSum]) -> Unsigned:
+        """Return the words of all owners' sums."""
+        words = np.empty(self.size, self.scale.dtype)
+        for each, part in zip(sums, self.slices, strict=True):
+            place = words.data.cast("B")[part]
+            for at in range(0, len(place), PIECE_BYTES):
+                place[at : at + PIECE_BYTES] = each.words[at : at + PIECE_BYTES]
+        return words
+
     def hashes(self, words: Blob | memoryview) -> list[bytes]:
         """Return the hashes of an update's slices."""
         return [hashlib.sha256(words[each]).digest() for each in self.slices]
@@ -95,12 +104,13 @@ class SlicedRound:
 
     def heads(self, said: Said) -> dict[bytes, Head]:
         """The heads that fit this round."""
-        heads = ((each, said.of(Head).get(each)) for each in self.able)
+        heads = zip(self.able, map(said.of(Head).get, self.able), strict=True)
         return {member: it for member, it in heads if it and len(it.hashes) == len(self.owners)}
 
     def wholes(self, said: Said, kind: type[Whole] = Whole) -> dict[bytes, Whole]:
         """The whole updates that fit this round."""
-        wholes, size = ((it, said.of(kind).get(it)) for it in self.able), self.slices[-1].stop
+        wholes = zip(self.able, map(said.of(kind).get, self.able), strict=True)
+        size = self.slices[-1].stop
         return {member: it for member, it in wholes if it and len(it.words) == size}
 
     def sums(self, said: Said) -> dict[bytes, SliceSum]:
@@ -135,7 +145,8 @@ def is_sliced(groups: Sequence[Round]) -> bool:
 
 
 def with_masks(weight: int, words: Unsigned, masks: list[Mask]) -> tuple[int, Unsigned]:
-    """Add masks to the two lanes of a summand."""
-    first, second = masked(((weight % (1 << 64)).to_bytes(8, "little"), words), masks)
+    """Add masks to the two lanes of a summand. The words are changed in place."""
+    lanes = (weight % (1 << 64)).to_bytes(8, "little"), words
+    first, second = masked(lanes, masks, in_place=True)
     assert not isinstance(second, bytes)
     return int.from_bytes(first, "little"), second

@@ -29,7 +29,7 @@ Unsigned: TypeAlias = NDArray[np.unsignedinteger[Any]]
 
 def _places(seed: bytes, row: int, size: int) -> Iterator[tuple[slice, NDArray[np.intp]]]:
     """Yield the buckets of a piece of the words. Those from BUCKETS on are subtracted."""
-    stream = KeyStream(derived_key(seed, b"SHOAL-SKETCH\x01" + bytes([row])))
+    stream = KeyStream(derived_key(seed, b"SHOAL-SKETCH\x01" + bytes([row])), is_aes=True)
     for start in range(0, size, _PIECE):
         drawn = np.frombuffer(stream.read(2 * min(_PIECE, size - start)), "<u2")
         yield slice(start, start + _PIECE), (drawn & 2 * BUCKETS - 1).astype(np.intp)

@@ -1,5 +1,5 @@
 """The ciphers of secure aggregation: X25519 for key agreement, HKDF for key derivation, ChaCha20
-for masks.
+or AES for masks.
 
 Every key is used for one purpose, which the label of its derivation names, and for one message.
 """
@@ -10,7 +10,8 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
 from cryptography.hazmat.primitives.ciphers import Cipher
 from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
-from cryptography.hazmat.primitives.ciphers.algorithms import ChaCha20
+from cryptography.hazmat.primitives.ciphers.algorithms import AES, ChaCha20
+from cryptography.hazmat.primitives.ciphers.modes import CTR
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
@@ -18,6 +19,7 @@ KEY_BYTES = 32
 TAG_BYTES = 16
 # Counter and nonce of a key that is used once.
 _START = bytes(16)
+_ZEROS = memoryview(bytes(128 << 10))
 _ANY_PRIVATE = X25519PrivateKey.from_private_bytes(bytes(range(32)))
 
 
@@ -50,12 +52,14 @@ def derived_key(secret: bytes, label: bytes) -> bytes:
 class KeyStream:
     """The pseudo-random bytes of a key."""
 
-    def __init__(self, key: bytes) -> None:
-        self._cipher = Cipher(ChaCha20(key, _START), mode=None).encryptor()
+    def __init__(self, key: bytes, *, is_aes: bool = False) -> None:
+        """is_aes: AES-256-CTR, which sliced rounds use for its speed, instead of ChaCha20."""
+        cipher = Cipher(AES(key), CTR(_START)) if is_aes else Cipher(ChaCha20(key, _START), None)
+        self._cipher = cipher.encryptor()
 
     def read(self, count: int) -> bytes:
         """Return the next bytes."""
-        return self._cipher.update(bytes(count))
+        return self._cipher.update(_ZEROS[:count] if count <= len(_ZEROS) else bytes(count))
 
 
 def seal(key: bytes, content: bytes) -> bytes:

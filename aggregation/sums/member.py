@@ -6,6 +6,7 @@ derived from its identity key.
 """
 
 from collections.abc import Callable, Iterable
+from functools import lru_cache
 from typing import NamedTuple
 
 from shoal.aggregation.sums.ciphers import (
@@ -17,7 +18,7 @@ from shoal.aggregation.sums.ciphers import (
     unseal,
 )
 from shoal.aggregation.sums.groups import group_of, needed
-from shoal.aggregation.sums.messages import Dealt, Keys, RoundIntent, Update
+from shoal.aggregation.sums.messages import GROUP_MAX, Dealt, Keys, RoundIntent, Update
 from shoal.aggregation.sums.recovery import (
     Round,
     print_of,
@@ -50,7 +51,7 @@ class Masker:
         that one can compute."""
         self.me = me
         self._draw = draw
-        self._shared_with = shared_with
+        self._shared_with = lru_cache(maxsize=4 * GROUP_MAX)(shared_with)
         self._secrets: dict[int, _Secrets] = {}
 
     def keys(

@@ -14,6 +14,7 @@ unencrypted shares unmask the sum of the previous round.
 
 from dataclasses import dataclass
 from enum import IntEnum
+from functools import lru_cache
 from struct import Struct
 from typing import NamedTuple, TypeAlias
 
@@ -202,6 +203,8 @@ def _parse_update(frame: bytes, schema: ModelSchema, is_weighted: bool) -> Updat
     return Update(width, QuantizedUpdate(unpack(frame[start:], parameters, width), magnitudes))
 
 
+# Keys are read on arrival, with their cut, and with the next two.
+@lru_cache(maxsize=8 * GROUP_MAX)
 def _parse_keys(frame: bytes, is_sliced: bool = False) -> Keys:
     if len(frame) <= _HEAD.size:
         raise DeltaError(

@@ -130,7 +130,7 @@ class Round:
 
     def sum_of(self, places: Iterable[int]) -> Sum:
         """The sum of the members at these positions."""
-        return Sum(self.label, [self.group[place] for place in places])
+        return Sum(self.label, [self.group[place] for place in places], self.has_pair_keys)
 
     def pair_mask(self, me: bytes, other: bytes, mask_key: bytes) -> Mask:
         """The mask that a member with this private mask key shares with another."""

@@ -7,6 +7,7 @@ Source: Shamir, "How to share a secret" (1979).
 """
 
 from collections.abc import Callable, Mapping
+from functools import lru_cache
 
 # The first prime above 2^256, so that every secret of 32 bytes is a value of the field.
 PRIME = (1 << 256) + 297
@@ -37,13 +38,21 @@ def split(
 
 def combine(shares: Mapping[int, bytes]) -> bytes:
     """Reconstruct a secret from shares by position. Wrong shares give 32 other bytes."""
-    points = [place + 1 for place in shares]
-    total = 0
-    for point, share in zip(points, shares.values(), strict=True):
+    terms = zip(shares.values(), _factors(tuple(place + 1 for place in shares)), strict=True)
+    total = sum(int.from_bytes(share, "big") * factor for share, factor in terms)
+    return (total % PRIME % (1 << 256)).to_bytes(SECRET_BYTES, "big")
+
+
+# All secrets of a round are usually recovered from the same positions.
+@lru_cache(maxsize=16)
+def _factors(points: tuple[int, ...]) -> tuple[int, ...]:
+    """Return the Lagrange coefficients for the value at 0."""
+    factors = []
+    for point in points:
         above = below = 1
         for other in points:
             if other != point:
                 above = above * other % PRIME
                 below = below * (other - point) % PRIME
-        total += int.from_bytes(share, "big") * above * pow(below, -1, PRIME)
-    return (total % PRIME % (1 << 256)).to_bytes(SECRET_BYTES, "big")
+        factors.append(above * pow(below, -1, PRIME))
+    return tuple(factors)

@@ -33,9 +33,10 @@ class Mask(NamedTuple):
 
     key: bytes
     sign: int
+    is_aes: bool = False
 
     def __neg__(self) -> "Mask":
-        return Mask(self.key, -self.sign)
+        return self._replace(sign=-self.sign)
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,6 +45,8 @@ class Sum:
 
     label: bytes
     members: Sequence[bytes]
+    # The cipher of its masks, as in KeyStream.
+    is_aes: bool = False
 
     def summand(self, me: bytes, words: Words, secret_with: Callable[[bytes], bytes]) -> Words:
         """Return a member's masked words. secret_with(other): the secret that the two share."""
@@ -61,11 +64,11 @@ class Sum:
     def pair_mask(self, me: bytes, other: bytes, secret: bytes) -> Mask:
         """Return the mask of a pair, as the first member adds it."""
         key = derived_key(secret, b"SHOAL-MASK-PAIR\x01" + self.label)
-        return Mask(key, 1 if me < other else -1)
+        return Mask(key, 1 if me < other else -1, self.is_aes)
 
     def own_mask(self, seed: bytes) -> Mask:
         """Return the mask of one member alone, which only its seed removes."""
-        return Mask(derived_key(seed, b"SHOAL-MASK-OWN\x01" + self.label), 1)
+        return Mask(derived_key(seed, b"SHOAL-MASK-OWN\x01" + self.label), 1, self.is_aes)
 
 
 def added(summands: Iterable[Words]) -> Words:
@@ -79,9 +82,9 @@ def added(summands: Iterable[Words]) -> Words:
     return total
 
 
-def masked(words: Words, masks: Iterable[Mask]) -> Words:
+def masked(words: Words, masks: Iterable[Mask], *, in_place: bool = False) -> Words:
     """Return the words plus the masks, whose streams cover one lane after the other."""
-    streams = [(KeyStream(each.key), each.sign) for each in masks]
+    streams = [(KeyStream(each.key, is_aes=each.is_aes), each.sign) for each in masks]
 
     def covered(lane: Lane) -> Lane:
         if isinstance(lane, bytes):
@@ -96,7 +99,7 @@ def masked(words: Words, masks: Iterable[Mask]) -> Words:
                 _add(piece, np.frombuffer(stream.read(piece.nbytes), form), sign=sign)
         return lane
 
-    return tuple(map(covered, _copy(words)))
+    return tuple(map(covered, words if in_place else _copy(words)))
 
 
 def _copy(words: Words) -> Words:

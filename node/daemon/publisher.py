@@ -65,6 +65,12 @@ class Publisher:
             async with asyncio.timeout(min(limit_s, POLL_S)):
                 await self.model.wait_for_change()
 
+    async def wait_for_commit(self) -> None:
+        """Like `wait_for_change`, for whatever does not depend on the pending deltas."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(POLL_S):
+                await self.model.wait_for_commit()
+
     async def send_unsent(self, may_send: Callable[[], bool]) -> None:
         """In exact rounds, publish earlier training whenever `may_send`, until cancelled."""
         if not isinstance(sender := self.sender, ExactSender):
@@ -78,7 +84,7 @@ class Publisher:
                         await self.publish(draft, Stages())
                 except DeltaError as error:
                     log.warning("round.refused", round=self.facts.sequence, why=str(error))
-            await self.wait_for_change()
+            await self.wait_for_commit()
 
     @property
     def _is_member(self) -> bool:

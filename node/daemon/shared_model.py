@@ -122,7 +122,7 @@ class SharedModel:
         self._lock, self._candidate_lock = asyncio.Lock(), asyncio.Lock()
         # The candidate that is being computed, with an event for the end of that computation.
         self._checking: dict[tuple[DeltaReference, ...], asyncio.Event] = {}
-        self._changed = asyncio.Condition()
+        self._changed, self._committed = asyncio.Condition(), asyncio.Event()
         self._waiting: dict[bytes, Delta] = {}
         self.deltas = DeltaStore(database, self._parse_own, files)
         # What went wrong in the newest exact round, for the status.
@@ -232,6 +232,10 @@ class SharedModel:
         async with self._changed:
             await self._changed.wait()
 
+    async def wait_for_commit(self) -> None:
+        """Wait until a cut was committed."""
+        await self._committed.wait()
+
     async def pending_counts(self, members: Iterable[bytes]) -> dict[bytes, int]:
         """Return how many uncommitted deltas of each of these members the live anchor includes."""
         # The index counts a delta before it is applied; both happen under the lock.
@@ -273,7 +277,8 @@ class SharedModel:
         # cache. So each yields between stages: all are checked, then added, then reported.
         is_staged = is_small and sparse is None
         # Most messages of a sliced round hold no words, and a node can download them again.
-        is_note = isinstance(self.tally, SlicedTally) and header.frame_bytes <= INLINE_BYTES
+        is_sliced = isinstance(self.tally, SlicedTally)
+        is_note = is_sliced and header.frame_bytes <= INLINE_BYTES
         if is_staged:
             decode = await compute(lambda: self.rule.check(delta, self.index))
             await asyncio.sleep(0)
@@ -284,7 +289,7 @@ class SharedModel:
         async with self._lock:
             if not self.index.admit(header):
                 return False
-            may_wait = is_note or is_large(len(self.terms.members))
+            may_wait = is_sliced or is_large(len(self.terms.members))
             await self.deltas.put(delta, own=own, may_wait=may_wait)
             await compute(lambda: self._emit_changes(self.tally.add(opened)))
         if is_staged:
@@ -570,4 +575,6 @@ class SharedModel:
                 await self.add(delta)
             except (GossipError, FrameError) as error:
                 log.info("delta.refused", why=str(error))
+        self._committed.set()
+        self._committed = asyncio.Event()
         await self._notify()

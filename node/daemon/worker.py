@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import structlog
 
@@ -36,15 +36,23 @@ from shoal.node.storage.certified_checkpoint import (
 )
 from shoal.node.storage.checkpoints import CheckpointStore
 from shoal.node.storage.database import Database
+from shoal.node.storage.frame_files import OWN_FILE_BYTES_MIN
 from shoal.node.storage.recovery_advice import new_key
 from shoal.node.storage.vote_memory import FORGOTTEN
 from shoal.node.telemetry.run_events import CheckpointDone, Row
 
 log = structlog.get_logger()
+T = TypeVar("T")
 
 ASK_TIMEOUT_S = 5.0
 # A checkpoint is fetched from at most this many peers. Another attempt picks new ones.
 HOLDERS_MAX = 16
+# Hashing this much takes about as long as handing it to a thread and back.
+HASHED_INLINE_BYTES = 512 << 10
+
+
+async def _hashing(work: Callable[[Blob], T], blob: Blob) -> T:
+    return work(blob) if len(blob) <= HASHED_INLINE_BYTES else await asyncio.to_thread(work, blob)
 
 
 async def perform_here(call: calls.Call[Any], model: SharedModel, database: Database) -> object:
@@ -164,11 +172,11 @@ class NodeWorker:
             blob = await fetch()
         else:
             download = files.download()
-            await fetch(write=download.write)
-            blob = download.blob()
+            small = await fetch(write=download.write, kept_bytes=OWN_FILE_BYTES_MIN)
+            blob = small or download.blob()
         self._links.record(peer).received_bytes += len(blob)
         self._state.meters.received_bytes["bulk"] += len(blob)
-        return await self._model.compute(lambda: self._model.parse(blob))
+        return await _hashing(self._model.parse, blob)
 
     async def _download_slice(self, wanted: Slice) -> Blob:
         peer, known = wanted.member, self._state.member.replica.ledger.members.get(wanted.member)
@@ -179,7 +187,7 @@ class NodeWorker:
         )
         self._links.record(peer).received_bytes += len(words)
         self._state.meters.received_bytes["bulk"] += len(words)
-        if not await asyncio.to_thread(wanted.matches, words):
+        if not await _hashing(wanted.matches, words):
             raise PeerError("wrong-slice", "the slice differs from the one that its member signed")
         return words
 

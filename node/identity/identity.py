@@ -8,6 +8,7 @@ import base64
 import binascii
 import os
 import stat
+from functools import lru_cache
 from pathlib import Path
 
 from cryptography import x509
@@ -53,6 +54,11 @@ def parse_id_text(text: str) -> bytes:
 
 def verify(public_key: bytes, message: bytes, signature: bytes) -> bool:
     """Return whether `signature` (64 bytes) over `message` was made by `public_key` (32 bytes)."""
+    check = _remembered if len(message) <= _REMEMBERED_BYTES_MAX else _is_signed
+    return check(bytes(public_key), bytes(message), bytes(signature))
+
+
+def _is_signed(public_key: bytes, message: bytes, signature: bytes) -> bool:
     # libsodium takes half as long as OpenSSL, and most of the cost of a vote is this. It accepts
     # nothing that OpenSSL refuses (keys of small order are refused as well).
     if len(public_key) != ID_BYTES or len(signature) != SIGNATURE_BYTES:
@@ -62,6 +68,10 @@ def verify(public_key: bytes, message: bytes, signature: bytes) -> bool:
     except BadSignatureError:
         return False
     return True
+
+
+# A delta is checked again with its cut, and a vote with each certificate that has it.
+_remembered, _REMEMBERED_BYTES_MAX = lru_cache(maxsize=512)(_is_signed), 512
 
 
 class Identity:

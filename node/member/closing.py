@@ -90,7 +90,7 @@ class Closing:
 
     def _roll(self) -> RollCall:
         roll = roll_call(self._model)
-        return roll._replace(missed=roll.missed | self._absent)
+        return roll._replace(missed=roll.missed | self._absent) if self._absent else roll
 
     def _offline(self) -> frozenset[bytes]:
         return self._liveness.dead | self._training.stopped_members

@@ -7,6 +7,7 @@ peer moves or leaves the mesh, or when this node's leaf is replaced.
 import asyncio
 from dataclasses import dataclass
 from enum import Enum, auto
+from functools import cached_property
 from typing import TYPE_CHECKING
 
 import grpc
@@ -90,11 +91,15 @@ def own_blocking_channel(address: str, identity: Identity, now: float) -> grpc.C
     return grpc.secure_channel(address, *_pinned(identity.node_id, issue_leaf(identity, now)))
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class _Open:
     address: str
     leaf: Leaf
     channel: grpc.aio.Channel
+
+    @cached_property
+    def stub(self) -> "MeshAsyncStub":
+        return strict_stub(self.channel)
 
 
 class Use(Enum):
@@ -103,6 +108,10 @@ class Use(Enum):
     DIRECT = auto()
     CARRIED = auto()
     CARRYING = auto()
+
+
+def _use_at(address: str) -> Use:
+    return Use.CARRIED if is_tunnel(address) else Use.DIRECT
 
 
 class Channels:
@@ -117,17 +126,17 @@ class Channels:
 
     def stub(self, peer: bytes, address: str) -> "MeshAsyncStub":
         """A client for `peer` at `address`."""
-        return strict_stub(self.to(peer, address))
+        return self._channel(peer, address, _use_at(address)).stub
 
     def to(self, peer: bytes, address: str) -> grpc.aio.Channel:
         """The channel to `peer` at `address`."""
-        return self._channel(peer, address, Use.CARRIED if is_tunnel(address) else Use.DIRECT)
+        return self._channel(peer, address, _use_at(address)).channel
 
     def nat_relay_stub(self, peer: bytes, address: str) -> "CarryAsyncStub":
         """A client for using `peer` as a NAT relay."""
-        return nat_relay_stub(self._channel(peer, address, Use.CARRYING))
+        return nat_relay_stub(self._channel(peer, address, Use.CARRYING).channel)
 
-    def _channel(self, peer: bytes, address: str, use: Use) -> grpc.aio.Channel:
+    def _channel(self, peer: bytes, address: str, use: Use) -> _Open:
         key, leaf = (peer, use), self._admitted.leaf
         found = self._open.get(key)
         if found is None or found.address != address or found.leaf is not leaf:
@@ -137,11 +146,11 @@ class Channels:
             proxy = None if use is Use.CARRIED else self._proxy
             found = _Open(address, leaf, open_channel(address, peer, leaf, *more, proxy=proxy))
             self._open[key] = found
-        return found.channel
+        return found
 
     def give_up(self, peer: bytes, address: str) -> None:
         """Close a channel that could not connect, or gRPC would keep trying at its own pace."""
-        self._retire((peer, Use.CARRIED if is_tunnel(address) else Use.DIRECT), CLOSE_GRACE_S)
+        self._retire((peer, _use_at(address)), CLOSE_GRACE_S)
 
     def refresh(self) -> None:
         """Close the channels to former members at once."""

@@ -134,16 +134,17 @@ async def _collect(
     stall_s: float | None = STALL_TIMEOUT_S,
     on_data: Callable[[int], object] | None = None,
     write: Callable[[bytes], object] | None = None,
+    kept_bytes: int = 0,
 ) -> bytes:
-    """Return a stream's data, or else pass it to `write`, on a thread."""
+    """Return a stream's data. More than `kept_bytes` go to `write` instead, on a thread."""
     parts: list[bytes] = []
     total = 0
     async for data in _pieces(stream, limit_bytes, stall_s):
         total += len(data)
-        if write is None:
-            parts.append(data)
-        else:
-            await asyncio.to_thread(write, data)
+        parts.append(data)
+        if write is not None and total > kept_bytes:
+            await asyncio.to_thread(write, b"".join(parts))
+            parts.clear()
         if on_data is not None:
             on_data(total)
     return b"".join(parts)
@@ -157,13 +158,21 @@ async def fetch_delta(
     limit_bytes: int,
     on_data: Callable[[int], object] | None = None,
     write: Callable[[bytes], object] | None = None,
+    kept_bytes: int = 0,
 ) -> bytes:
     """Return a delta's blob from another member; raises FetchFailed or PeerError.
 
-    on_data: called with the number of bytes so far. write: takes the data instead, as it arrives.
+    on_data: called with the number of bytes so far. write: takes the data instead, as it arrives,
+    if there are more than `kept_bytes`.
     """
     with _call(stub, mesh_id, WantDelta(reference), wait_for_ready=True) as call:
-        return await _collect(aiter(call), limit_bytes=limit_bytes, on_data=on_data, write=write)
+        return await _collect(
+            aiter(call),
+            limit_bytes=limit_bytes,
+            on_data=on_data,
+            write=write,
+            kept_bytes=kept_bytes,
+        )
 
 
 async def fetch_description(stub: "MeshAsyncStub", mesh_id: bytes, height: int) -> Description:

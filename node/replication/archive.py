@@ -65,6 +65,8 @@ class Archive:
         self._meters = meters
         self._clock = clock
         self._leased_until: dict[int, float] = {}
+        # By height, the sizes of the files that `_fitting` has last seen, by inode.
+        self._sizes: dict[int, dict[int, int]] = {}
         # The heights that stay for a restore: the first in any case, and the second in
         # order, as long as they fit into `restore_bytes`. Called on the event loop.
         self.restorable: Callable[[], tuple[Iterable[int], Iterable[int]]] = lambda: ((), ())
@@ -146,10 +148,12 @@ class Archive:
         """Yield the first of these complete checkpoints that fit into the disk budget together."""
         # Checkpoints share their unchanged files.
         sizes: dict[int, int] = {}
+        known, self._sizes = self._sizes, {}
         for height in dict.fromkeys(heights):
             with suppress(OSError):
                 files = map(Path.stat, (self._whole / str(height)).rglob("*"))
-                sizes |= {each.st_ino: each.st_size for each in files}
+                self._sizes[height] = known.get(height) or {it.st_ino: it.st_size for it in files}
+                sizes |= self._sizes[height]
             if sum(sizes.values()) > self.retention.restore_bytes:
                 return
             yield height

@@ -47,6 +47,8 @@ class DeltaStore:
         # The recent deltas whose files have been checked, and those that are not durable yet.
         self._filed: dict[bytes, Delta] = {}
         self._unsynced: set[bytes] = set()
+        # The rows of those that the database does not list yet.
+        self._unlisted: list[StoredDelta] = []
         self._filing = asyncio.Lock()
         self._recent: dict[DeltaKey, Delta] = {}
         self._bytes = 0
@@ -59,7 +61,7 @@ class DeltaStore:
         """Store a delta. An own one is durable on return."""
         header = delta.header
         if self.files is not None and len(delta.frame) >= FILE_BYTES_MIN:
-            return await self._put_file(self.files, delta, own=own)
+            return await self._put_file(self.files, delta, own=own, may_wait=may_wait)
         fits = len(delta.frame) <= LARGEST_BYTES
         if own or not (may_wait and fits) or header.key in self._recent:
             await self._database.put_deltas(_rows([delta]), own=own)
@@ -74,7 +76,9 @@ class DeltaStore:
             if oldest.header.id in self._unwritten:
                 await self.flush()
 
-    async def _put_file(self, files: FrameFiles, delta: Delta, *, own: bool) -> None:
+    async def _put_file(
+        self, files: FrameFiles, delta: Delta, *, own: bool, may_wait: bool
+    ) -> None:
         header = delta.header
 
         def write() -> Delta:
@@ -88,17 +92,27 @@ class DeltaStore:
                 self._filed[header.id] = await asyncio.to_thread(write)
                 self._unsynced.update(() if own else [header.id])
             row = StoredDelta(*header.reference, header.height, header.to_bytes() + delta.signature)
-            await self._database.put_deltas([row], own=own)
+            if may_wait and not own:
+                self._unlisted.append(row)
+            else:
+                await self._database.put_deltas([row], own=own)
+
+    async def _list_files(self) -> None:
+        rows, self._unlisted = self._unlisted, []
+        if rows:
+            await self._database.put_deltas(rows)
 
     async def remove_old_files(self) -> None:
         """Delete the files of deltas that are no longer in the database."""
         if self.files is not None:
             async with self._filing:
+                await self._list_files()
                 old = self.files.others(await self._database.delta_ids())
             await asyncio.to_thread(remove, old)
 
     async def flush(self) -> None:
         """Write all deltas to the database, where any later query finds them."""
+        await self._list_files()
         waiting, self._unwritten = self._unwritten, {}
         if waiting:
             await self._database.put_deltas(_rows(waiting.values()))
@@ -116,6 +130,7 @@ class DeltaStore:
 
         Without `retain`, those that are only in memory are never written to the database.
         """
+        await self._list_files()
         written, self._last_cut = [], {}
         for each in delta_ids:
             if (delta := self._unwritten.pop(each, None)) is None:
@@ -149,6 +164,7 @@ class DeltaStore:
 
     async def newest_header(self, member: bytes) -> bytes:
         """Return the header and signature of a member's newest delta, or b""."""
+        await self._list_files()
         held = (*self._recent.values(), *self._last_cut.values())
         own = [each.to_bytes() for each in held if each.header.sender == member]
         stored = await self._database.newest_delta(member, BLOB_OVERHEAD_BYTES)
@@ -158,6 +174,8 @@ class DeltaStore:
     async def _find(self, references: Sequence[DeltaReference]) -> list[Delta | bytes | None]:
         cached = [*map(self.cached, references)]
         others = [each for each, delta in zip(references, cached, strict=True) if delta is None]
+        if others:
+            await self._list_files()
         blobs = iter(await self._database.get_deltas(others) if others else ())
         return [delta or await self._whole(next(blobs)) for delta in cached]
 

@@ -33,6 +33,9 @@ class ExactLoop(RoundLoop):
         self._own.note_awaited()
         return 0.0
 
+    async def _wait_for_news(self, limit_s: float) -> None:
+        await self._publisher.wait_for_commit()
+
     async def _next_result(self) -> RoundResult | None:
         self.facts.awaited = ()
         # An exact round keeps its starting weights. A program may not have begun yet.

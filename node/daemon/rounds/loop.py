@@ -243,9 +243,12 @@ class RoundLoop(ABC):
         while not (self._run_is_complete or self._state.why_withheld()):
             if not (wait_s := await self._take_turn(self._orders.next())):
                 return
-            await self._publisher.wait_for_change(wait_s)
+            await self._wait_for_news(wait_s)
         # A user program ends with these weights.
         await self._weights.send()
+
+    async def _wait_for_news(self, limit_s: float) -> None:
+        await self._publisher.wait_for_change(limit_s)
 
     async def _take_turn(self, plan: RoundPlan) -> float:
         """Begin a round and return 0, or return the longest wait before the next attempt."""

@@ -56,7 +56,7 @@ def make_liar(sender, lie_now, chance):
         weight = (own.head.weight + told["weight"]) % (1 << 64)
         head = replace(own.head, weight=weight, hashes=round.hashes(masked))
         words = own.words + told["words"] if lie == "size" else own.words
-        sender._own = own._replace(head=head, masked=masked, words=words)
+        sender._own = own._replace(head=head, masked=masked, unmasked=lambda: words)
         tally.offered = {
             it: masked[part] for it, part in zip(head.hashes, round.slices, strict=True)
         }

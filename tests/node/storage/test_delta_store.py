@@ -11,6 +11,7 @@ from shoal.node.storage.delta_store import (
     RETAINED_HEIGHTS,
     DeltaStore,
 )
+from shoal.node.storage.frame_files import OWN_FILE_BYTES_MIN, FrameFiles
 
 
 def delta(sequence, frame=b"frame"):
@@ -51,6 +52,24 @@ def test_a_rival_under_the_same_number_is_left_to_the_database(tmp_path):
         assert store.cached(first.header.reference._replace(delta_id=b"")) is first
         assert store.cached(rival.header.reference) is None
         assert await store.load(names(rival, delta(2), first)) == [rival, None, first]
+
+    with_store(tmp_path, story)
+
+
+def test_a_file_whose_row_waits_is_kept_found_and_listed_by_a_sync(tmp_path):
+    kept, found, synced = (delta(number, bytes(OWN_FILE_BYTES_MIN)) for number in (1, 2, 3))
+
+    async def story(store, database):
+        store.files = FrameFiles(tmp_path / "deltas")
+        await store.put(kept, may_wait=True)
+        await store.remove_old_files()
+        assert store.files.read(kept.header.id) is not None
+        await store.put(found, may_wait=True)
+        (loaded,) = await store.load([found.header.reference._replace(delta_id=b"")])
+        assert loaded.header == found.header
+        await store.put(synced, may_wait=True)
+        await store.sync()
+        assert synced.header.id in await database.delta_ids()
 
     with_store(tmp_path, story)
 
