@@ -1,7 +1,6 @@
 """`shoal follow`: keep the newest certified model on a machine that does not train."""
 
 import asyncio
-import time
 from pathlib import Path
 from typing import Annotated
 
@@ -11,7 +10,7 @@ from shoal.cli.export import Precision
 from shoal.cli.options import JoinPort, ProxyUrl, TrustId
 from shoal.cli.serve import ApiKeyFile, Listen, Requests, Threads, read_key
 from shoal.node.common.addresses import DEFAULT_SERVE
-from shoal.node.common.errors import OK
+from shoal.node.common.errors import OK, UserError
 from shoal.node.common.progress import progress_bar
 
 
@@ -26,7 +25,7 @@ def follow(
     token: Annotated[
         str | None,
         typer.Option(
-            metavar="TOKEN", help="The invitation printed by `shoal invite --role follower`."
+            metavar="TOKEN", help="The invitation printed by `shoal invite` for a follower."
         ),
     ] = None,
     trust_id: TrustId = None,
@@ -44,14 +43,15 @@ def follow(
     threads: Threads = 1,
     requests: Requests = 4,
 ) -> None:
-    """Keep a local copy of a mesh's newest model and serve it.
+    """Keep a local copy of a mesh's newest model, or of a release, and serve it.
 
     A follower does not train. It downloads one checkpoint and after that only the signed deltas,
-    and it checks each resulting model against the validators' certificate. It keeps serving while
-    the network is down.
+    and it checks each resulting model against the validators' certificate. With an invitation for a
+    release, it checks and serves each version. It keeps serving while the network is down.
 
     Example: shoal follow --token shoal1.AAAA... --dir model
     """
+    from shoal.consensus.ledger.invitations import InvitedRole
     from shoal.node.common.clock import now_ms
     from shoal.node.common.log import configure_logging
     from shoal.node.membership.follow import (
@@ -61,52 +61,40 @@ def follow(
         is_following,
         keep_proxy,
     )
+    from shoal.node.membership.follow_release import ReleaseFollower, begin_following_release
     from shoal.node.membership.invitations import keep_invitation, require_current
     from shoal.node.membership.whom_to_ask import given_invitation, whom_to_ask
 
     key = read_key(api_key_file, listen) if serves else ""
     proxy = follower_proxy(directory, proxy_url)
+    is_of_release = not (directory / "genesis").is_dir()
     if not is_following(directory):
         invitation = given_invitation(token, directory)
+        is_of_release = invitation.role is InvitedRole.RELEASE_FOLLOWER
+        begin = begin_following_release if is_of_release else begin_following
         where, contact = whom_to_ask(invitation, address, trust_id, first_use=False)
         require_current(invitation, now_ms())
         with progress_bar("looking for a member"):
             asyncio.run(
-                begin_following(
-                    where, directory, invitation=invitation, contact=contact, proxy=proxy
-                )
+                begin(where, directory, invitation=invitation, contact=contact, proxy=proxy)
             )
     elif token is not None:
-        keep_invitation(directory, given_invitation(token, directory))
+        invitation = given_invitation(token, directory)
+        if is_of_release != (invitation.role is InvitedRole.RELEASE_FOLLOWER):
+            raise UserError(f"{directory} follows another model than this token's; use a new --dir")
+        keep_invitation(directory, invitation)
     if proxy_url is not None:
         keep_proxy(directory, proxy_url)
     configure_logging(level="info", output_format="auto", node="follower")
-    follower = Follower(directory, proxy=proxy)
+    follower = (ReleaseFollower if is_of_release else Follower)(directory, proxy=proxy)
     if not serves:
         asyncio.run(follower.run())
-    from shoal.serving.checkpoint_watcher import CheckpointWatcher
     from shoal.serving.llama_engine import EngineSettings
-    from shoal.serving.open_files import FileOpener
-    from shoal.serving.serve import Serving, run
-
-    settings = EngineSettings(precision=quantize, texts=requests, threads=threads)
-    watcher = CheckpointWatcher(
-        directory,
-        trust=None,
-        open_text=FileOpener(base=base, engine=settings),
-        clock=time.time,
-    )
+    from shoal.serving.serve_follower import serve_followed
 
     async def answer() -> None:
-        await follower.begun.wait()
-        first = await asyncio.to_thread(watcher.first)
-        await run(
-            Serving(watcher, first),
-            listen,
-            key=key,
-            requests_max=requests,
-            unchecked_s=lambda: follower.age_s,
-        )
+        engine = EngineSettings(precision=quantize, texts=requests, threads=threads)
+        await serve_followed(follower, directory, listen, key=key, base=base, engine=engine)
 
     async def work() -> None:
         tasks = [asyncio.create_task(each) for each in (answer(), follower.run())]

@@ -1,4 +1,4 @@
-"""`--job`, for every command that takes a node directory.
+"""`--job`, for every command that takes a node directory, and `--release`.
 
 A job's directory is a node directory itself, so the option only replaces that argument.
 """
@@ -51,12 +51,20 @@ _OF_MESH = {
 }
 # These work on a job's files. The others talk to its process.
 _OFFLINE = {*_OF_MODEL, "dashboard"} - {"checkpoints", "explain", "parameters", "restore"}
+# These take a release. The last two get its directory, and the others the model of a version.
+_OF_RELEASE = ("chat", "compress", "evaluate", "export", "generate", "serve", "verify")
 
 
 _HELP = "The job to use, if the mesh has several."
 _Job = Annotated[str | None, typer.Option("--job", metavar="NAME", help=_HELP)]
 _Jobs = Annotated[
     list[str] | None, typer.Option("--job", metavar="NAME", help=f"{_HELP} Can be repeated.")
+]
+_Release = Annotated[
+    str | None,
+    typer.Option(
+        "--release", metavar="NAME", help="The release to use. NAME:VERSION chooses a version."
+    ),
 ]
 
 
@@ -74,9 +82,13 @@ def add_job_option(app: typer.Typer, prefix: str = "") -> None:
 
 def _with_job(callback: Callable[..., Any], command: str, argument: str) -> Callable[..., Any]:
     @wraps(callback)
-    def call(job: Any = None, **values: Any) -> Any:
+    def call(job: Any = None, release: str | None = None, **values: Any) -> Any:
         given = values[argument]
-        if isinstance(given, list | tuple):
+        if job and release:
+            raise UserError("use either --job or --release, not both")
+        if command in _OF_RELEASE and not job and (found := _released(given, release, command)):
+            values[argument] = found
+        elif isinstance(given, list | tuple):
             values[argument] = [
                 _resolve(it, name, command) for it in given for name in job or [None]
             ]
@@ -86,10 +98,26 @@ def _with_job(callback: Callable[..., Any], command: str, argument: str) -> Call
 
     option: Any = _Jobs if argument in ("references", "directories") else _Job
     own = signature(callback)
-    added = Parameter("job", Parameter.KEYWORD_ONLY, default=None, annotation=option)
-    call.__signature__ = own.replace(parameters=[*own.parameters.values(), added])  # type: ignore[attr-defined]
-    call.__annotations__ = {**callback.__annotations__, "job": option}
+    options = {"job": option} | ({"release": _Release} if command in _OF_RELEASE else {})
+    added = [
+        Parameter(name, Parameter.KEYWORD_ONLY, default=None, annotation=annotation)
+        for name, annotation in options.items()
+    ]
+    call.__signature__ = own.replace(parameters=[*own.parameters.values(), *added])  # type: ignore[attr-defined]
+    call.__annotations__ = {**callback.__annotations__, **options}
     return call
+
+
+def _released(given: Path, name: str | None, command: str) -> Path | None:
+    """Return what a command uses of the named release, or of a release's directory."""
+    from shoal.node.storage.releases import find_release
+
+    if (found := find_release(given, name)) is None:
+        return None
+    if command == "verify" and found.version:
+        found.folder(found.step(found.history()))
+    is_whole = command == "verify" or (command == "serve" and not found.version)
+    return found.directory if is_whole else found.model()
 
 
 def _resolve(given: str | Path, name: str | None, command: str) -> str | Path:

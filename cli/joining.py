@@ -68,6 +68,9 @@ def invite(
         int,
         typer.Option(min=1, max=255, help="Number of nodes that can join with this invitation."),
     ] = 1,
+    release: Annotated[
+        str | None, typer.Option(metavar="NAME", help="Invite a follower of this release.")
+    ] = None,
     settings: Consent = [],  # noqa: B006 - typer reads the default, nobody changes it
     as_json: AsJson = False,
 ) -> None:
@@ -83,6 +86,9 @@ def invite(
     from shoal.node.membership import issue_invitation
     from shoal.node.membership.invitations import as_line
 
+    if release is not None and role is Role.VALIDATOR:
+        raise UserError("--release invites a follower; remove --role validator")
+    role = role if release is None else Role.FOLLOWER
     ttl_ms = issue_invitation.parse_ttl(ttl or ("365d" if role is Role.FOLLOWER else "24h"))
     made = with_consent(
         lambda agrees: issue_invitation.invite(
@@ -90,6 +96,7 @@ def invite(
             role=InvitedRole[role.name],
             ttl_ms=ttl_ms,
             uses=uses,
+            release=release,
             agrees=agrees,
             report=lambda warning: print(printable(warning), file=sys.stderr),
         ),

@@ -18,7 +18,8 @@ def verify(
     directory: Annotated[
         Path,
         typer.Argument(
-            help="A checkpoint, a node directory, a .gguf file, a compressed model or an analysis."
+            help="A checkpoint, a node directory, a .gguf file, a compressed model, an analysis "
+            "or a release."
         ),
     ],
     trust: Trust = None,
@@ -48,10 +49,17 @@ def verify(
     Example: shoal verify runs/mesh/node0/checkpoints/3 --trust runs/mesh/node0/genesis/genesis.json
     """
     from shoal.node.storage.checkpoint_dirs import BEST, complete_checkpoint, reading
+    from shoal.node.storage.releases import Reference, is_release
     from shoal.node.verify.compressed import FACTS
+    from shoal.node.verify.release import proof_lines, verify_release
     from shoal.node.verify.verify import verify_checkpoint
 
     mesh_id = trusted(trust)
+    if is_release(directory):
+        with _refusal_as_json(as_json), progress_bar("reading"):
+            facts = verify_release(directory, Reference(directory).history(mesh_id))
+        answer(facts, proof_lines(facts), as_json=as_json)
+        return
     if directory.suffix == ".gguf":
         _verify_file(directory, checkpoint, base, mesh_id, as_json=as_json)
         return

@@ -83,8 +83,8 @@ def serve(
     """Serve a node's best checkpoint over an OpenAI-compatible API.
 
     The checkpoint is verified before it is served. While the node trains, the server verifies and
-    switches to each better checkpoint. Clients use the model name shoal and the base URL
-    http://HOST:PORT/v1, with the address from --listen.
+    switches to each better checkpoint, or with --release to each version that takes effect. Clients
+    use the model name shoal and the base URL http://HOST:PORT/v1, with the address from --listen.
 
     Use --also to compare the served model with an older checkpoint, the base model or a compressed
     model.
@@ -92,22 +92,36 @@ def serve(
     Example: shoal serve runs/mesh/node0
     """
     from shoal.node.storage.checkpoint_dirs import newest_checkpoint
+    from shoal.node.storage.releases import Reference, is_release
+    from shoal.node.verify.release import FIT
     from shoal.training.process import limit_threads
 
     if quantize and engine is Engine.TORCH:
         raise UserError("--quantize requires llama.cpp; remove --engine torch")
     key = read_key(api_key_file, listen)
-    if is_result(directory):
-        if grpc or trust or base or also or quantize or average > 1 or engine is not Engine.AUTO:
+    mesh_id, release = trusted(trust), Reference(directory)
+    step = release.history(mesh_id)[-1] if is_release(directory) else None
+    if step and (newest or average > 1):
+        raise UserError("a version of a release is one checkpoint; remove --newest and --average")
+    if step.model["task"] == FIT if step else is_result(directory):
+        if (
+            grpc
+            or (trust and not step)
+            or base
+            or also
+            or quantize
+            or average > 1
+            or engine is not Engine.AUTO
+        ):
             raise UserError(
                 "only --listen, --api-key-file and --requests apply to a regression model"
             )
-        _serve_fit(directory, listen, key, requests)
+        _serve_fit(directory, mesh_id, listen, key, requests)
         raise typer.Exit(OK)
     if grpc:
         read_key(api_key_file, grpc, "--grpc")
-    mesh_id = trusted(trust)
-    if newest_checkpoint(directory) == directory and average > 1:
+    model = step.place(release.folder(step)) if step else newest_checkpoint(directory)
+    if model == directory and average > 1:
         raise UserError(
             f"{directory} is a single checkpoint, but --average {average} needs a node directory"
         )
@@ -121,13 +135,15 @@ def serve(
     from shoal.serving.llama_engine import CACHE_BYTES, EngineSettings
     from shoal.serving.model_files import read_configuration
     from shoal.serving.open_text import TextOpener
-    from shoal.serving.serve import Serving, run
+    from shoal.serving.serve import Serving, run, run_predictor
     from shoal.training.device import pick_device
     from shoal.training.workloads import describe, with_known_loss
 
     configure_logging(level="info", output_format="auto", node="serve")
     place = pick_device(device or "auto")
-    if describe(with_known_loss(read_configuration(newest_checkpoint(directory)))).predicts:
+    if describe(
+        with_known_loss(read_configuration(model if step else newest_checkpoint(directory)))
+    ).predicts:
         if grpc or also or quantize or average > 1 or engine is Engine.LLAMA:
             raise UserError(
                 "this checkpoint is not a language model, so --grpc, --also, --quantize, "
@@ -135,9 +151,7 @@ def serve(
             )
         opens = partial(serve_task.open_predictor, own_base(directory, base), place)
         watcher = Watcher(directory, trust=mesh_id, opener=opens, newest=newest)
-        asyncio.run(
-            serve_task.run(watcher, watcher.first(), listen, key=key, requests_max=requests)
-        )
+        asyncio.run(run_predictor(watcher, watcher.first(), listen, key=key, requests_max=requests))
         raise typer.Exit(OK)
     beside = places(also or [])
     llama = EngineSettings(
@@ -179,14 +193,16 @@ def serve(
     raise typer.Exit(OK)
 
 
-def _serve_fit(path: Path, listen: str, key: str, requests: int) -> None:
+def _serve_fit(path: Path, trust: bytes | None, listen: str, key: str, requests: int) -> None:
     from shoal.node.common.log import configure_logging
-    from shoal.node.storage.results import open_fit
-    from shoal.serving.serve_table import run
+    from shoal.node.storage.releases import is_release
+    from shoal.serving.release_watcher import ReleaseWatcher
+    from shoal.serving.serve_table import open_fitted, run
 
-    model = open_fit(path)[1].model
+    watcher = ReleaseWatcher(path, trust=trust, opener=open_fitted) if is_release(path) else None
+    first = watcher.first() if watcher else open_fitted(path)
     configure_logging(level="info", output_format="auto", node="serve")
-    asyncio.run(run(model, listen, key=key, requests_max=requests))
+    asyncio.run(run(watcher, first, listen, key=key, requests_max=requests))
 
 
 def read_key(path: Path | None, listen: str, option: str = "--listen") -> str:

@@ -14,13 +14,16 @@ class Origin:
     """The certified checkpoint of a model, which anyone can check with `shoal verify`.
 
     averaged: the heights of all checkpoints in a mean; height and root are the newest one's.
-    Height 0 and an empty root stand for a model that no mesh has certified.
+    Height 0 and an empty root stand for a model that no mesh has certified. release, version:
+    the name under which it is served, if any.
     """
 
     height: int
     root: str
     mesh: str
     averaged: tuple[int, ...] = ()
+    release: str = ""
+    version: int = 0
 
     @property
     def fingerprint(self) -> str:
@@ -31,11 +34,13 @@ class Origin:
     @property
     def headers(self) -> dict[str, str]:
         """The origin as HTTP headers."""
-        return {"shoal-height": str(self.height), "shoal-root": self.root}
+        version = {"shoal-version": str(self.version)} if self.release else {}
+        return {"shoal-height": str(self.height), "shoal-root": self.root, **version}
 
     def to_json(self) -> dict[str, Any]:
         """The field "shoal" of a response."""
         fields = {"height": self.height, "root": self.root, "mesh": self.mesh}
+        fields |= {"release": self.release, "version": self.version} if self.release else {}
         return {**fields, "averaged": list(self.averaged)} if self.averaged else fields
 
 

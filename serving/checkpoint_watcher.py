@@ -23,9 +23,11 @@ from shoal.node.storage.checkpoint_dirs import (
 )
 from shoal.node.storage.enclosing_node import GENESIS
 from shoal.node.storage.proofs import prove
+from shoal.node.storage.releases import is_release
 from shoal.node.verify.verify import Proof, trusted_mesh
 from shoal.serving.answers import Origin
 from shoal.serving.errors import RequestError
+from shoal.serving.release_watcher import ReleaseWatcher
 from shoal.serving.scheduler import ChatFormat, Engine, Served
 from shoal.serving.text_format import TextFormat
 from shoal.training.data.conversations import messages_of
@@ -81,11 +83,13 @@ class Watcher(Generic[T]):
         opener: Callable[[Sequence[Proof], Origin], T],
         average: int = 1,
         newest: bool = False,
+        falls_back: bool = False,
     ) -> None:
-        """directory: a node's, or a checkpoint; trust: the required mesh id, by default that of the
-        node's genesis or of the first checkpoint; opener: raises UserError; average: how many of
-        the newest checkpoints to average, as `shoal average` does, or all if there are fewer;
-        newest: open the newest one, even if it is not the best.
+        """directory: a node's, a release's or a checkpoint; trust: the required mesh id, by default
+        that of the node's genesis or of the first checkpoint; opener: raises UserError; average:
+        how many of the newest checkpoints to average, as `shoal average` does, or all if there are
+        fewer; newest: open the newest one, even if it is not the best; falls_back: as in
+        `ReleaseWatcher`.
         """
         genesis = directory / GENESIS
         if trust is None and genesis.is_file():
@@ -97,10 +101,19 @@ class Watcher(Generic[T]):
         self._find = newest_checkpoint if newest or average > 1 else chosen_checkpoint
         self.height = 0
         self._seen: object = None
+        self.release: ReleaseWatcher[T] | None = None
+        if is_release(directory):
+            self.release = ReleaseWatcher(
+                directory, trust=trust, opener=self._open_version, falls_back=falls_back
+            )
+
+    def _open_version(self, place: Path, proofs: Sequence[Proof], origin: Origin) -> T:
+        served, self.height = self._opener(proofs, origin), origin.height
+        return served
 
     def first(self) -> T:
         """Load the first checkpoint to serve."""
-        served = self.look()
+        served = self.release.first() if self.release else self.look()
         assert served is not None, "the first look always loads a checkpoint"
         return served
 
@@ -110,6 +123,8 @@ class Watcher(Generic[T]):
         Each is verified once, unless its files change. Raises UserError if there is none or it
         fails verification.
         """
+        if self.release:
+            return self.release.look()
         while True:
             paths = self._paths_to_load()
             with kept(paths) as here:
@@ -161,7 +176,9 @@ class CheckpointWatcher(Watcher[Served]):
     def _served(self, proofs: Sequence[Proof], origin: Origin) -> Served:
         name = json.loads((proofs[-1].directory / "genesis.json").read_bytes())["name"]
         opened = self._open_text(proofs)._asdict()
-        return Served(**opened, origin=origin, created=int(self._clock()), name=str(name))
+        return Served(
+            **opened, origin=origin, created=int(self._clock()), name=origin.release or str(name)
+        )
 
     def others(self) -> dict[str, Path]:
         """Other models available for comparison, by name: the node's checkpoints and their base."""

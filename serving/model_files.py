@@ -78,6 +78,8 @@ TYPES: Mapping[str, np.dtype[Any]] = {
     "F32": np.dtype("<f4"),
     "F16": np.dtype("<f2"),
     "BF16": np.dtype("<u2"),
+    # Older encoders store the numbers of their positions.
+    "I64": np.dtype("<i8"),
 }
 # The prefix that peft adds to the names of adapters.
 ADAPTERS = "base_model.model."
@@ -154,14 +156,17 @@ def read_tensors(
     Raises DamagedError if a file cannot be read.
     """
     if not (directory / ADAPTER_WEIGHTS).is_file():
-        for name, stored in _all_of(directory).items():
+        for name, stored in tensors_of(directory).items():
             yield name, stored.read()
         return
     assert base is not None, "the base must be checked before adapters are opened"
     settings = json.loads((directory / ADAPTER_CONFIG).read_bytes())
     turned = TURNED.get(str(read_configuration(directory).get("model_type")), ())
-    adapters, scale = _listed(directory / ADAPTER_WEIGHTS), settings["lora_alpha"] / settings["r"]
-    for name, stored in _all_of(base).items():
+    adapters, scale = (
+        tensors_in(directory / ADAPTER_WEIGHTS),
+        settings["lora_alpha"] / settings["r"],
+    )
+    for name, stored in tensors_of(base).items():
         values = stored.read()
         module = ADAPTERS + name.removesuffix(".weight")
         for part in ("lora_{}.weight", "lora_embedding_{}", "lora_embedding_{}.default"):
@@ -174,16 +179,16 @@ def read_tensors(
         yield name, values
 
 
-def _all_of(directory: Path) -> dict[str, Stored]:
+def tensors_of(directory: Path) -> dict[str, Stored]:
     """The tensors of a model in one file or several."""
     index = directory / INDEX
     if not index.is_file():
-        return _listed(directory / MODEL_WEIGHTS)
+        return tensors_in(directory / MODEL_WEIGHTS)
     names = sorted(set(json.loads(index.read_bytes())["weight_map"].values()))
-    return {name: each for file in names for name, each in _listed(directory / file).items()}
+    return {name: each for file in names for name, each in tensors_in(directory / file).items()}
 
 
-def _listed(file: Path) -> dict[str, Stored]:
+def tensors_in(file: Path) -> dict[str, Stored]:
     """The tensors in a safetensors file: the length of a JSON header, the header, and values."""
     try:
         with file.open("rb") as opened:

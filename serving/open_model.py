@@ -15,6 +15,7 @@ from shoal.node.storage.checkpoint_dirs import reading
 from shoal.node.storage.checkpoint_heights import GGUF_WEIGHTS
 from shoal.node.storage.genesis import parse_document
 from shoal.node.storage.proofs import require_intact
+from shoal.node.storage.releases import find_release
 from shoal.node.storage.results import open_fit
 from shoal.recipe.recipe import Recipe
 from shoal.serving.model_files import NO_GGUF, read_configuration
@@ -128,7 +129,7 @@ def _read_gguf(directory: Path) -> torch.nn.Module:
     return module
 
 
-def load(directory: str | Path, task: str | None = None) -> Any:
+def load(directory: str | Path, task: str | None = None, *, release: str | None = None) -> Any:
     """Load a checkpoint as a `torch.nn.Module` on the CPU, in evaluation mode.
 
     Given the result of `shoal fit`, this returns the regression model instead, whose `predict`
@@ -139,6 +140,7 @@ def load(directory: str | Path, task: str | None = None) -> Any:
             if none has been evaluated).
         task: `module:Class` to import, if the mesh trains a task that no installed package
             registers. The default is `task` under `[train]` in the node's node.toml.
+        release: The name of a release of that node, for its current version, or `NAME:VERSION`.
 
     Returns:
         The model with the checkpoint's weights. A language model is a Transformers model whose
@@ -148,6 +150,8 @@ def load(directory: str | Path, task: str | None = None) -> Any:
         UserError, TrainingError: If the directory is not a checkpoint, if a checkpoint or a result
             does not match its certificate, or if the task is missing or has another version.
     """
+    if found := find_release(Path(directory), release):
+        directory = found.model()
     if is_result(Path(directory)):
         return open_fit(Path(directory))[1].model
     with reading(Path(directory)) as place:

@@ -8,6 +8,7 @@ import structlog
 import torch
 
 from shoal.node.common.errors import UserError
+from shoal.node.storage.base_model import own_base
 from shoal.node.storage.checkpoint_heights import GGUF_WEIGHTS
 from shoal.node.verify.verify import Proof
 from shoal.serving.checkpoint_watcher import Opened, chat_format
@@ -48,7 +49,7 @@ class TextOpener:
     def __call__(self, proofs: Sequence[Proof]) -> Opened:
         """Open the newest checkpoint, or the mean of several; raises UserError."""
         newest = proofs[-1].directory
-        model, tokenizer = open_model(newest, self.base, compact=True)
+        model, tokenizer = open_model(newest, own_base(newest, self.base), compact=True)
         if len(proofs) > 1:
             means = mean([proof.directory / proof.weights_name for proof in proofs])
             in_order = [means[name].flatten() for name, _ in model.names_and_shapes()]

@@ -72,6 +72,7 @@ def make_app(
     key: str,
     hosts: Collection[str],
     requests_max: int,
+    unchecked_s: Callable[[], float] | None = None,
 ) -> Starlette:
     """Return the ASGI application; the arguments are as in scheduler.ServerContext."""
     places = asyncio.Semaphore(requests_max)
@@ -110,9 +111,9 @@ def make_app(
 
     async def about(request: Request) -> Response:
         model = current()
-        return JSONResponse(
-            {"status": "ok", "task": model.task, "post": [*paths], "shoal": model.origin.to_json()}
-        )
+        facts = {"task": model.task, "post": [*paths], "shoal": model.origin.to_json()}
+        age = {"unchecked_s": round(unchecked_s())} if unchecked_s else {}
+        return JSONResponse({"status": "ok", **facts, **age})
 
     paths: dict[str, Handler] = {"/predict": _predict}
     if current().task == EMBEDDING:

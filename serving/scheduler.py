@@ -157,8 +157,28 @@ class Scheduler:
 
     def __init__(self, context: ServerContext) -> None:
         self.context = context
-        self.busy = 0
+        # For each request in progress, what is to be done when it ends.
+        self._requests: dict[object, list[Callable[[], None]]] = {}
         self._places = asyncio.Semaphore(context.requests_max)
+
+    @property
+    def busy(self) -> int:
+        """The number of requests in progress."""
+        return len(self._requests)
+
+    def retire(self, served: Served) -> None:
+        """Release a replaced model after the requests in progress, which may still wait for it."""
+        left = self.busy
+
+        def ended() -> None:
+            nonlocal left
+            if not (left := left - 1):
+                served.retire()
+
+        for each in self._requests.values():
+            each.append(ended)
+        if not left:
+            served.retire()
 
     def models(self) -> dict[str, Served]:
         """The models by name, that of the node first."""
@@ -188,11 +208,12 @@ class Scheduler:
                 status=429,
                 code="rate_limit_exceeded",
             )
-        self.busy += 1
+        self._requests[request := object()] = []
         try:
             yield
         finally:
-            self.busy -= 1
+            for ended in self._requests.pop(request):
+                ended()
 
     async def begin(self, parsed: Request, seed: int) -> ActiveRequest:
         """Start the response to a request that was counted; raises RequestError.

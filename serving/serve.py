@@ -22,9 +22,12 @@ from shoal.node.common.addresses import bracketed, split_address
 from shoal.node.common.errors import UserError
 from shoal.node.common.threads import OneThread
 from shoal.node.common.web_page import WithHeaders, page_files
+from shoal.serving import predictions
 from shoal.serving.api import make_app
 from shoal.serving.checkpoint_watcher import CheckpointWatcher, Watcher
 from shoal.serving.on_request import OnRequest
+from shoal.serving.predictions import Predictor
+from shoal.serving.release_watcher import ReleaseWatcher
 from shoal.serving.scheduler import REQUESTS_MAX, Scheduler, Served, ServerContext
 from shoal.serving.text_service import start_text_server
 from shoal.training.errors import TrainingError
@@ -56,6 +59,7 @@ class Serving:
         self._follower = follower
         self._look_every_s = look_every_s
         self.served = first
+        self._retire: Callable[[Served], None] = Served.retire
 
     @contextlib.contextmanager
     def scheduler(
@@ -83,8 +87,10 @@ class Serving:
             more=more,
             unchecked_s=unchecked_s,
         )
+        scheduler = Scheduler(context)
+        self._retire = scheduler.retire
         try:
-            yield Scheduler(context)
+            yield scheduler
         finally:
             more.close()
             for each in (self.served, *others.values()):
@@ -95,11 +101,13 @@ class Serving:
         """Switch to each newer checkpoint once it is verified; never returns."""
         async for newer in newer_ones(self._follower, self._look_every_s):
             older, self.served = self.served, newer
-            older.retire()
+            self._retire(older)
             log.info("serve.checkpoint", **newer.origin.to_json())
 
 
-async def newer_ones(watcher: Watcher[T], every_s: float = LOOK_EVERY_S) -> AsyncIterator[T]:
+async def newer_ones(
+    watcher: Watcher[T] | ReleaseWatcher[T], every_s: float = LOOK_EVERY_S
+) -> AsyncIterator[T]:
     """Yield each new checkpoint to serve, skipping those that cannot be loaded."""
     while True:
         await asyncio.sleep(every_s)
@@ -223,3 +231,39 @@ async def run(
     extra = {"also": [*others]} if others else {}
     log.info("serve.listening", page=page, url=f"{page}v1", grpc=grpc or "off", **extra, **origin)
     await serve(serving, listener, stop, grpc=grpc, others=others, **options)
+
+
+async def run_predictor(
+    watcher: Watcher[Predictor],
+    model: Predictor,
+    listen: str,
+    *,
+    key: str,
+    requests_max: int,
+    unchecked_s: Callable[[], float] | None = None,
+) -> None:
+    """Serve a model and each better one until Ctrl-C or SIGTERM; raises UserError as `bind`."""
+
+    async def follow() -> None:
+        nonlocal model
+        async for model in newer_ones(watcher):
+            log.info("serve.checkpoint", **model.origin.to_json())
+
+    stop, listener = stop_on_signals(), bind(listen)
+    log.info(
+        "serve.listening",
+        url=f"{url_of(listener)}predict",
+        task=model.task,
+        **model.origin.to_json(),
+    )
+    with contextlib.closing(OneThread("prediction")) as thread:
+        hosts = () if key else OWN_HOSTS
+        app = predictions.make_app(
+            lambda: model,
+            thread.run,
+            key=key,
+            hosts=hosts,
+            requests_max=requests_max,
+            unchecked_s=unchecked_s,
+        )
+        await answer(app, listener, stop, follow())

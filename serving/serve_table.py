@@ -7,8 +7,9 @@ Cox model with horizons, "horizon" chooses one.
 
 import asyncio
 import math
-from collections.abc import Collection
-from typing import Any
+from collections.abc import Callable, Collection, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
 
 import structlog
 from starlette.applications import Starlette
@@ -19,17 +20,45 @@ from starlette.routing import Route
 
 from shoal.analysis.errors import AnalysisError
 from shoal.analysis.models.model import Model
+from shoal.node.common.errors import UserError
+from shoal.node.storage.results import open_fit
+from shoal.node.verify.verify import Proof
+from shoal.serving.answers import Origin
 from shoal.serving.api import READ_MAX_S, AccessGuard, read_body, refuse
 from shoal.serving.errors import RequestError, unsupported
+from shoal.serving.release_watcher import ReleaseWatcher
 from shoal.serving.requests import BODY_BYTES_MAX, read_object
-from shoal.serving.serve import OWN_HOSTS, answer, bind, stop_on_signals, url_of
+from shoal.serving.serve import OWN_HOSTS, answer, bind, newer_ones, stop_on_signals, url_of
 
 ROWS_MAX = 10_000
 
 log = structlog.get_logger()
 
 
-def make_app(model: Model, *, key: str, hosts: Collection[str], requests_max: int) -> Starlette:
+class Fitted(NamedTuple):
+    """A model, with its origin if it is the version of a release."""
+
+    model: Model
+    origin: Origin | None = None
+
+
+def open_fitted(place: Path, proofs: Sequence[Proof] = (), origin: Origin | None = None) -> Fitted:
+    """Verify and read the result of `shoal fit`; raises UserError."""
+    try:
+        return Fitted(open_fit(place)[1].model, origin)
+    except AnalysisError as error:
+        # A server keeps its model after this kind of error.
+        raise UserError(str(error)) from None
+
+
+def make_app(
+    current: Callable[[], Fitted],
+    *,
+    key: str,
+    hosts: Collection[str],
+    requests_max: int,
+    unchecked_s: Callable[[], float] | None = None,
+) -> Starlette:
     """Return the ASGI application; the arguments are as in scheduler.ServerContext."""
     places = asyncio.Semaphore(requests_max)
 
@@ -46,10 +75,19 @@ def make_app(model: Model, *, key: str, hosts: Collection[str], requests_max: in
                 raise RequestError(
                     "the client took too long to send the request", status=408
                 ) from None
-            return JSONResponse(await asyncio.to_thread(_predictions, model, body))
+            model, origin = current()
+            answers = await asyncio.to_thread(_predictions, model, body)
+            return JSONResponse(answers, headers=origin.headers if origin else None)
 
     async def about(request: Request) -> Response:
-        facts = {"family": model.family, "columns": model.columns, "output": model.output}
+        model, origin = current()
+        facts: dict[str, Any] = {
+            "family": model.family,
+            "columns": model.columns,
+            "output": model.output,
+        }
+        facts |= {"shoal": origin.to_json()} if origin else {}
+        facts |= {"unchecked_s": round(unchecked_s())} if unchecked_s else {}
         horizons = {"horizons": model.horizons} if model.horizons else {}
         return JSONResponse({"status": "ok", "post": ["/predict"], **facts, **horizons})
 
@@ -93,10 +131,20 @@ def _is_row(row: object) -> bool:
     return isinstance(row, dict) and not any(isinstance(each, dict | list) for each in row.values())
 
 
-async def run(model: Model, listen: str, *, key: str, requests_max: int) -> None:
-    """Serve a model until Ctrl-C or SIGTERM; raises UserError as `bind`."""
-    stop, listener = stop_on_signals(), bind(listen)
-    log.info("serve.listening", url=f"{url_of(listener)}predict", family=model.family)
-    app = make_app(model, key=key, hosts=() if key else OWN_HOSTS, requests_max=requests_max)
+async def run(
+    watcher: ReleaseWatcher[Fitted] | None, fitted: Fitted, listen: str, *, key: str, **options: Any
+) -> None:
+    """Serve a model and each later version until Ctrl-C or SIGTERM; raises UserError as `bind`.
 
-    await answer(app, listener, stop, stop.wait())
+    `options` are those of `make_app`.
+    """
+
+    async def follow(watcher: ReleaseWatcher[Fitted]) -> None:
+        nonlocal fitted
+        async for fitted in newer_ones(watcher):
+            log.info("serve.checkpoint", **fitted.origin.to_json() if fitted.origin else {})
+
+    stop, listener = stop_on_signals(), bind(listen)
+    log.info("serve.listening", url=f"{url_of(listener)}predict", family=fitted.model.family)
+    app = make_app(lambda: fitted, key=key, hosts=() if key else OWN_HOSTS, **options)
+    await answer(app, listener, stop, follow(watcher) if watcher else stop.wait())

@@ -2,26 +2,20 @@
 
 import inspect
 from collections.abc import Sequence
-from contextlib import closing
 from pathlib import Path
 from typing import Any
 
-import structlog
 import torch
 
 from shoal.node.common.errors import UserError
-from shoal.node.common.threads import OneThread
+from shoal.node.storage.base_model import own_base
 from shoal.node.verify.verify import Proof
 from shoal.serving.answers import Origin
-from shoal.serving.checkpoint_watcher import Watcher
 from shoal.serving.open_model import open_checkpoint, served_configuration
-from shoal.serving.predictions import Predictor, make_app
-from shoal.serving.serve import OWN_HOSTS, answer, bind, newer_ones, stop_on_signals, url_of
+from shoal.serving.predictions import Predictor
 from shoal.training.device import device_for_generation
 from shoal.training.lm.tokenizer_files import has_tokenizer
 from shoal.training.tasks.registry import task_of
-
-log = structlog.get_logger()
 
 
 def open_predictor(
@@ -36,7 +30,7 @@ def open_predictor(
             f"{directory} has no tokenizer or processor, so it cannot be served; create a mesh "
             "from it with shoal.create_mesh(DIR, CHECKPOINT, processor=tokenizer)"
         )
-    _, module = open_checkpoint(directory, base, config)
+    _, module = open_checkpoint(directory, own_base(directory, base), config)
     task = task_of(config, directory)
     module.to(device_for_generation(module, device))
     # Load the processor now, since its files may be deleted before the first request.
@@ -54,26 +48,3 @@ def open_predictor(
     *_, api = (vars(each)["name"] for each in type(task).__mro__ if "name" in vars(each))
     function = getattr(task, "function", "")
     return Predictor(api, bool(task.columns.media), predict, tokens, origin, options, function)
-
-
-async def run(
-    watcher: Watcher[Predictor], model: Predictor, listen: str, *, key: str, requests_max: int
-) -> None:
-    """Serve a model and each better one until Ctrl-C or SIGTERM; raises UserError as `bind`."""
-
-    async def follow() -> None:
-        nonlocal model
-        async for model in newer_ones(watcher):
-            log.info("serve.checkpoint", **model.origin.to_json())
-
-    stop, listener = stop_on_signals(), bind(listen)
-    log.info(
-        "serve.listening",
-        url=f"{url_of(listener)}predict",
-        task=model.task,
-        **model.origin.to_json(),
-    )
-    with closing(OneThread("prediction")) as thread:
-        hosts = () if key else OWN_HOSTS
-        app = make_app(lambda: model, thread.run, key=key, hosts=hosts, requests_max=requests_max)
-        await answer(app, listener, stop, follow())

@@ -31,6 +31,8 @@ class InvitedRole(IntEnum):
     VALIDATOR = 2
     # Checked only by the members' join ports; the ledger has no such role.
     FOLLOWER = 3
+    # Follows one release. `epoch` and `epoch_digest` are the number and the id of a step of it.
+    RELEASE_FOLLOWER = 4
 
 
 JOINING = frozenset({InvitedRole.MEMBER, InvitedRole.VALIDATOR})

@@ -363,6 +363,14 @@ class Supervisor:
             return self._releases.for_site(caller.hex(), job, name)
         return files.serve(self.board, caller.hex(), job, name)
 
+    def follower_refusal(self, invitation: bytes, release: str) -> str | None:
+        """Return why an invitation does not let its bearer follow a release, or ""."""
+        return self._releases.follower_refusal(invitation, release)
+
+    def read_release(self, invitation: bytes, name: str) -> AsyncGenerator[bytes, None]:
+        """Yield a file of a release in pieces, for a follower."""
+        return self._releases.for_follower(invitation, name)
+
     @asynccontextmanager
     async def connection(self, caller: bytes, job: str) -> AsyncIterator[Streams]:
         """Connect another site of a job to this site's process for it."""

@@ -17,10 +17,12 @@ import json
 import os
 import shutil
 import time
-from collections.abc import Callable
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 import structlog
 
@@ -56,6 +58,8 @@ if TYPE_CHECKING:
 
 log = structlog.get_logger()
 
+T = TypeVar("T")
+
 FOLLOW_NAME, PROXY_NAME = "follow.json", "proxy"
 # Complete checkpoints to keep: the newest, and the one that may still be serving requests.
 KEPT = 2
@@ -72,6 +76,16 @@ ADDRESSES_EVERY_S, ALONE_S = 600.0, 5.0
 INVALID = (PeerError, GossipError, ConsensusError, FrameError)
 
 
+async def until_reachable(ask: Callable[[], Awaitable[T]]) -> T:
+    """Repeat a request until a member responds."""
+    while True:
+        try:
+            return await ask()
+        except UnreachableError as error:
+            report_progress(f"waiting for the network or the mesh: {error}")
+            await asyncio.sleep(ALONE_S)
+
+
 async def begin_following(
     address: str,
     directory: Path,
@@ -85,23 +99,19 @@ async def begin_following(
     Retries until a member responds, and resumes after an interruption. Other errors are as in
     `fetch_mesh`.
     """
-    while True:
-        try:
-            fetched = await fetch_mesh(
-                address,
-                directory,
-                invitation=invitation,
-                contact=contact,
-                follows=True,
-                proxy=proxy,
-            )
-            break
-        except UnreachableError as error:
-            report_progress(f"waiting for the network or the mesh: {error}")
-            await asyncio.sleep(ALONE_S)
+    fetch = partial(
+        fetch_mesh,
+        address,
+        directory,
+        invitation=invitation,
+        contact=contact,
+        follows=True,
+        proxy=proxy,
+    )
+    fetched = await until_reachable(fetch)
     await asyncio.to_thread(write_mesh, directory, fetched)
     keep_invitation(directory, invitation)
-    _write_contacts(directory, fetched.join_ports)
+    write_contacts(directory, fetched.join_ports)
 
 
 def is_following(directory: Path) -> bool:
@@ -126,25 +136,22 @@ def keep_proxy(directory: Path, url: str) -> None:
     write_durably(directory / PROXY_NAME, f"{url}\n".encode(), private=True)
 
 
-def _write_contacts(directory: Path, join_ports: dict[bytes, str]) -> None:
+def write_contacts(directory: Path, join_ports: dict[bytes, str]) -> None:
+    """Store the members' join ports. This marks the directory as a follower's."""
     contacts = [f"{member.hex()}@{address}" for member, address in sorted(join_ports.items())]
     write_durably(directory / FOLLOW_NAME, (json.dumps({"contacts": contacts}) + "\n").encode())
 
 
-class Follower:
-    """Keeps a directory that `begin_following` created up to date."""
+class Polling(ABC):
+    """Asks the members' join ports for a newer model, and waits while none of them responds."""
+
+    # The least and the longest pause between two questions.
+    ask_s = (ASK_MIN_S, ASK_MAX_S)
 
     def __init__(
-        self, directory: Path, clock: Callable[[], float] = time.time, proxy: Proxy | None = None
+        self, directory: Path, mesh_id: bytes, clock: Callable[[], float], proxy: Proxy | None
     ) -> None:
-        """`clock` returns Unix time. Raises DamagedError or UserError if files are damaged."""
-        self._directory = directory
-        self._clock = clock
-        self._proxy = proxy
-        self._genesis, tokenizer = load_document(directory / "genesis")
-        certifier = CertificateCache(self._genesis)
-        checkpoints = directory / "checkpoints"
-        self._writer = CheckpointWriter(checkpoints, self._genesis, tokenizer, certifier)
+        self._directory, self._mesh_id, self._clock, self._proxy = directory, mesh_id, clock, proxy
         invitation = kept_invitation(directory)
         self._invitation = b"" if invitation is None else invitation.to_bytes()
         try:
@@ -152,24 +159,24 @@ class Follower:
             self._contacts = {bytes.fromhex(each[:64]): split_peer(each)[1] for each in contacts}
         except (OSError, ValueError, LookupError, TypeError) as error:
             raise UserError(f"{directory / FOLLOW_NAME} cannot be read: {error}") from None
-        # When a member last confirmed that the local checkpoint is the newest.
-        self.checked_s = self._written_s()
-        self._newest_asked_s = 0.0
+        # When a member last confirmed that the local model is the newest.
+        self.checked_s = 0.0
         self._turn = 0
         self._is_offline = False
-        # Set once a checkpoint is on disk.
+        # Set once a model is on disk.
         self.begun = asyncio.Event()
-        if self.height:
-            self.begun.set()
 
     @property
-    def height(self) -> int:
-        """The height of the newest local checkpoint, or 0 if there is none."""
-        return max(self._writer.store.heights(), default=0)
+    @abstractmethod
+    def position(self) -> dict[str, int]:
+        """What identifies the local model in the log."""
 
-    def _written_s(self) -> float:
-        path = self._writer.store.path(self.height)
-        return path.stat().st_mtime if path.is_dir() else 0.0
+    @abstractmethod
+    async def advance(self, holders: "Holders") -> bool:
+        """Fetch a newer model if there is one, and return whether there was; raises FetchFailed."""
+
+    async def learn_the_best(self, holders: "Holders") -> None:  # noqa: B027 - optional
+        """Ask which of the local models to serve."""
 
     @property
     def age_s(self) -> float:
@@ -177,7 +184,7 @@ class Follower:
         return max(0.0, self._clock() - self.checked_s)
 
     async def run(self) -> None:
-        """Fetch new checkpoints forever."""
+        """Fetch new models forever."""
         while True:
             await self._follow_for(ADDRESSES_EVERY_S)
             if self._is_offline:
@@ -189,18 +196,16 @@ class Follower:
             cause = {"why": self._proxy.explain(why, "a member's join port")} if self._proxy else {}
             if refusal := next((text for code, text in REFUSALS.items() if code in why), ""):
                 cause = {"why": f"{refusal}, and pass it to `shoal follow --token`"}
-            log.warning(
-                "follow.offline", height=self.height, unchecked_s=round(self.age_s), **cause
-            )
+            log.warning("follow.offline", **self.position, unchecked_s=round(self.age_s), **cause)
         if self._is_offline and not is_offline:
-            log.info("follow.online", height=self.height)
+            log.info("follow.online", **self.position)
         self._is_offline = is_offline
 
     async def _follow_for(self, seconds: float) -> None:
-        """Fetch new checkpoints for `seconds`, or until no member responds."""
+        """Fetch new models for `seconds`, or until no member responds."""
         loop = asyncio.get_running_loop()
         began = advanced_at = asked_best = loop.time()
-        pause = ASK_MIN_S
+        pause, longest = self.ask_s
         async with open_holders(self._contacts, self._invitation, self._proxy) as holders:
             while loop.time() < began + seconds:
                 try:
@@ -215,11 +220,51 @@ class Follower:
                     await self.learn_the_best(holders)
                 if is_new:
                     now = loop.time()
-                    pause = min(ASK_MAX_S, max(ASK_MIN_S, ASK_SHARE * (now - advanced_at)))
+                    pause = min(longest, max(self.ask_s[0], ASK_SHARE * (now - advanced_at)))
                     advanced_at = now
                 else:
                     await asyncio.sleep(pause)
             await self._look_up_addresses(holders)
+
+    async def _look_up_addresses(self, holders: "Holders") -> None:
+        for stub in holders.values():
+            if found := await acquaintances(stub, self._mesh_id):
+                known = {each.node_id: each.join_address for each in found}
+                self._contacts |= known
+                await asyncio.to_thread(write_contacts, self._directory, self._contacts)
+                return
+
+
+class Follower(Polling):
+    """Keeps a directory that `begin_following` created up to date."""
+
+    def __init__(
+        self, directory: Path, clock: Callable[[], float] = time.time, proxy: Proxy | None = None
+    ) -> None:
+        """`clock` returns Unix time. Raises DamagedError or UserError if files are damaged."""
+        self._genesis, tokenizer = load_document(directory / "genesis")
+        super().__init__(directory, self._genesis.mesh_id, clock, proxy)
+        certifier = CertificateCache(self._genesis)
+        checkpoints = directory / "checkpoints"
+        self._writer = CheckpointWriter(checkpoints, self._genesis, tokenizer, certifier)
+        self.checked_s = self._written_s()
+        self._newest_asked_s = 0.0
+        if self.height:
+            self.begun.set()
+
+    @property
+    def height(self) -> int:
+        """The height of the newest local checkpoint, or 0 if there is none."""
+        return max(self._writer.store.heights(), default=0)
+
+    @property
+    def position(self) -> dict[str, int]:
+        """The height, for the log."""
+        return {"height": self.height}
+
+    def _written_s(self) -> float:
+        path = self._writer.store.path(self.height)
+        return path.stat().st_mtime if path.is_dir() else 0.0
 
     async def learn_the_best(self, holders: "Holders") -> None:
         """Mark the checkpoint that a member reports as the best, if it is on disk."""
@@ -233,14 +278,6 @@ class Follower:
                 await asyncio.to_thread(name_best, self._directory, best)
                 log.info("follow.best", height=best)
             return
-
-    async def _look_up_addresses(self, holders: "Holders") -> None:
-        for stub in holders.values():
-            if found := await acquaintances(stub, self._genesis.mesh_id):
-                known = {each.node_id: each.join_address for each in found}
-                self._contacts |= known
-                await asyncio.to_thread(_write_contacts, self._directory, self._contacts)
-                return
 
     async def advance(self, holders: "Holders") -> bool:
         """Fetch a newer checkpoint if there is one, and return whether there was.

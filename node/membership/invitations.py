@@ -46,6 +46,10 @@ REFUSALS = {
         "the invitation is for a non-voting member; set consensus.willing = false, or ask for an "
         "invitation with --role validator"
     ),
+    "not-for-followers": (
+        "the sites of the release have not agreed that followers get its current version; see "
+        "`shoal release show` at one of them"
+    ),
     "not-invited": f"joining needs an invitation; {ASK_AGAIN}",
     "wrong-mesh": (
         "wrong mesh: that node belongs to another mesh than the invitation; check the address and "

@@ -10,10 +10,11 @@ import fcntl
 import os
 import re
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 
 from shoal.consensus.ledger.admission import Approval, sponsored_max
-from shoal.consensus.ledger.invitations import HINT_BYTES_MAX, Invitation, InvitedRole
+from shoal.consensus.ledger.invitations import HINT_BYTES_MAX, JOINING, Invitation, InvitedRole
 from shoal.node.common.addresses import is_loopback, is_sound_address
 from shoal.node.common.atomic_files import sync
 from shoal.node.common.clock import now_ms
@@ -169,14 +170,25 @@ def invite(
     uses: int,
     agrees: bool = False,
     report: Callable[[str], None] = lambda warning: None,
+    release: str | None = None,
 ) -> Invitation:
-    """Create an invitation from the running node of this directory; raises UserError."""
+    """Create an invitation from the running node of this directory; raises UserError.
+
+    With `release`, it lets its bearer follow that release, and nothing else.
+    """
 
     async def work() -> Invitation:
         identity, _, _, status = await own_node(directory)
         made = invite_from(
             directory, identity, status, role=role, ttl_ms=ttl_ms, uses=uses, agrees=agrees
         )
+        if release is not None:
+            return _for_release(made, identity, directory, release)
+        if role is InvitedRole.FOLLOWER and load_document(directory / "genesis")[0].has_no_model:
+            raise UserError(
+                "this mesh has no model of its own; add --release NAME, with a name from "
+                f"`shoal release list {directory}`"
+            )
         if role is not InvitedRole.FOLLOWER and (warning := risk_of_forgetting(status, directory)):
             report(warning)
         if role is not InvitedRole.FOLLOWER and (note := _approval_note(status, directory)):
@@ -184,6 +196,27 @@ def invite(
         return made
 
     return asyncio.run(work())
+
+
+def _for_release(made: Invitation, identity: Identity, directory: Path, name: str) -> Invitation:
+    """Bind an invitation to the newest step that followers get, so that none starts before it."""
+    # These load NumPy, which other invitations do not need.
+    from shoal.node.storage.releases import find_release
+    from shoal.node.verify.release import for_followers
+
+    found = find_release(directory, name)
+    if found is None or found.version is not None:
+        raise UserError("a follower gets the current version of a release, so pass only its name")
+    if not (offered := for_followers(found.history())):
+        raise UserError(
+            f"followers get no version of {name}; propose one with --followers, and have all of "
+            f"its sites accept it. See `shoal release show {directory} {name}`"
+        )
+    if not any(identity.node_id.hex() in each.sites for each in offered):
+        raise UserError(f"only a site that trained a version of {name} can invite its followers")
+    role, step = InvitedRole.RELEASE_FOLLOWER, offered[-1]
+    bound = replace(made, role=role, epoch=step.number, epoch_digest=bytes.fromhex(step.id))
+    return sign_invitation(identity, bound)
 
 
 def invite_from(
@@ -220,7 +253,7 @@ def invite_from(
 def explanation(invitation: Invitation) -> list[str]:
     """Return lines that explain an invitation to the user who created it."""
     where = "" if invitation.hint else " ADDRESS"
-    if invitation.role is InvitedRole.FOLLOWER:
+    if invitation.role not in JOINING:
         return [
             f"anyone with this invitation can follow the model until {expiry_text(invitation)}",
             f"on the follower, run: shoal follow{where} --token {as_line(invitation)[:12]}... "

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from shoal.consensus.errors import ConsensusError
 from shoal.consensus.ledger.admission import NEEDS_APPROVAL
 from shoal.consensus.ledger.epochs import EpochChain
-from shoal.consensus.ledger.invitations import JOINING, Invitation, parse_invitation
+from shoal.consensus.ledger.invitations import JOINING, Invitation, InvitedRole, parse_invitation
 from shoal.consensus.ledger.ledger import Ledger
 from shoal.consensus.ledger.records import Join, parse_operation
 from shoal.consensus.replica import Replica
@@ -43,19 +43,28 @@ def download_refusal(
         invitation = parse_invitation(data)
     except ConsensusError:
         return "not-invited"
+    if invitation.role is InvitedRole.RELEASE_FOLLOWER:
+        return "not-invited"
+    if reason := bearer_refusal(invitation, ledger, now_ms):
+        return reason
+    if is_of_another_history(invitation, chain):
+        return "wrong-history"
+    is_counted = is_closed and invitation.role in JOINING
+    return (
+        ledger.members[invitation.inviter].issued.refusal(invitation) if is_counted else ""
+    ) or ""
+
+
+def bearer_refusal(invitation: Invitation, ledger: Ledger, now_ms: int) -> str:
+    """Return why an invitation is not a current one of a member, as a key of REFUSALS, or ""."""
     if invitation.mesh_id != ledger.mesh_id:
         return "wrong-mesh"
     # Checked before the ledger is, so that a stranger cannot ask who the members are.
     if not verify(invitation.inviter, invitation.signed_bytes(), invitation.signature):
         return "bad-invitation-signature"
-    if (inviter := ledger.members.get(invitation.inviter)) is None:
+    if invitation.inviter not in ledger.members:
         return "inviter-not-a-member"
-    if is_expired(invitation, now_ms):
-        return "invitation-expired"
-    if is_of_another_history(invitation, chain):
-        return "wrong-history"
-    is_counted = is_closed and invitation.role in JOINING
-    return (inviter.issued.refusal(invitation) if is_counted else "") or ""
+    return "invitation-expired" if is_expired(invitation, now_ms) else ""
 
 
 class Submissions:

@@ -77,6 +77,15 @@ class JobHost(Protocol):
     def read_file(self, caller: bytes, job: str, name: str) -> AsyncGenerator[bytes, None]:
         """Yield a job's file in pieces."""
 
+    def follower_refusal(self, invitation: bytes, release: str) -> str | None:
+        """Return why an invitation does not let its bearer follow a release, or "".
+
+        Returns None if it is not for any release. Without a name, its own release is meant.
+        """
+
+    def read_release(self, invitation: bytes, name: str) -> AsyncGenerator[bytes, None]:
+        """Yield a file in pieces, for a follower that has not been refused."""
+
     def connection(self, caller: bytes, job: str) -> AbstractAsyncContextManager[Streams]:
         """Connect to this node's process for a job."""
 

@@ -290,7 +290,13 @@ async def _only_for_members(context: Any) -> NoReturn:
 
 
 class JoinServicer(MeshServicer):
-    """The service for joining nodes."""
+    """The service for joining nodes and followers."""
+
+    def __init__(
+        self, backend: Backend, links: Links, meters: Meters, gate: Gate, releases: JobHost | None
+    ) -> None:
+        super().__init__(backend, links, meters, gate)
+        self._releases = releases
 
     async def Link(self, request_iterator: Any, context: Any) -> None:  # type: ignore[override]
         """Refuse: links are for members, on their own port."""
@@ -308,10 +314,19 @@ class JoinServicer(MeshServicer):
         await _only_for_members(context)
 
     async def _answer(self, want: Want, context: Any) -> AsyncIterator[mesh_pb2.Chunk]:
+        invitation = bytes(dict(context.invocation_metadata()).get(INVITATION_METADATA, b""))
+        if self._releases is not None and isinstance(want, WantJobFile | WantContacts):
+            release = want.job if isinstance(want, WantJobFile) else ""
+            if refusal := self._releases.follower_refusal(invitation, release):
+                self._refuse("not-invited")
+                await _abort(context, grpc.StatusCode.PERMISSION_DENIED, refusal)
+            if refusal is not None:
+                async for chunk in self._for_follower(want, invitation):
+                    yield chunk
+                return
         # These are for members. Deltas of committed cuts are also for holders of an invitation.
         if isinstance(want, WantDelta | WantJobFile):
             raise _NotHereError
-        invitation = bytes(dict(context.invocation_metadata()).get(INVITATION_METADATA, b""))
         with_deltas = isinstance(want, WantDeltaLog)
         if reason := self._backend.download_refusal(invitation, with_deltas=with_deltas):
             if (substitute := self._backend.genesis.for_strangers) is None:
@@ -323,6 +338,17 @@ class JoinServicer(MeshServicer):
             await _abort(context, grpc.StatusCode.PERMISSION_DENIED, reason)
         async for chunk in super()._answer(want, context):
             yield chunk
+
+    async def _for_follower(self, want: Want, invitation: bytes) -> AsyncIterator[mesh_pb2.Chunk]:
+        if not isinstance(want, WantJobFile):
+            yield make_contacts(self._backend.contacts())
+            return
+        try:
+            async with aclosing(_found(self._releases).read_release(invitation, want.name)) as file:
+                async for data in file:
+                    yield mesh_pb2.Chunk(data=data)
+        except PeerError:
+            raise _NotHereError from None
 
 
 class Server:
@@ -355,7 +381,7 @@ class Server:
         )
         mesh = MeshServicer(backend, links, meters, gate, jobs)
         mesh_pb2_grpc.add_MeshServicer_to_server(mesh, self._members)
-        join = JoinServicer(backend, links, meters, gate)
+        join = JoinServicer(backend, links, meters, gate, jobs)
         mesh_pb2_grpc.add_MeshServicer_to_server(join, self._newcomers)
         look = LookServicer(backend.address_of, links.admitted, gate, links.proxy)
         add_LookServicer_to_server(look, self._members)

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from shoal.node.common.errors import one_line
 from shoal.node.verify.agreement import MALFORMED, RESULT, Record, checked_record, verify_result
 from shoal.node.verify.formats import MIB, Refused, hash_of, read_file
 from shoal.node.verify.verify import Proof, quorum, verify_checkpoint
@@ -253,3 +254,44 @@ def step_facts(history: History, step: Step) -> dict[str, Any]:
             str(step.sites[site]) for site in withholding(history, step) if step.terms["followers"]
         ],
     }
+
+
+def verify_release(directory: Path, history: History) -> dict[str, Any]:
+    """Check the models and evaluations beside a checked history, and return all as JSON.
+
+    Raises Refused. Only an earlier version may be missing.
+    """
+    current, evaluations = history[-1], evaluations_in(directory, history[0].mesh)
+    here = {it.version: it for it in history if it is current or (directory / it.folder).exists()}
+    for step in here.values():
+        verify_version(directory / step.folder, step)
+    return {
+        "proved": True,
+        "name": current.terms["name"],
+        "mesh_id": current.mesh,
+        "version": current.version,
+        "versions_checked": sorted(here),
+        "history": [step_facts(history, each) for each in history],
+        "evaluations": evaluations,
+    }
+
+
+def proof_lines(facts: Mapping[str, Any]) -> list[str]:
+    """Return what `verify_release` has found as text."""
+    lines = [
+        f"proved     release {facts['name']} is at version {facts['version']}",
+        f"mesh       {facts['mesh_id']}",
+    ]
+    for step in facts["history"]:
+        signers = ", ".join(f"{it['name']} ({it['node_id'][:8]})" for it in step["signed"])
+        lines += [
+            f"step {step['number']:<5} {step['action']} at {step['time']}: version "
+            f"{step['version']}, job {step['job']}, root {step['root'][:16]}",
+            f"             signed by {signers}",
+        ]
+    for each in facts["evaluations"]:
+        versions = {it["version"] for it in facts["history"] if it["root"] in each["roots"]}
+        scored = ", ".join(f"version {it}" for it in sorted(versions)) or "a proposed model"
+        lines.append(f"evaluated  {scored} in job {each['job']}, whose sites all signed the result")
+    checked = ", ".join(map(str, facts["versions_checked"]))
+    return [*map(one_line, (*lines, f"models     the files of these versions match: {checked}"))]

@@ -20,7 +20,7 @@ from shoal.analysis.request import Limits, Request
 from shoal.cli.main import main
 from shoal.node.storage.result_reading import read_fit
 from shoal.serving.export.onnx_model import write_onnx
-from shoal.serving.serve_table import make_app
+from shoal.serving.serve_table import Fitted, make_app
 from tests.analysis.cohort import cohort, fitted, write_sites
 
 FORMULA = "ill ~ age * smoker + stage"
@@ -129,7 +129,7 @@ def test_concordance_is_that_of_lifelines(rows):
 
 def test_the_server_answers_for_one_row_or_many(job):
     model = read_fit(job)[1].model
-    client = TestClient(make_app(model, key="", hosts=(), requests_max=1))
+    client = TestClient(make_app(lambda: Fitted(model), key="", hosts=(), requests_max=1))
     row = {"age": 61, "smoker": True, "stage": "II"}
     expected = {"probability": model.predict([row])[0]}
     assert client.post("/predict", json={"inputs": row}).json() == expected
@@ -223,7 +223,7 @@ def test_every_way_to_predict_gives_one_answer(tmp_path, seed):
     records += [records[random.integers(len(clean))] | {name: each} for name, each in odd]
     rows = pd.DataFrame(records)
     rows.to_csv(tmp_path / "new.csv", index=False)
-    client = TestClient(make_app(model, key="", hosts=(), requests_max=1))
+    client = TestClient(make_app(lambda: Fitted(model), key="", hosts=(), requests_max=1))
     outputs = exported(model, rows, tmp_path)
     for horizon, graph in zip(model.horizons or [None], outputs, strict=True):
         expected = np.concatenate(

@@ -1,7 +1,8 @@
 """Other checkpoints answer when a request names them: proved first, and a few at a time."""
 
 import time
-from unittest.mock import Mock
+from contextlib import ExitStack
+from unittest.mock import MagicMock, Mock
 
 import pytest
 
@@ -9,6 +10,7 @@ from shoal.node.common.memory import MemoryFacts
 from shoal.serving.checkpoint_watcher import CheckpointWatcher, Opened
 from shoal.serving.errors import RequestError
 from shoal.serving.on_request import OnRequest
+from shoal.serving.scheduler import Scheduler
 from tests.node.event_loop import played_plainly
 from tests.node.serving_fixtures import certify
 
@@ -44,3 +46,16 @@ async def test_a_model_that_exceeds_the_memory_of_the_container_is_refused(tmp_p
     monkeypatch.setattr("shoal.node.common.memory.memory_facts", lambda: container)
     with pytest.raises(RequestError, match=r"checkpoint-11 cannot be loaded: .* 0\.0 GiB are free"):
         await OnRequest(watcher, lambda: current).open("checkpoint-11")
+
+
+def test_a_replaced_model_stays_for_the_requests_that_came_before() -> None:
+    scheduler, older = Scheduler(MagicMock(requests_max=1)), MagicMock()
+    with ExitStack() as later:
+        with scheduler.place():
+            with scheduler.place():
+                scheduler.retire(older)
+                later.enter_context(scheduler.place())
+            assert not older.retire.called
+        older.retire.assert_called_once()
+    scheduler.retire(older)
+    assert older.retire.call_count == 2

@@ -15,10 +15,9 @@ from shoal.training.data.conversations import as_seen
 from shoal.training.data.examples import Columns, Example
 from shoal.training.models.config import labels_of
 from shoal.training.scores import Score
+from shoal.training.tasks.registry import TOKENS_MAX
 from shoal.training.tasks.shuffled_examples import shuffled_batches
 
-# Longer texts are truncated, because attention memory grows quadratically.
-TOKENS_MAX = 512
 Tensors = dict[str, torch.Tensor]
 
 

@@ -15,6 +15,7 @@ from shoal.training.data.source import DataSource
 from shoal.training.device import to_device
 from shoal.training.scores import Score, count_labels
 from shoal.training.tasks.base import BuiltinTask, Tensors, text_of
+from shoal.training.tasks.registry import require_form
 from shoal.training.tasks.text_table import CLASS, TABLE_COLUMNS, TextTable, as_text
 
 
@@ -84,10 +85,7 @@ class TextClassifier(Classifier):
         return super().tokenized(texts, **options)
 
     def predict(self, module: Any, inputs: str | tuple[str, str]) -> list[dict[str, Any]]:
-        is_pair = isinstance(inputs, tuple)
-        if is_pair != self.takes_pairs:
-            form = '{"text": TEXT, "text_pair": TEXT}' if self.takes_pairs else "a single text"
-            raise ValueError(f"this model was trained for {self.name}, so an input must be {form}")
+        require_form(self.name, inputs, takes_pairs=self.takes_pairs)
         return super().predict(module, TextPair(*inputs) if isinstance(inputs, tuple) else inputs)
 
 

@@ -1,6 +1,6 @@
 """Releases in the daemon: keep this site's copies complete, and give files to those who may ask.
 
-A request names a release by the id of any step in its history, or of the proposal concerned.
+A site's request names the step whose files it wants, and a follower's invitation names any step.
 """
 
 import asyncio
@@ -11,6 +11,9 @@ from pathlib import Path
 
 import structlog
 
+from shoal.consensus.errors import ConsensusError
+from shoal.consensus.ledger.invitations import InvitedRole, parse_invitation
+from shoal.node.common.clock import now_ms
 from shoal.node.common.errors import PeerError, UserError
 from shoal.node.common.signals import Watch
 from shoal.node.common.threads import aside
@@ -20,6 +23,7 @@ from shoal.node.jobs.job import Job
 from shoal.node.jobs.releases.copies import keep_copies, place_of, releases_in
 from shoal.node.jobs.releases.release import Release
 from shoal.node.jobs.store import Store
+from shoal.node.membership.submit_operation import bearer_refusal
 from shoal.node.network.job_messages import DATA_BYTES_MAX
 from shoal.node.network.transfer_messages import WantJobFile
 from shoal.node.network.transfers import FetchFailed
@@ -101,16 +105,25 @@ class ReleaseHost:
         async for data in self._read(release, step, name):
             yield data
 
-    async def for_follower(
-        self, inviter: str, step_id: str, name: str
-    ) -> AsyncGenerator[bytes, None]:
+    def follower_refusal(self, data: bytes, name: str) -> str | None:
+        """Return a key of REFUSALS or "", and None if the invitation is not for a release."""
+        try:
+            invitation = parse_invitation(data)
+        except ConsensusError:
+            return None
+        if invitation.role is not InvitedRole.RELEASE_FOLLOWER:
+            return None
+        if reason := bearer_refusal(invitation, self._board.ledger(), now_ms()):
+            return reason
+        release, step = self._by_step.get(invitation.epoch_digest.hex(), (None, None))
+        offered = for_followers(release.history) if release and name in ("", release.name) else ()
+        is_of_a_site = any(invitation.inviter.hex() in each.sites for each in offered)
+        return "" if step in offered and is_of_a_site else "not-for-followers"
+
+    async def for_follower(self, invitation: bytes, name: str) -> AsyncGenerator[bytes, None]:
         """Yield the history, or a file of the version that followers get; raises PeerError."""
-        if step_id not in self._by_step:
-            raise PeerError("no-such-file", "this node does not know that release")
-        release, step = self._by_step[step_id]
+        release, _ = self._by_step[parse_invitation(invitation).epoch_digest.hex()]
         offered = for_followers(release.history)
-        if step not in offered or not any(inviter in each.sites for each in offered):
-            raise PeerError("not-for-followers", "the release's sites have not agreed to that")
         if not (after := _AFTER.fullmatch(name)):
             async for data in self._read(release, offered[-1], name):
                 yield data
