@@ -161,6 +161,7 @@ class Server:
         def reach(version):
             self.until(lambda: all(own[-1:] == [str(version)] for own in replies))
 
+        self.reach(versions[0])
         threads = [threading.Thread(target=ask, args=(own,)) for own in replies]
         for each in threads:
             each.start()

@@ -10,7 +10,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-MISSING = ("torch", "transformers", "peft", "safetensors", "scipy", "pandas", "pyarrow", "apsw")
+MISSING = ("torch", "transformers", "peft", "safetensors", "scipy", "pandas", "apsw")
 
 
 def run() -> int:
