@@ -179,8 +179,10 @@ def invite(
 
     async def work() -> Invitation:
         identity, _, _, status = await own_node(directory)
+        # The follower of a release receives no updates, so it needs no consent to that.
+        is_agreed = agrees or release is not None
         made = invite_from(
-            directory, identity, status, role=role, ttl_ms=ttl_ms, uses=uses, agrees=agrees
+            directory, identity, status, role=role, ttl_ms=ttl_ms, uses=uses, agrees=is_agreed
         )
         if release is not None:
             return _for_release(made, identity, directory, release)
