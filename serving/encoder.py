@@ -19,7 +19,8 @@ from shoal.serving.predictions import SORTING, Predictor
 from shoal.training.lm.tokenizer import TOKENIZER_FILE
 from shoal.training.lora import require_base
 from shoal.training.models.config import ADAPTER_WEIGHTS, LOCAL, TOKENIZER_CONFIG, labels_of
-from shoal.training.tasks.registry import TOKENS_MAX, pipeline_of, require_form
+from shoal.training.tasks.registry import pipeline_of
+from shoal.training.tasks.text_inputs import TOKENS_MAX, require_form
 
 Floats = NDArray[np.float32]
 

@@ -77,7 +77,7 @@ def test_the_longest_is_as_long_as_the_limit() -> None:
     [
         (lambda data: data[:72] + b"\x00" + data[73:], "bad-invitation"),
         (lambda data: data[:73] + b"\x00" + data[74:], "bad-invitation"),
-        (lambda data: data[:73] + b"\x04" + data[74:], "bad-invitation"),
+        (lambda data: data[:73] + b"\x05" + data[74:], "bad-invitation"),
         (lambda data: data.replace(b"genesis:2", b"genesis\n2"), "bad-address"),
         (lambda data: data.replace(b"genesis:2", b"genesis\xff2"), "bad-address"),
         (lambda data: data + b"\x00", "trailing-bytes"),

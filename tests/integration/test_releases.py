@@ -1,5 +1,6 @@
 """Named releases on real nodes, and followers that serve them without PyTorch."""
 
+import asyncio
 import json
 import os
 import shutil
@@ -20,8 +21,13 @@ from shoal.cli.main import main
 from shoal.node.common.errors import DAMAGED
 from shoal.node.common.free_ports import free_ports
 from shoal.node.jobs.releases.copies import releases_in
+from shoal.node.membership.contact_mesh import connected
+from shoal.node.membership.invitations import kept_invitation
+from shoal.node.network import transfers
+from shoal.node.network.transfer_messages import WantJobFile
 from shoal.node.storage.releases import LISTING, file_facts
 from shoal.node.verify.release import HISTORY, history_bytes, read_history
+from shoal.serving.release_watcher import ReleaseWatcher
 from tests.support.consortium import Consortium, say
 from tests.support.processes import SHOAL, invite
 from tests.training.base_models import write_base
@@ -200,6 +206,22 @@ def changed(folders, name):
         yield
 
 
+async def require_only_its_release(ward, other_version):
+    invitation = kept_invitation(ward)
+    address, mesh = invitation.hint, invitation.mesh_id
+    async with connected(address, invitation.inviter, None, invitation.to_bytes()) as (_, stub):
+        for refusal, release, name in (
+            (transfers.NotInvited, "weights", "after/0"),
+            (transfers.NotHeld, "risk", f"{other_version}/result.json"),
+            (transfers.NotHeld, "risk", "../../node.toml"),
+        ):
+            want = WantJobFile(release, name)
+            with pytest.raises(refusal):
+                await transfers.fetch_job_file(stub, mesh, want, len, limit_bytes=1 << 20)
+        with pytest.raises(transfers.NotInvited):
+            await transfers.fetch_genesis(stub)
+
+
 def classifier(place, seed):
     torch.manual_seed(seed)
     config = hf.BertConfig(**tiny.SIZE, **tiny.TOKENS, id2label=dict(enumerate(tiny.COLOURS)))
@@ -302,6 +324,17 @@ def test_a_follower_takes_only_what_the_sites_signed_and_survives_kills(sites, t
     proof = sites.json("verify", shutil.copytree(node / "models" / "risk", tmp_path / "copy"))
     assert [each["action"] for each in proof["history"]] == ["release", "release", "rollback"]
     assert proof["versions_checked"] == [1, 2]
+
+    asyncio.run(require_only_its_release(ward, folders[0].name))
+
+    def open_second(place, proofs, origin):
+        if origin.version != 2:
+            raise shoal.UserError("it does not load")
+        return origin.version
+
+    assert ReleaseWatcher(ward, trust=None, opener=open_second, falls_back=True).first() == 2
+    with pytest.raises(shoal.UserError, match="does not load"):
+        ReleaseWatcher(ward, trust=None, opener=open_second).first()
 
     shutil.rmtree(ward / folders[0].name)
     releases.rollback("risk", to=2)

@@ -15,8 +15,8 @@ from shoal.training.data.conversations import as_seen
 from shoal.training.data.examples import Columns, Example
 from shoal.training.models.config import labels_of
 from shoal.training.scores import Score
-from shoal.training.tasks.registry import TOKENS_MAX
 from shoal.training.tasks.shuffled_examples import shuffled_batches
+from shoal.training.tasks.text_inputs import TOKENS_MAX
 
 Tensors = dict[str, torch.Tensor]
 

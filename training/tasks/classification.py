@@ -15,7 +15,7 @@ from shoal.training.data.source import DataSource
 from shoal.training.device import to_device
 from shoal.training.scores import Score, count_labels
 from shoal.training.tasks.base import BuiltinTask, Tensors, text_of
-from shoal.training.tasks.registry import require_form
+from shoal.training.tasks.text_inputs import require_form
 from shoal.training.tasks.text_table import CLASS, TABLE_COLUMNS, TextTable, as_text
 
 

@@ -25,8 +25,6 @@ TASKS = {
     "image-classification": "classification:ImageClassifier",
     "feature-extraction": "embedding:Embedder",
 }
-# Longer texts are truncated, because attention memory grows quadratically.
-TOKENS_MAX = 512
 # On the Hugging Face Hub and in `pipeline`, the tasks of these names count as text classification.
 _TEXT_CLASSIFICATION = ("text-pair-", "multi-label-", "text-regression")
 
@@ -34,13 +32,6 @@ _TEXT_CLASSIFICATION = ("text-pair-", "multi-label-", "text-regression")
 def pipeline_of(task: str) -> str:
     """Return the name of the transformers pipeline that opens a task's checkpoints."""
     return "text-classification" if task.startswith(_TEXT_CLASSIFICATION) else task
-
-
-def require_form(task: str, inputs: object, *, takes_pairs: bool) -> None:
-    """Raise ValueError unless a classifier's input is a single text or a pair, as it must be."""
-    if isinstance(inputs, tuple) != takes_pairs:
-        form = '{"text": TEXT, "text_pair": TEXT}' if takes_pairs else "a single text"
-        raise ValueError(f"this model was trained for {task}, so an input must be {form}")
 
 
 def task_of(config: Mapping[str, Any], files: Path, recipe: Recipe | None = None) -> "BuiltinTask":

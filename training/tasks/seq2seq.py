@@ -15,7 +15,7 @@ from shoal.training.models.config import GENERATION_CONFIG, IGNORE_INDEX, KEPT_T
 from shoal.training.scores import SIZE, Score
 from shoal.training.tasks import languages
 from shoal.training.tasks.base import BuiltinTask, Tensors, text_of
-from shoal.training.tasks.registry import TOKENS_MAX
+from shoal.training.tasks.text_inputs import TOKENS_MAX
 from shoal.training.tasks.text_metrics import error_rates, reference_lengths, translation_scores
 
 # The longest audio that is transcribed. Training examples must fit the model's window.
