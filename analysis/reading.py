@@ -13,8 +13,8 @@ from shoal.analysis.variables import codes_of, is_binary, number_in, refuse_rows
 from shoal.tables.dictionary import Entry, Kind
 from shoal.tables.errors import TableError
 from shoal.tables.read import read_table, record_column
-from shoal.tables.spelling import read_date, whole_spelling
-from shoal.tables.table import Column, Floats, Integers, Table
+from shoal.tables.spelling import MAYBE_MISSING, name_key, read_date, whole_spelling
+from shoal.tables.table import Column, Floats, Integers, Mask, Table
 from shoal.tables.toml_text import toml_line
 
 # Times that agree in this many digits are tied, as the differences of two ages may be.
@@ -41,7 +41,32 @@ def read_rows(source: str, request: Request) -> Rows:
     if taken := sorted(columns.keys() & request.derived.keys()):
         raise TableError(f'the table has a column "{taken[0]}"; rename the derived variable')
     table = replace(table, columns=columns, faults=faults)
-    return Rows(table, np.arange(len(table)), people, is_strict=False)
+    called = _called_missing(source, table, request)
+    return Rows(table, np.arange(len(table)), people, is_strict=False, called_missing=called)
+
+
+def _called_missing(source: str, table: Table, request: Request) -> dict[str, Mask]:
+    """Return the rows with a category that is missing only by the job's dictionary."""
+    names = [
+        name
+        for name, column in table.columns.items()
+        if (entry := request.entry(name))
+        and entry.unusual_missing
+        # One number that is left may be half of a flag.
+        and (column.kind not in (Kind.NUMBER, Kind.DATE) or not _has_range(column))
+    ]
+    if not names:
+        return {}
+    plain = Entry(Kind.CATEGORY, missing=tuple(sorted(MAYBE_MISSING)))
+    written = read_table(source, names, dict.fromkeys(names, plain)).columns
+    return {
+        name_key(it): np.isnan(table.columns[it].values) & ~np.isnan(written[it].values)
+        for it in names
+    }
+
+
+def _has_range(column: Column) -> bool:
+    return bool(np.fmin.reduce(column.values) < np.fmax.reduce(column.values))
 
 
 def _refuse_ordinary_codes(name: str, column: Column, entry: Entry) -> None:

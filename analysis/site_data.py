@@ -32,6 +32,8 @@ class Rows:
     people: Integers | None = None
     # Whether an undefined value, such as log(0), is a fault instead of a missing value.
     is_strict: bool = True
+    # In the whole table, by `name_key`: the rows whose category the job's dictionary calls missing.
+    called_missing: Mapping[str, Mask] = field(default_factory=dict)
     _cache: dict[Hashable, Any] = field(default_factory=dict)
 
     def __len__(self) -> int:

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from shoal.tables.errors import InputError, located
-from shoal.tables.spelling import number_spelling, tidy
+from shoal.tables.spelling import ABSENT, number_spelling, tidy
 
 VARIABLES_MAX = 1000
 VALUES_MAX = 1000
@@ -38,6 +38,11 @@ class Entry:
     range: tuple[float, float] | None = None
     categories: tuple[str, ...] = ()
     missing: tuple[str, ...] = ()
+
+    @property
+    def unusual_missing(self) -> set[str]:
+        """The missing codes, apart from what programs write for an empty cell."""
+        return {*self.missing} - ABSENT
 
 
 _SETTINGS = {Kind.NUMBER: ("unit", "range"), Kind.CATEGORY: ("categories",)}

@@ -9,9 +9,10 @@ import numpy as np
 
 from shoal.analysis.columns import coding
 from shoal.analysis.columns.categories import CATEGORIES_MAX, Categories, find_categories
+from shoal.analysis.columns.missing_codes import few_called_missing
 from shoal.analysis.errors import AnalysisError
 from shoal.analysis.expression import MERGE, Expression, column, columns_of
-from shoal.analysis.query import Steps, ask, both, together
+from shoal.analysis.query import Steps, ask, both, three, together
 from shoal.analysis.request import STATS
 from shoal.analysis.site_data import WHOLE, SiteData
 from shoal.analysis.study import Study
@@ -139,13 +140,20 @@ def agree_on_columns(study: Study, names: Sequence[str]) -> Steps[Profiles]:
 
 
 def _profile(study: Study, name: str) -> Steps[Profile]:
-    sums, needs = yield from both(
+    sums, needs, (is_rare,) = yield from three(
         ask(content, len(study.sites), name=name),
         anywhere(study, needs_decimals, DECIMALS_MAX + 1, name=name),
+        few_called_missing(study, [name], rows=WHOLE),
     )
     contents, entry = [*map(Content, sums.tolist())], study.request.entry(name)
     kinds, decimals = {*contents} - {Content.EMPTY}, int(needs.sum())
     found = Profile(name, Kind.NUMBER, False, decimals if not needs.all() else None, entry=entry)
+    if is_rare:
+        fault = (
+            f'the dictionary\'s missing codes for "{name}" describe fewer than {study.least} '
+            "people; list them under `missing` in the sites' own mappings instead"
+        )
+        return replace(found, fault=fault)
     if entry and entry.categories:
         sizes = yield from coding.rough_sizes(name, entry.categories)
         listed = Categories(entry.categories) if len(sizes) <= CATEGORIES_MAX else None

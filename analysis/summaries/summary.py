@@ -6,6 +6,7 @@ from dataclasses import dataclass, replace
 from shoal.analysis.columns.cells import Axes, Axis, people_in
 from shoal.analysis.columns.groups import Groups, find_groups, unsafe_cells
 from shoal.analysis.columns.levels import Levels, decimals_of, levels_of
+from shoal.analysis.columns.missing_codes import few_called_missing
 from shoal.analysis.columns.overlap import (
     COUNTS,
     SUMS,
@@ -21,7 +22,7 @@ from shoal.analysis.errors import AnalysisError
 from shoal.analysis.formula import Variable
 from shoal.analysis.json_form import JsonForm
 from shoal.analysis.models.isolation import refuse_spikes
-from shoal.analysis.query import LENGTH_MAX, Steps, three, together
+from shoal.analysis.query import LENGTH_MAX, Steps, both, three, together
 from shoal.analysis.study import Study
 from shoal.analysis.summaries.numeric_summary import HistogramBin, Statistics, describe_numbers
 from shoal.analysis.threshold import few
@@ -99,12 +100,12 @@ def _describe(
     """Return None if the variable's rows are nearly those of an earlier sum."""
     name, value, present = variable.name, variable.value, Axis(variable.value)
     profile, subjects = profiles.get(name), tuple(value.columns)
-    (is_small,), is_near, shown = yield from three(
-        few(study, people_in, 1, axes=(present,)),
+    are_small, is_near, shown = yield from three(
+        both(few(study, people_in, 1, axes=(present,)), few_called_missing(study, subjects)),
         near(study, Wanted(SUMS, subjects, (present,))),
         _shown_groups(study, groups, present, subjects),
     )
-    if is_small:
+    if any(each.any() for each in are_small):
         return ColumnSummary(name, (Statistics(),) * (1 + len(groups.rows)))
     if is_near.any():
         return None
@@ -132,10 +133,14 @@ def _describe(
 def _shown_groups(
     study: Study, groups: Groups, present: Axis, subjects: tuple[str, ...]
 ) -> Steps[Shown | None]:
-    """Hide the groups in which few people have a value."""
+    """Hide the groups in which few people have a value, or one that the job calls missing."""
 
     def are_unsafe(axis: Axis) -> Steps[Mask]:
-        return unsafe_cells(study, Wanted(SUMS, subjects, (axis, present)))
+        by_values, by_codes = yield from both(
+            unsafe_cells(study, Wanted(SUMS, subjects, (axis, present))),
+            few_called_missing(study, subjects, (axis,)),
+        )
+        return by_values | by_codes
 
     return (yield from hide_cells(groups.axes[0], groups.rows, are_unsafe)) if groups.axes else None
 

@@ -156,3 +156,38 @@ def test_a_site_enforces_its_rows_and_its_parameters_per_row(tmp_path):
     usable_rows(str(sites["west"]), request, limits)
     with pytest.raises(AnalysisError, match=r"west: .* max_parameters_per_row"):
         run_in_process(request, sites, limits)
+
+
+def calling(column, entry, rows, folder, **options):
+    return described(rows, folder, columns=(column, "age"), dictionary={column: entry}, **options)
+
+
+@pytest.mark.parametrize(
+    ("kind", "usual", "rare"),
+    [("category", "none", "leprosy"), ("yes_no", "no", "yes"), ("number", 0, 1)],
+)
+def test_a_job_cannot_count_a_rare_value_by_calling_it_missing(tmp_path, kind, usual, rare):
+    rows, entry = cohort(), {"type": kind, "missing": [rare]}
+    rows["finding"] = np.where(rows.index < 2, rare, usual)
+    result = calling("finding", entry, rows, tmp_path, by="stage")
+    assert [each.name for each in result.summary.columns] == ["age"]
+    assert any("missing codes" in each for each in result.warnings)
+    with pytest.raises(AnalysisError, match="missing codes"):
+        calling("finding", entry, rows, tmp_path, where=("complete(finding)",))
+
+
+def test_a_frequent_missing_code_is_hidden_only_where_few_people_have_it(tmp_path):
+    rows, entry = cohort(), {"type": "category", "missing": ["unknown"]}
+    rows["finding"] = np.where((rows.stage != "I") & (rows.index % 3 == 0), "unknown", "none")
+    rows.loc[rows.index[rows.stage == "I"][:2], "finding"] = None
+
+    def missing(**options):
+        found = calling("finding", entry, rows, tmp_path, **options).summary.columns[0]
+        return [each.missing for each in found.statistics]
+
+    expected = (rows.finding != "none").groupby(rows.stage).sum()
+    assert missing(by="stage") == [expected.sum(), *expected]
+    rows.loc[rows.index[rows.stage == "I"][2], "finding"] = "unknown"
+    overall, first, *others = missing(by="stage")
+    assert (overall, first, others.count(None)) == (expected.sum() + 1, None, 1)
+    assert missing(where=('stage == "I"',)) == [None]
