@@ -274,7 +274,7 @@ def _nothing() -> None:
 
 
 # What is typed once more where a page says it once more; anything else has been done already.
-AGAIN = re.compile(r"shoal (invite|join|promote|demote|expel|leave|status|parameters)\b")
+AGAIN = re.compile(r"shoal (invite|join|promote|demote|expel|leave|status|parameters|release)\b")
 # What stays open, and the method that waits until it does what it is for.
 STAYS_OPEN = {
     "shoal run ": "_node_runs",

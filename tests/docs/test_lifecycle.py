@@ -1,10 +1,13 @@
 """The guide to a model's life, typed for its four sites, with a tiny model and generated data."""
 
+import re
 import shlex
 from collections.abc import Iterator
 from itertools import product
 from pathlib import Path
+from typing import Any
 
+import httpx
 import pytest
 
 import shoal
@@ -45,6 +48,14 @@ class Operators(Reader):
             case ["job", "labels", *_]:
                 wait_until(lambda: all(map(self._is_linked, SITES)), [])
                 wait_until(lambda: all(members_of(self.jobs(0).site).values()), [])
+            case ["release", "accept", site, _]:
+                wait_until(lambda: self._newest(site) == max(map(self._newest, SITES)), [])
+            case ["release", "show", site, _] | ["invite", site, *_]:
+                wait_until(lambda: self._release(site)["followers_get"] == 1, [])
+            case ["release", "rollback", site, *_]:
+                wait_until(lambda: self._release(site)["version"] == self.followed() == 2, [])
+            case ["verify", site, "--release", _]:
+                wait_until(lambda: self._release(site)["version"] == self.followed() == 1, [])
             case ["job", "wait", site, name, *_]:
                 jobs = self.jobs(SITES.index(site))
                 wait_until(lambda: name in [each["name"] for each in jobs.list()], [])
@@ -53,6 +64,21 @@ class Operators(Reader):
                     jobs.wait(name)
                     wait_until(lambda: len(jobs.list()) == 6, [])
                     jobs.wait("second-comparison")
+
+    def _release(self, site: str) -> dict[str, Any]:
+        found = shoal.Releases(self.home / site).list()
+        return found[0] if found else {"history": [], "proposals": []}
+
+    def _newest(self, site: str) -> int:
+        release = self._release(site)
+        return max((it["number"] for it in release["history"] + release["proposals"]), default=0)
+
+    def followed(self) -> int:
+        """The version with which the follower classifies a text."""
+        (url,) = re.findall(r"http://\S+/predict", self._terminals[-1].shows())
+        reply = httpx.post(url, json={"inputs": "my red tent"}, timeout=60, trust_env=False)
+        assert {each["label"] for each in reply.json()[0]} == {"blue", "green", "red"}
+        return int(reply.headers["shoal-version"])
 
     def _is_linked(self, directory: str) -> bool:
         reply = status(load_settings(self.home / directory).node.inspect_listen)
