@@ -56,7 +56,8 @@ def regression_lines(result: Evaluation) -> list[str]:
     """Return a sentence for each place where a model is worse than the first."""
     places = {f"at {site}": scores for site, scores in result.by_site.items()}
     if result.pooled and (len(result.pooled_sites) > 1 or not places):
-        places["over all sites"] = result.pooled
+        is_one = len(result.pooled_sites) == 1
+        places[f"at {result.pooled_sites[0]}" if is_one else "over all sites"] = result.pooled
     return [line for each in places.items() for line in warnings_of(*each, names_of(result))]
 
 
@@ -66,7 +67,7 @@ def evaluation_lines(result: Evaluation) -> list[str]:
     if not result.models:
         found = ", ".join(result.labels) or "none"
         lines.append(f"Labels of dataset {result.dataset} ({len(result.labels)}): {found}")
-    if result.pooled:
+    if result.pooled and [*result.by_site.values()] != [result.pooled]:
         title = f"Dataset {result.dataset} at {', '.join(result.pooled_sites)}"
         lines += scores_lines(title, result.pooled, names)
     for site, scores in result.by_site.items():

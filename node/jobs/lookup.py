@@ -35,6 +35,8 @@ def chosen_job(directory: Path, name: str | None, *, only_if_sole: bool = False)
         return _chosen(site, site.job(name))
     with site.store() as store:
         jobs = [each for each in store.jobs() if site.id in each.participants]
+    # The comparisons that follow a job have no model of their own.
+    jobs = [each for each in jobs if each.terms.kind != "evaluation"] or jobs
     if len(jobs) == 1:
         return _chosen(site, jobs[0])
     if only_if_sole:

@@ -53,7 +53,7 @@ def findings_of(site: Site, job: Job, checked: DataCheck) -> Findings:
         found = _measured(site, job, request, checked)
     except (UserError, TrainingError, AnalysisError, InputError, TableError, OSError) as error:
         why = error.local if isinstance(error, TableError) else error
-        return Findings(FAILED, notes=(f"this site could not use its data: {why}",))
+        return Findings(FAILED, notes=(f"the data could not be used: {why}",))
     if request.alone:
         return replace(found, stance=KEPT)
     policy = policy_for(site.settings.policy, checked.dataset)

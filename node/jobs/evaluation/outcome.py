@@ -7,6 +7,7 @@ from typing import Any
 
 from shoal.analysis.errors import AnalysisError
 from shoal.analysis.scoring.request import Findings
+from shoal.analysis.scoring.result import Scores
 from shoal.analysis.scoring.text import evaluation_lines, scores_lines, warnings_of
 from shoal.node.common.errors import UserError
 from shoal.node.common.terminal import printable
@@ -29,13 +30,7 @@ def read_findings(place: Path) -> Findings | None:
 def evaluation_outcome(site: Site, job: Job) -> Facts:
     """Return `own`, `evaluation` and their `summary`, as far as they exist."""
     outcome: Facts = {}
-    lines, warnings = list[str](), list[str]()
-    if own := read_findings(site.place(job)):
-        outcome["own"] = {it: own.to_json()[it] for it in ("models", "scores", "notes")}
-        if own.scores:
-            lines += scores_lines("At this site", own.scores, own.models)
-            warnings += warnings_of("at this site", own.scores, own.models)
-        lines += (f"Note: {each}." for each in own.notes)
+    lines, shared = list[str](), list[Scores | None]()
     if job.has_finished(site.id):
         try:
             result = evaluated(site, job).result
@@ -43,9 +38,25 @@ def evaluation_outcome(site: Site, job: Job) -> Facts:
             lines.append(f"Note: {error}.")
         else:
             outcome["evaluation"] = result.to_json()
+            shared = [result.pooled, *result.by_site.values()]
             lines += (f"Note: the result does not include {each}." for each in job.absences())
             lines += evaluation_lines(result)
-    return outcome | ({"summary": [*map(printable, lines + warnings)]} if lines else {})
+    if own := read_findings(site.place(job)):
+        outcome["own"] = {it: own.to_json()[it] for it in ("models", "scores", "notes")}
+        first = [f"Note: at this site, {each}." for each in own.notes]
+        if own.scores and not any(_is_same(own.scores, each) for each in shared):
+            first = [*scores_lines("At this site", own.scores, own.models), *first]
+            lines += warnings_of("at this site", own.scores, own.models)
+        lines = first + lines
+    return outcome | ({"summary": [*map(printable, lines)]} if lines else {})
+
+
+def _is_same(own: Scores, other: Scores | None) -> bool:
+    """Whether two tables would read the same."""
+    if other is None or not other.metrics or not own.metrics:
+        return False
+    names = [""] * len(own.metrics[0].values)
+    return scores_lines("", own, names) == scores_lines("", other, names)
 
 
 def later_jobs(site: Site, job: Job) -> list[tuple[FollowUp, Job | None]]:
