@@ -1,17 +1,14 @@
-"""`shoal dashboard`: a web page that shows the state of the mesh."""
+"""`shoal dashboard`: a web page for the mesh, its jobs and their models."""
 
 import asyncio
 import time
-from contextlib import suppress
-from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
 from shoal.cli.options import Target
-from shoal.cli.site_jobs import node_of_job, site_jobs
+from shoal.cli.site_jobs import node_of_job
 from shoal.node.common.addresses import DEFAULT_DASHBOARD, DEFAULT_INSPECT
 from shoal.node.common.errors import UserError
 
@@ -28,46 +25,38 @@ def dashboard(
             help="A node directory of another run, whose loss curve is shown for comparison.",
         ),
     ] = None,
+    job: Annotated[
+        str | None, typer.Option(metavar="NAME", help="Print the address of this job's page.")
+    ] = None,
 ) -> None:
-    """Monitor training and jobs, and chat with the model in a browser.
+    """Monitor training, decide on jobs, read their results and try models in a browser.
 
-    Given a node directory, the dashboard uses that node's key to query all members, and compares
-    the results of the node's jobs. Given an address, it queries only that node. Open the
-    printed address, whose token keeps other accounts out. It runs until Ctrl-C.
+    Given a node directory, the dashboard uses that node's key to query all members and to answer
+    proposals. Given an address, it queries only that node. Open the printed address, whose token
+    keeps other accounts and web pages out. It runs until Ctrl-C.
 
     Example: shoal dashboard runs/mesh/node0
     """
-    from shoal.node.telemetry.dashboard import serve
-    from shoal.node.telemetry.job_poller import JobWatch
+    from shoal.node.telemetry.dashboard import OF_JOB, serve
     from shoal.node.telemetry.loss_curves import other_run
     from shoal.node.telemetry.mesh_poller import MeshWatch, find_target
-    from shoal.serving.dashboard_routes import model_routes
+    from shoal.serving.dashboard_site import open_jobs, site_routes
 
-    found = find_target(target)
-    directory, jobs = found.records, None
-    if directory and node_of_job(directory):
-        # A job's process gets other ports whenever it starts, so they are looked up each time.
-        found = replace(found, address=str(directory), job=directory.resolve().name)
-    elif directory:
-        jobs = JobWatch(partial(site_jobs, directory))
-    watch = MeshWatch(found, time.time, [p for each in beside or () for p in other_run(each)])
+    if node := node_of_job(Path(target)):
+        target, job = str(node), job or Path(target).resolve().name
+    found, page = find_target(target), ""
+    if job:
+        if found.records is None:
+            raise UserError(f"--job needs a node directory, but {target} is not one")
+        page = OF_JOB.format(job=open_jobs(found.records).directory(job).name)
+    others = [point for each in beside or () for point in other_run(each)]
+    watch = MeshWatch(found, time.time, others)
 
-    def ready(address: str) -> None:
-        print(f"open {address} in a browser on this machine", flush=True)
+    def ready(server: str, token: str) -> None:
+        print(f"open {server}{page}/?token={token} in a browser on this machine", flush=True)
 
     async def show() -> None:
-        async with model_routes(
-            directory if directory and _has_model(directory) else None
-        ) as routes:
-            await serve(watch, listen, ready, routes, jobs)
+        async with site_routes(found.records, watch, others) as routes:
+            await serve(watch, listen, ready, routes)
 
     asyncio.run(show())
-
-
-def _has_model(directory: Path) -> bool:
-    from shoal.node.storage.genesis import load_document
-
-    # The recorded losses are worth showing even if the genesis cannot be read.
-    with suppress(UserError):
-        return not load_document(directory / "genesis")[0].has_no_model
-    return True

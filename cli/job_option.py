@@ -40,7 +40,6 @@ _OF_MODEL = {
 # These apply to the mesh unless a job is named.
 _OF_MESH = {
     "admit": "directory",
-    "dashboard": "target",
     "demote": "directory",
     "doctor": "directory",
     "expel": "directory",
@@ -50,7 +49,7 @@ _OF_MESH = {
     "status": "address",
 }
 # These work on a job's files. The others talk to its process.
-_OFFLINE = {*_OF_MODEL, "dashboard"} - {"checkpoints", "explain", "parameters", "restore"}
+_OFFLINE = _OF_MODEL.keys() - {"checkpoints", "explain", "parameters", "restore"}
 # These take a release. The last two get its directory, and the others the model of a version.
 _OF_RELEASE = ("chat", "compress", "evaluate", "export", "generate", "serve", "verify")
 

@@ -1,4 +1,4 @@
-"""Find the jobs of a node directory for `shoal status` and the dashboard. All calls block."""
+"""Find the jobs of a node directory. All calls block."""
 
 from pathlib import Path
 from typing import Any

@@ -1,8 +1,8 @@
 """A result as one HTML page, which has no scripts and loads nothing."""
 
 from base64 import b64encode
-from collections.abc import Mapping
-from itertools import groupby
+from collections.abc import Mapping, Sequence
+from itertools import groupby, zip_longest
 
 from jinja2 import Environment, StrictUndefined
 
@@ -11,6 +11,8 @@ from shoal.analysis.presentation.plots import figures
 from shoal.analysis.presentation.tables import of_flow
 from shoal.analysis.result import Result
 
+# What fits beside the first column of a table at a width of 390 pixels.
+_PHONE_CHARACTERS = 32
 # Figures are images, because a browser runs nothing within an image.
 _PAGE = """<!doctype html>
 <html lang="en">
@@ -55,6 +57,12 @@ dd { margin: 0; }
   table { font-size: 12px; }
   th, td { padding: .2rem .25rem; }
   td { white-space: normal; }
+  .wide, .wide tbody { display: block; font-size: 13px; }
+  .wide thead, .wide td:empty { display: none; }
+  .wide tr { display: flex; flex-wrap: wrap; padding: .2rem 0; }
+  .wide tbody th { width: 100%; font-weight: 600; }
+  .wide td { padding: 0 .6rem 0 .25rem; text-align: left; overflow-wrap: anywhere; }
+  .wide td::before { content: attr(data-head) ": "; color: #555; }
   dl { display: block; }
   dd { margin-bottom: .4rem; }
 }
@@ -69,12 +77,13 @@ dd { margin: 0; }
 {% for section in result.sections() %}
 <h2>{{ section.title }}</h2>
 {% if section.rows %}
-<div class="table"><table>
+<div class="table"><table{% if is_wide(section.rows) %} class="wide"{% endif %}>
 <thead><tr>{% for cell in section.rows[0] %}<th>{{ cell }}</th>{% endfor %}</tr></thead>
 <tbody>
 {% for row in section.rows[1:] %}
 <tr{% if not row[1] %} class="heading"{% endif %}><th scope="row">{{ row[0] }}</th>
-{% for cell in row[1:] %}<td>{{ cell }}</td>{% endfor %}</tr>
+{% for cell in row[1:] %}<td data-head="{{ section.rows[0][loop.index] }}">{{ cell }}</td>
+{% endfor %}</tr>
 {% endfor %}
 </tbody>
 </table></div>
@@ -139,10 +148,17 @@ def html_report(result: Result, provenance: Mapping[str, str]) -> str:
     facts = {"Sites": ", ".join(result.sites), **limit, **provenance}
     environment = Environment(autoescape=True, undefined=StrictUndefined, trim_blocks=True)
     page = environment.from_string(
-        _PAGE, {"number": number, "address": _address, "captions": captions}
+        _PAGE, {"number": number, "address": _address, "captions": captions, "is_wide": _is_wide}
     )
     flow = of_flow(result.flow, result.rows_dropped)
     return page.render(result=result, title=title, rows=rows, flow=flow, images=images, facts=facts)
+
+
+def _is_wide(rows: Sequence[Sequence[str]]) -> bool:
+    """Whether a table is too wide for a phone, which then shows each row as a list."""
+    _, *columns = zip_longest(*rows, fillvalue="")
+    longest = (max(map(len, " ".join(each).split()), default=0) for each in columns)
+    return sum(each + 1 for each in longest) > _PHONE_CHARACTERS
 
 
 def _address(svg: str) -> str:

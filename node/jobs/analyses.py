@@ -41,11 +41,15 @@ class Finished(NamedTuple):
     notes: list[str]
     provenance: Mapping[str, str]
 
-    def write_report(self, path: Path) -> None:
-        """Write the result as a self-contained HTML page."""
+    def report(self) -> str:
+        """Return the result as a self-contained HTML page."""
         from shoal.analysis.presentation.report import html_report
 
-        path.write_text(html_report(self.result, self.provenance), encoding="utf-8")
+        return html_report(self.result, self.provenance)
+
+    def write_report(self, path: Path) -> None:
+        """Write that page."""
+        path.write_text(self.report(), encoding="utf-8")
 
 
 def request_with(kind: str, **options: Any) -> Request:

@@ -451,7 +451,8 @@ class Jobs:
                 self.site, job, {**options, "train.strategy": strategy, **settings}
             )
         except MissingOptionsError as error:
-            raise UserError(consent.missing_options_text(self.site, job, error)) from None
+            text = consent.missing_options_text(self.site, job, error)
+            raise MissingOptionsError(text, error.options) from None
 
     def decline(self, job: str, reason: str = "") -> Facts:
         """Refuse a job, or withdraw from one. The other members can read `reason`."""

@@ -31,6 +31,7 @@ from shoal.node.settings.disclosures import JOB_DISCLOSURES, Disclosed
 from shoal.node.settings.policy import limits_of
 from shoal.node.settings.toml_file import assignments
 from shoal.node.storage.genesis import Genesis, privacy_text
+from shoal.node.telemetry.job_page import CANNOT_ACCEPT
 from shoal.node.verify.origin import origin_lines
 from shoal.tables.toml_text import toml_line
 from shoal.training.task_name import CONFIG_KEY
@@ -77,6 +78,7 @@ def described(standing: Standing, job: Job) -> dict[str, Any]:
         "faults_tolerated": 0 if job.terms.is_summed else faults(count),
         "records": [json.loads(each.text) | {"id": each.id} for each in job.history],
         "description": aligned(lines),
+        "statements": [{"label": label, "text": printable(text)} for label, text in lines],
     }
 
 
@@ -262,7 +264,7 @@ def _next_step(site: Site, job: Job, state: str) -> Iterator[Line]:
     try:
         review(site, job)
     except UserError as error:
-        yield "next", f"this site cannot accept: {error}"
+        yield "next", f"{CANNOT_ACCEPT}: {error}"
     else:
         if site.data_check(job) is None:
             yield (

@@ -4,22 +4,21 @@ The input is the list that `shoal job list --json` prints. Names and reasons in 
 members.
 """
 
+import re
+from collections import Counter
 from collections.abc import Mapping, Sequence
-from math import isfinite
 from typing import Any
 
 from shoal.node.telemetry.mesh_view import TEXT_MAX, Snapshot, clean
-from shoal.node.telemetry.validation_text import describe_metrics, metric_title
+from shoal.node.telemetry.validation_text import describe_metrics, in_answers
 
 # Jobs that have not ended are always shown.
 ENDED_SHOWN = 100
-# One for each colour of the page.
-CURVES_MAX = 6
 NOTE_MAX = 2000
+# The dashboard has a link in place of this advice.
+_SEE_SHOW = re.compile(r"; see `shoal job show [^`]*`$")
 
 Facts = Mapping[str, Any]
-# Validation losses, each after the tokens or examples that all sites had trained on.
-Curve = Sequence[tuple[int, float]]
 
 
 def has_ended(job: Facts) -> bool:
@@ -63,77 +62,60 @@ def _result(job: Facts) -> str:
     return f"{text} ({members} of {everyone} sites)" if text and members < everyone else text
 
 
-def charted(jobs: Sequence[Facts]) -> list[Facts]:
-    """Return the newest jobs on each dataset whose model this site trains or has trained."""
-    return [job for group in _by_dataset(jobs).values() for job in group[-CURVES_MAX:]]
+def site_names(job: Facts) -> dict[str, str]:
+    """Return the names of a job's sites by id. Only equal names keep the start of their ids."""
+    full = {each["node_id"]: each["name"] for each in job["sites"]}
+    short = {site: name.removesuffix(f" ({site[:8]})") for site, name in full.items()}
+    counts = Counter(short.values())
+    return {site: clean(it if counts[it] == 1 else full[site]) for site, it in short.items()}
 
 
-def _by_dataset(jobs: Sequence[Facts]) -> dict[str, list[Facts]]:
-    groups: dict[str, list[Facts]] = {}
-    for job in jobs:
-        has_begun = job["state"] not in ("proposed", "queued")
-        if job["kind"] in ("training", "program") and job["decision"] == "accepted" and has_begun:
-            groups.setdefault(job["dataset"], []).append(job)
-    return groups
+def job_rows(jobs: Sequence[Facts]) -> list[Snapshot]:
+    """List those that await a decision, then other open jobs, then the rest, each newest first."""
+    ordered = sorted(jobs, key=lambda it: (awaits_decision(it), not has_ended(it)))
+    return [*map(job_row, reversed(ordered))]
 
 
-def jobs_view(jobs: Sequence[Facts], curves: Mapping[str, Curve]) -> Snapshot:
-    """Return the jobs, newest first, and a comparison for each dataset. `curves` is by job id."""
-    comparisons = (_comparison(name, group, curves) for name, group in _by_dataset(jobs).items())
-    return {
-        "jobs": [_row(job) for job in reversed(jobs)],
-        "comparisons": [each for each in comparisons if each["rows"] or each["curves"]],
-    }
-
-
-def _row(job: Facts) -> Snapshot:
-    texts = ("id", "name", "kind", "dataset", "state", "decision")
+def job_row(job: Facts) -> Snapshot:
+    """Return a job as the dashboard lists it."""
+    texts, names = ("id", "name", "kind", "dataset", "state", "decision"), site_names(job)
+    summary = job["outcome"].get("summary", ())
     return {name: clean(job[name]) for name in texts} | {
         "proposer": clean(job["proposer"], TEXT_MAX),
         "proposed_at": job["proposed_at"],
         "awaits_decision": awaits_decision(job),
-        "note": note_of(job),
-        "sites": [_site(each, job) for each in job["sites"]],
+        # A job goes on without a site for as long as it has its quorum.
+        "is_impaired": job["state"] == "running" and bool(job["waiting_for"]),
+        "note": _SEE_SHOW.sub("", note_of(job)),
+        "warnings": [clean(each, TEXT_MAX) for each in summary if each.startswith("Warning:")],
+        "detail": _SEE_SHOW.sub("", clean(job["detail"], NOTE_MAX)),
+        "sites": [_site(names[each["node_id"]], each, job) for each in job["sites"]],
     }
 
 
-def _site(site: Facts, job: Facts) -> str:
+def _site(name: str, site: Facts, job: Facts) -> str:
     """Return a site's name, and what keeps it from taking part."""
     standing = site["decision"] if site["outcome"] in ("", "finished") else site["outcome"]
     if standing == "accepted":
         is_late = not site["takes_part"] and any(each["takes_part"] for each in job["sites"])
         standing = "accepted too late" * is_late
-    return clean(": ".join(filter(None, (site["name"], standing, site["reason"]))), TEXT_MAX)
+    return clean(": ".join(filter(None, (name, standing, site["reason"]))), TEXT_MAX)
 
 
-def _comparison(dataset: str, jobs: Sequence[Facts], curves: Mapping[str, Curve]) -> Snapshot:
-    scored = [(job, metrics) for job in reversed(jobs) if (metrics := final_metrics(job))]
-    names = [*dict.fromkeys(name for _, metrics in scored for name in metrics)]
-    names.sort(key=lambda name: name == "loss")
-    return {
-        "dataset": clean(dataset),
-        "metrics": [clean(metric_title(name)) for name in names],
-        "rows": [
-            {
-                "name": clean(job["name"]),
-                "values": [f"{metrics[name]:.4g}" if name in metrics else "" for name in names],
-                "scope": _scope(job),
-            }
-            for job, metrics in scored
-        ],
-        "curves": [
-            {"name": clean(job["name"]), "points": points}
-            for job in jobs
-            if (points := [each for each in curves.get(job["id"], ()) if isfinite(each[1])])
-        ],
-    }
-
-
-def _scope(job: Facts) -> str:
-    """Return whose data a job was scored on, since jobs with different sites differ in that."""
+def sample_of(job: Facts, unit: str) -> str:
+    """Return how much validation data a job's metrics rest on, such as "33 examples"."""
     validation = _validation(job)
+    if not (count := validation.get("count")):
+        return "unknown"
+    answers = in_answers(final_metrics(job), validation.get("generated", 0)) * (unit == "tokens")
+    return f"{count:,} {unit}{answers}"
+
+
+def scope_of(job: Facts) -> str:
+    """Return whose data a job was scored on, since jobs with different sites differ in that."""
+    validation, known = _validation(job), site_names(job)
     if validation["is_private"]:
         return "this site only"
-    names = sorted(each["name"] or each["node_id"][:8] for each in validation["by_member"])
+    names = sorted(known.get(it["node_id"], it["name"]) for it in validation["by_member"])
     is_named = len(names) == validation["members"]
     return clean(", ".join(names), TEXT_MAX) if is_named else f"{validation['members']} sites"

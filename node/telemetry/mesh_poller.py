@@ -11,6 +11,7 @@ import os
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable
 from dataclasses import dataclass
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -37,6 +38,7 @@ class Target:
     """The node to query.
 
     Attributes:
+        address: "" if there are only its records.
         member: The node directory whose key is used to query the other members.
         node_id: The required id in hex, or "" to accept any node.
         records: The directory with the node's recorded runs.
@@ -97,6 +99,8 @@ class MeshWatch:
         self.journal = Journal()
         self.snapshot: Snapshot = {"trouble": f"connecting to {target.address}"}
         self.ticked = asyncio.Event()
+        # The names of members that no node may know any more, such as those in a job's records.
+        self.names: dict[str, str] = {}
         self._target = target
         self._home = target.node_id
         self._wall_clock = wall_clock
@@ -110,7 +114,8 @@ class MeshWatch:
     async def run(self) -> None:
         """Poll until cancelled."""
         async with asyncio.TaskGroup() as group:
-            group.create_task(self._ask_home(self._target.address))
+            if self._target.address:
+                group.create_task(self._ask_home(self._target.address))
             if self._target.records is not None:
                 group.create_task(self._load_recorded(self._target.records))
             while True:
@@ -128,7 +133,8 @@ class MeshWatch:
 
     async def _load_recorded(self, directory: Path) -> None:
         """Add the losses that were recorded before the dashboard started."""
-        for point in await asyncio.to_thread(recorded_losses, directory):
+        read = partial(recorded_losses, directory, with_siblings=not self._target.job)
+        for point in await asyncio.to_thread(read):
             self._note(point)
 
     async def _ask_home(self, address: str) -> None:
@@ -145,14 +151,11 @@ class MeshWatch:
     def _refresh(self) -> None:
         """Update the state, and record what is new in it."""
         ids = sorted({self._home, *self._addresses} - {""})
-        after = snapshot(ids, self._answers, self._home)
-        after["job"] = self._target.job
+        after = snapshot(ids, self._answers, self._home, self.names)
         if "trouble" in after:
             after["trouble"] = f"No node answers at {self._target.address}. Is it running?"
-            if self._target.job:
-                after["trouble"] = f"Job {self._target.job} is not running on this site."
             if self._target.records is not None:
-                after["trouble"] += f" `shoal runs show {self._target.records}` shows its last run."
+                after["trouble"] += f" `shoal run {self._target.records}` starts it."
         for tone, text in news(self.snapshot, after):
             self.journal.add(at=self._wall_clock(), tone=tone, text=text)
         if "trouble" not in after:

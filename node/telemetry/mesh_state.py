@@ -3,7 +3,7 @@
 The summary is based on one node's status, so it covers only what that node can see.
 """
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any, Literal, NamedTuple
 
 from shoal.gossip.relay.due import is_due
@@ -19,7 +19,7 @@ from shoal.node.telemetry.learning_state import (
     loss_state,
     no_gain,
 )
-from shoal.node.telemetry.status_client import CheckpointReply, StatusReply, as_plain
+from shoal.node.telemetry.status_client import CheckpointReply, PeerReply, StatusReply, as_plain
 from shoal.node.telemetry.voters import voters
 
 # A checkpoint is overdue after this many typical intervals, but never before LATE_S seconds.
@@ -105,15 +105,16 @@ def _progress(reply: StatusReply, names: Mapping[str, str] | None) -> MeshState:
 
 def _readiness(reply: StatusReply, names: Mapping[str, str]) -> MeshState:
     """Assess a mesh without a model, which needs its quorum only to change the membership."""
-    away, count = members_down(reply, names), reply.consensus.members
     # A node that reaches few members only suspects the others, and never declares them dead.
     unheard = [
         it.node_id[:8] for it in reply.peers if it.liveness == "suspect" and it.state != "connected"
     ]
+    away, count = members_down(reply, names, unheard), reply.consensus.members
     if (seen := voters(reply, unheard)).spare < 0:
         frozen = f"nobody can join or be expelled: {seen.sentence}"
         return MeshState(False, _joined(frozen, away), "bad")
-    ready = f"ready for jobs, with {count} member{'s' * (count != 1)}"
+    online = count - len(_down(reply, unheard))
+    ready = f"ready for jobs, with {f'{online} of ' * bool(away)}{count} member{'s' * (count != 1)}"
     return MeshState(True, _joined(ready, away), "warn" if away else "good")
 
 
@@ -121,12 +122,16 @@ def _joined(*parts: str) -> str:
     return "; ".join(filter(None, parts))
 
 
-def members_down(reply: StatusReply, names: Mapping[str, str]) -> str:
-    """Return which members are down, or "" if none is."""
+def _down(reply: StatusReply, unheard: Collection[str]) -> list[PeerReply]:
+    return [it for it in reply.peers if it.liveness == "dead" or it.node_id[:8] in unheard]
+
+
+def members_down(
+    reply: StatusReply, names: Mapping[str, str], unheard: Collection[str] = ()
+) -> str:
+    """Return which members are down, or "" if none is. `unheard` is as in `voters`."""
     gone = sorted(
-        names.get(peer.node_id) or peer.name or peer.node_id[:8]
-        for peer in reply.peers
-        if peer.liveness == "dead"
+        names.get(peer.node_id) or peer.name or peer.node_id[:8] for peer in _down(reply, unheard)
     )
     if not gone:
         return ""

@@ -61,7 +61,12 @@ def _finite(value: float) -> float:
     return value if isfinite(value) else 0.0
 
 
-def snapshot(ids: Sequence[str], answers: Mapping[str, Answer], home: str = "") -> Snapshot:
+def snapshot(
+    ids: Sequence[str],
+    answers: Mapping[str, Answer],
+    home: str = "",
+    names: Mapping[str, str] | None = None,
+) -> Snapshot:
     """Return the view as JSON.
 
     Byte counts are sums over the responding nodes, and the shared model's loss is their mean.
@@ -69,6 +74,7 @@ def snapshot(ids: Sequence[str], answers: Mapping[str, Answer], home: str = "") 
     Args:
         answers: The last reply of each node that has ever responded, by id.
         home: The node that single values such as the epoch are taken from, while it responds.
+        names: The names of members by id, for those whose name no node reports.
     """
     fresh = {node: answer.reply for node, answer in answers.items() if answer.fresh}
     if not fresh:
@@ -77,7 +83,8 @@ def snapshot(ids: Sequence[str], answers: Mapping[str, Answer], home: str = "") 
     source = replies[0]
     height = 0 if has_no_model(source) else _height(replies)
     checkpoints = list(_checkpoints(replies, height))
-    state = mesh_state(source, {node: clean(each.reply.node) for node, each in answers.items()})
+    names = {**(names or {}), **{node: clean(each.reply.node) for node, each in answers.items()}}
+    state = mesh_state(source, names)
     seen = _opinions(ids, fresh)
     before = [loss for each in replies if (loss := _finite(each.run.loss_before))]
     return {
@@ -105,7 +112,7 @@ def snapshot(ids: Sequence[str], answers: Mapping[str, Answer], home: str = "") 
         "loss": next((each["loss"] for each in checkpoints if each["loss"]), 0.0),
         "answering": len(fresh),
         "members": sorted(
-            (_member(node, seen[node], answers.get(node), height) for node in ids),
+            (_member(node, seen[node], answers.get(node), height, names) for node in ids),
             key=lambda member: (member["name"], member["id"]),
         ),
         "links": list(_links(ids, seen)),
@@ -143,7 +150,11 @@ def verdict(opinions: Sequence[str], *, answers: bool) -> str:
 
 
 def _member(
-    node: str, reports: Mapping[str, PeerReply], answer: Answer | None, mesh_height: int
+    node: str,
+    reports: Mapping[str, PeerReply],
+    answer: Answer | None,
+    mesh_height: int,
+    names: Mapping[str, str],
 ) -> Snapshot:
     reply = answer.reply if answer is not None else StatusReply()
     fresh = answer is not None and answer.fresh
@@ -159,6 +170,7 @@ def _member(
     return {
         "id": node,
         "name": clean(reply.node or max((p.name for p in reports.values()), default=""))
+        or names.get(node)
         or node[:8],
         "role": "validator" if validator else clean(reply.role) or "member",
         "answers": fresh,

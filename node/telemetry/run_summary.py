@@ -136,7 +136,11 @@ def configuration(run: Run) -> dict[str, Any]:
 
 def differences(runs: Sequence[Run]) -> dict[str, list[Any]]:
     """Settings that differ between the runs: by name, one value per run."""
-    configurations = [configuration(run) for run in runs]
+    return differing([configuration(run) for run in runs])
+
+
+def differing(configurations: Sequence[Mapping[str, Any]]) -> dict[str, list[Any]]:
+    """Like `differences`, for the runs' configurations."""
     names = sorted(
         {name for each in configurations for name in each if not name.startswith(PLACES)}
     )

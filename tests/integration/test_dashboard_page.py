@@ -1,6 +1,5 @@
 """The dashboard in a real browser: it follows a mesh, and nobody takes it over."""
 
-import json
 import re
 import shutil
 import time
@@ -17,7 +16,6 @@ from tests.node.example_runs import keep, whole_run
 from tests.node.fake_node import example_reply, example_validation, fake_node
 from tests.node.serving_fixtures import certify
 from tests.node.telemetry.test_dashboard import dashboard
-from tests.support.consortium import PROGRAM, Consortium, say
 from tests.support.mesh import found_mesh
 from tests.support.processes import SLOW, SLOW_STEPS, Process, run_node, status, wait_until
 
@@ -26,10 +24,6 @@ pytestmark = [pytest.mark.timeout(600), pytest.mark.xdist_group("processes")]
 EVIL = "<img src=x onerror=document.title='owned'>"
 # What a person is promised is 5 s from the kill to the red square, and 10 s to the sentence.
 RED_S, YELLOW_S = 5.0, 10.0
-# The consortium's program, with a validation loss.
-MEASURING = PROGRAM.replace(
-    "len(y)) as", 'len(y), measure=lambda it: 1 / (1 + it["w"][0] ** 2)) as'
-)
 
 
 def test_the_page_follows_a_mesh_through_a_checkpoint_and_a_death(
@@ -182,7 +176,7 @@ def test_the_page_says_first_what_is_wrong_also_among_many(browser: Browser) -> 
         page = watched.page
         wrong = "no checkpoint for 4 min 05 s: 2 of 4 validators answer, 3 are needed"
         expect(page.locator("#state")).to_have_text(wrong)
-        expect(page.get_by_role("status")).to_have_text("no new checkpoints")
+        expect(page.get_by_role("banner").get_by_role("status")).to_have_text("no new checkpoints")
         names = page.locator("#members tbody th")
         expect(names).to_have_count(60)
         worst = [f"{number:08x}" for number in (1, 2, 50)]
@@ -246,76 +240,10 @@ def test_two_checkpoints_answer_side_by_side_and_one_is_exported(tmp_path, brows
         assert left["y"] == right["y"] and left["x"] < right["x"]
         assert page.locator("#talk img").count() == 0
         # What a form on another site can send.
-        assert page.request.post(f"http://{server.address}/export", form={}).status == 400
+        assert page.request.post(f"http://{server.address}/export", form={}).status == 403
         assert not (node / "exports").exists()
+        watched.is_legible()
         page.get_by_role("button", name="Export").click()
         expect(page.locator("#exported")).to_contain_text("ollama create shoal-4", timeout=120_000)
         assert (node / "exports/4/Modelfile").read_text().startswith("FROM ./shoal-4.gguf")
         watched.done(server.address)
-
-
-def test_the_jobs_of_a_mesh_are_listed_compared_and_inspected(
-    tmp_path: Path, browser: Browser
-) -> None:
-    sites = Consortium.create(tmp_path, 3)
-    (tmp_path / "program.py").write_text(MEASURING)
-    home = sites.directories[0]
-    with sites, dashboard(str(home)) as server:
-        watched = Watched(browser, server.url)
-        page = watched.page
-        expect(page.locator("#state")).to_have_text(
-            "ready for jobs, with 3 members", timeout=60_000
-        )
-        expect(page.locator("#no-jobs")).to_contain_text("no jobs yet")
-        for part in ("#history", "#chat", "#jobs"):
-            expect(page.locator(part)).to_be_hidden()
-
-        (home / "pause").touch()
-        sites.propose("first", by=1, secure_aggregation=False)
-        row = page.locator("#jobs tbody tr")
-        expect(row).to_contain_text("awaits your decision", timeout=60_000)
-        sites.accept("first", 0)
-        sites.reach("first", "proposed", 2)
-        sites.jobs[2].decline("first", EVIL)
-        expect(row).to_contain_text(f"declined: {EVIL}", timeout=60_000)
-        _a_running_job_is_inspected(sites, browser)
-
-        (home / "pause").unlink()
-        results = page.locator("#comparisons section")
-        expect(results.locator("h2")).to_have_text("Results on table", timeout=120_000)
-        expect(results.locator("tbody tr")).to_contain_text("node0, node1", timeout=120_000)
-        expect(results.locator("figure .legend li")).to_contain_text("first")
-        # The metrics appear just before the daemon signs the end of the job.
-        sites.reach("first", "finished", 0)
-        for index in range(3):
-            sites.kill(index)
-        expect(page.locator("#line")).to_have_text("no node answers", timeout=60_000)
-        page.reload()
-        expect(row).to_contain_text("finished", timeout=60_000)
-        expect(results).to_be_visible()
-        expect(page.locator("#history")).to_be_hidden()
-        assert page.title() == "Shoal"
-        watched.done(server.address)
-
-
-def _a_running_job_is_inspected(sites: Consortium, browser: Browser) -> None:
-    home = sites.directories[0]
-    sites.jobs[0].wait("first", until="running", timeout=240)
-    with dashboard(str(home), "--job", "first") as server:
-        watched = Watched(browser, server.url)
-        expect(watched.page.locator("#mesh")).to_contain_text("job first", timeout=120_000)
-        # The other site answers only through the two daemons.
-        server.first(lambda each: each["mesh"].get("answering") == 2)
-        watched.done(server.address)
-    for name in ("status", "peers"):
-        shown = say(name, home, "--job", "first")
-        assert "via the mesh" in shown and "invalid" not in shown and "backup" not in shown
-    report = sites.json("doctor", home, "--job", "first")
-    found = {each["check"]: each["verdict"] for each in report["findings"]}
-    assert [found[each] for each in ("peers", "quorum", "datasets")] == ["fine"] * 3
-    assert found["key-backup"] == "not-checked" and "invalid" not in json.dumps(report)
-    found = {each["check"]: each["verdict"] for each in sites.json("doctor", home)["findings"]}
-    assert [found[each] for each in ("commits", "training", "data")] == ["not-checked"] * 3
-    assert [each["name"] for each in sites.json("status", sites.directories[2])["jobs"]] == [
-        "first"
-    ]

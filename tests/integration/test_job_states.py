@@ -18,7 +18,7 @@ from shoal.node.common.atomic_files import TEMPORARY
 from shoal.node.common.free_ports import free_ports
 from shoal.node.daemon.model_card import CARD
 from shoal.node.settings.node_settings import KEPT_NAME, load_settings
-from shoal.node.telemetry.job_poller import JobWatch
+from shoal.node.telemetry.job_view import job_rows
 from shoal.proto.inspect_pb2 import ListJobsRequest
 from shoal.proto.inspect_pb2_grpc import InspectStub
 from tests.support.consortium import Consortium, say
@@ -177,11 +177,7 @@ def require_one_state(sites, fault):
     assert len(notes) == 1 and named in notes[0]
     assert named in sites.facts(fault.other, fault.name)["description"][1]
     (listed,) = (it for it in sites.json("status", directory)["jobs"] if it["id"] == job["id"])
-    (row,) = (
-        it
-        for it in JobWatch(partial(site_jobs, directory)).read()["jobs"]
-        if it["name"] == fault.name
-    )
+    (row,) = (it for it in job_rows(site_jobs(directory)) if it["name"] == fault.name)
     assert (
         listed["state"] == row["state"] == "waiting"
         and named in listed["detail"]

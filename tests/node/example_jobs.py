@@ -9,7 +9,7 @@ from tests.node.fake_node import example_reply
 
 def example_site(name: str, **changes: Any) -> dict[str, Any]:
     facts = {"name": name, "decision": "accepted", "takes_part": True, "outcome": "", "reason": ""}
-    return facts | changes
+    return facts | {"node_id": name.encode().hex().ljust(64, "0")} | changes
 
 
 def example_job(
@@ -20,7 +20,8 @@ def example_job(
         "metrics": [{"name": key, "value": value} for key, value in (metrics or {}).items()],
         "is_private": False,
         "members": 2,
-        "by_member": [{"name": each, "node_id": "00" * 32} for each in ("south", "north")],
+        "count": 33,
+        "by_member": [example_site(each) for each in ("south", "north")],
     }
     return {
         "id": f"id-{name}",
@@ -31,6 +32,7 @@ def example_job(
         "proposed_at": "1970-01-01 00:00:00 UTC",
         "state": "finished" if metrics else "running",
         "detail": "",
+        "waiting_for": [],
         "decision": "accepted",
         "directory": f"/nonexistent/jobs/{name}",
         "sites": [example_site("north"), example_site("south")],

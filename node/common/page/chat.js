@@ -12,7 +12,7 @@ let key = "";
 // Callbacks of the enclosing page: for the checkpoint that answered, and for an error.
 let around = {};
 
-export async function call(path, body, signal) {
+async function call(path, body, signal) {
   const headers = { "content-type": "application/json" };
   if (key) headers.authorization = `Bearer ${key}`;
   const method = body ? "POST" : "GET";

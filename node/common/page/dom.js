@@ -44,26 +44,58 @@ export function keyed(parent, items, key, make, update) {
   for (const child of left.values()) child.remove();
 }
 
-// A table's rows. A cell is a text, or {text, kind: a class, share: 0 to 1 for a bar}.
+// A sentence whose commands, which are in backticks, are set as code.
+export function prose(node, text) {
+  if (node.dataset.text === text) return node;
+  node.dataset.text = text;
+  node.replaceChildren(...text.split(/`([^`]*)`/).map((part, index) => (index % 2 ? say(html("code"), part) : part)));
+  return node;
+}
+
+// A table's column headings. `kind` returns the class of one.
+export function heads(section, names, kind = () => "") {
+  keyed(section.querySelector("thead tr"), [...names.entries()], String, ([index, name]) =>
+    set(say(html("th", kind(index)), name), { scope: "col" }), () => {});
+}
+
+// A table's rows. A cell is a text, or {text, kind: a class, href, isProse, share: 0 to 1 for a bar}.
 export function rows(section, items, key, cells) {
   const body = section.querySelector("tbody");
-  const heads = section.querySelectorAll("thead th");
+  const columns = section.querySelectorAll("thead th");
   keyed(body, items, key, () => html("tr"), (row, item) => {
     cells(item).forEach((given, index) => {
       const cell = given?.text === undefined ? { text: given } : given;
       const made = row.children[index] ?? row.appendChild(html(index ? "td" : "th"));
       if (!index) made.scope = "row";
       // On a phone each cell shows its column heading.
-      set(made, { "data-head": heads[index].textContent });
+      set(made, { "data-head": columns[index].textContent });
       if (made.className !== (cell.kind ?? "")) made.className = cell.kind ?? "";
+      if (cell.href) {
+        set(say(made.firstElementChild ?? made.appendChild(html("a")), cell.text), { href: cell.href });
+        return;
+      }
       if (cell.share === undefined) {
-        say(made, cell.text);
+        (cell.isProse ? prose : say)(made, cell.text);
         return;
       }
       if (!made.firstElementChild) made.append(html("span", "bar"), html("span"));
       made.firstElementChild.style.setProperty("--share", Math.min(1, cell.share));
       say(made.lastElementChild, cell.text);
     });
+  });
+}
+
+// A list of tiles, each [name, value, meaning, class].
+export function drawTiles(list, items) {
+  keyed(list, items, ([name]) => name, ([name]) => {
+    const tile = html("div");
+    tile.append(say(html("dt"), name), html("dd"));
+    tile.lastElementChild.append(html("span"), html("small"));
+    return tile;
+  }, (tile, [, value, meaning, kind]) => {
+    tile.className = kind || "";
+    say(tile.lastElementChild.firstElementChild, value);
+    say(tile.lastElementChild.lastElementChild, meaning);
   });
 }
 

@@ -111,7 +111,7 @@ export function drawLoss(now = mesh) {
   const within = ([from, to]) => all.filter((point) => from <= point[axis] && point[axis] <= to);
   if (zoom && !within(zoom).length) zoom = null;
   byId("whole").hidden = !zoom;
-  const [first, last] = zoom ?? range(all.map((point) => point[axis]), 0.015);
+  const [first, last] = zoom ?? range(all.map((point) => point[axis]), 0.025);
   visible = within([first, last]);
   const [low, high] = range(visible.map((point) => point.value), 0.06);
   const [width, bottom] = [chart.clientWidth || 560, HEIGHT - EDGE.bottom];

@@ -1,46 +1,85 @@
 // The site's jobs, and for each dataset a comparison of the models that were trained on it.
 
 import { EDGE, exact, legendEntry, range, tickMarks, ticks } from "./chart.js";
-import { byId, count, html, keyed, loss, rows, say, set, svg } from "./dom.js";
+import { byId, count, heads, html, keyed, loss, prose, rows, say, set, svg } from "./dom.js";
 
 const HEIGHT = 220;
+// How many jobs are compared at first, and at most, which is one for each colour.
+const [COMPARED, COMPARED_MAX] = [3, 6];
 const TONES = { proposed: "unknown", queued: "unknown", running: "alive", waiting: "suspect", finished: "ended", stopped: "suspect", failed: "dead" };
-let view = { jobs: [], comparisons: [] };
+// The names of the jobs that the user has chosen to compare, by dataset.
+const chosen = new Map();
+let view = {};
 
-addEventListener("resize", () => drawJobs());
+addEventListener("resize", () => view.jobs && drawJobs());
 
-export const countJobs = (holds) => view.jobs.filter(holds).length;
+export const jobLink = (name) => ({ text: name, href: `/jobs/${encodeURIComponent(name)}/` });
 
 export function drawJobs(now = view) {
-  view = now;
-  byId("jobs").hidden = !view.jobs.length && !view.trouble;
-  say(byId("jobs-trouble"), view.trouble ?? "");
-  rows(byId("jobs"), view.jobs, (job) => job.id, (job) => [
-    job.name,
-    { text: job.state, kind: `state ${TONES[job.state]}` },
-    { text: job.awaits_decision ? "awaits your decision" : job.decision, kind: job.awaits_decision ? "asked" : "" },
+  // After an error, the last list stays.
+  view = { ...view, trouble: "", ...now };
+  const { jobs = [], comparisons = [], trouble } = view;
+  byId("jobs").hidden = !jobs.length && !trouble;
+  prose(byId("jobs-trouble"), trouble);
+  rows(byId("jobs"), jobs, (job) => `${job.id} ${job.awaits_decision}`, (job) => [
+    jobLink(job.name),
+    { text: job.state, kind: `state ${job.is_impaired ? "suspect" : TONES[job.state]}` },
+    job.awaits_decision ? { ...jobLink(job.name), text: "awaits your decision", kind: "asked" } : job.decision,
     job.kind,
     job.dataset,
-    { text: `${job.proposer}\n${job.proposed_at}`, kind: "words lines" },
-    { text: job.sites.join("\n"), kind: "words lines" },
-    { text: job.note, kind: "words" },
+    { text: `${job.proposer}\n${job.proposed_at}`, kind: "proposer" },
+    { text: job.sites.join("; "), kind: "words" },
+    { text: [job.note, ...job.warnings].join(" ").trim(), kind: job.warnings.length ? "words warned" : "words", isProse: true },
   ]);
   const template = byId("comparison").content.firstElementChild;
-  keyed(byId("comparisons"), view.comparisons, (each) => each.dataset, () => template.cloneNode(true), drawComparison);
+  keyed(byId("comparisons"), comparisons, (each) => each.dataset, () => template.cloneNode(true), drawComparison);
 }
 
-function drawComparison(section, { dataset, metrics, rows: results, curves }) {
+function drawComparison(section, { dataset, metrics, jobs, settings }) {
   const title = `Results on ${dataset}`;
   say(section.querySelector("h2"), title);
-  set(section.querySelector(".scroll"), { "aria-label": title }).hidden = !results.length;
-  const heads = ["job", ...metrics, "validation data of"];
-  keyed(section.querySelector("thead tr"), [...heads.entries()], String, ([index, name]) =>
-    set(say(html("th", index && index <= metrics.length ? "n" : ""), name), { scope: "col" }), () => {});
+  const scored = jobs.filter((job) => job.scope);
+  const results = set(section.querySelector(".results"), { "aria-label": title });
+  results.hidden = !scored.length;
+  heads(results, ["job", ...metrics, "sample size", "validation data of"], (index) => (index && index <= metrics.length + 1 ? "n" : ""));
   // The columns change when a job with other metrics finishes.
-  rows(section, results, ({ name }) => `${name} ${metrics}`, ({ name, values, scope }) =>
-    [name, ...values.map((text) => ({ text: text || "–", kind: "n" })), { text: scope, kind: "words" }]);
+  rows(results, scored, ({ name }) => `${name} ${metrics}`, ({ name, values, sample, scope }) =>
+    [jobLink(name), ...[...values, sample].map((text) => ({ text: text || "–", kind: "n" })), { text: scope, kind: "words" }]);
+
+  const names = chosen.get(dataset) ?? jobs.slice(0, COMPARED).map((job) => job.name);
+  const compared = jobs.filter((job) => names.includes(job.name));
+  drawChoice(section.querySelector("fieldset"), dataset, jobs, compared);
+  section.querySelector(".settings").hidden = jobs.length < 2;
+  drawSettings(section.querySelector(".settings"), compared, settings.map(({ name, values }) =>
+    [name, ...compared.map((job) => values[jobs.indexOf(job)])]));
+  const curves = compared.filter((job) => job.points.length);
   section.querySelector("figure").hidden = !curves.length;
   if (curves.length) drawCurves(section.querySelector("figure"), curves);
+}
+
+function drawChoice(fieldset, dataset, jobs, compared) {
+  fieldset.hidden = jobs.length < 2;
+  fieldset.oninput = () => {
+    chosen.set(dataset, [...fieldset.querySelectorAll(":checked")].map((box) => box.value));
+    drawJobs();
+  };
+  keyed(fieldset.lastElementChild, jobs, (job) => job.name, ({ name }) => {
+    const label = html("label");
+    label.append(Object.assign(html("input"), { type: "checkbox", value: name }), name);
+    return label;
+  }, ({ firstElementChild: box }, job) => {
+    box.checked = compared.includes(job);
+    box.disabled = !box.checked && compared.length >= COMPARED_MAX;
+  });
+}
+
+function drawSettings(place, compared, settings) {
+  const differing = settings.filter(([, ...values]) => new Set(values).size > 1);
+  const names = compared.map((job) => job.name);
+  say(place.querySelector(".hint"), differing.length ? "" : names.length > 1 ? "These jobs have the same sites and settings." : "Select at least two jobs.");
+  place.querySelector(".scroll").hidden = !differing.length;
+  heads(place, ["setting", ...names]);
+  rows(place, differing, ([name]) => `${name} ${names}`, ([name, ...values]) => [name, ...values.map((text) => text || "–")]);
 }
 
 function drawCurves(figure, curves) {

@@ -1,35 +1,36 @@
-// Receives the state of the mesh from the page's server once a second, and displays it.
+// The page of a mesh or of one of its jobs: its status line, and the state of the training.
 
 import { addLoss, drawLoss, forget } from "./chart.js";
-import { byId, count, duration, html, keyed, loss, rows, say, size } from "./dom.js";
+import { byId, count, drawTiles, duration, heads, html, keyed, loss, prose, rows, say, size } from "./dom.js";
 import { drawGraph } from "./graph.js";
-import { countJobs, drawJobs } from "./jobs.js";
-import "./model.js";
+import { drawJob, jobStatus } from "./job.js";
+import { drawJobs } from "./jobs.js";
+import { offerModel } from "./model.js";
+import { follow, isOfJob } from "./server.js";
 
 const NEWS_MAX = 50;
 const NEIGHBOURS_NAMED = 8;
 const WORST_FIRST = ["dead", "suspect", "unknown", "behind", "alive"];
 const TONES = { good: "live", plain: "starting", warn: "needs attention", bad: "no new checkpoints" };
 let news = [];
+// The last state of the mesh in which a node answered, and why none does now.
 let latest;
-// Only a dashboard that was given a node directory receives the jobs.
-let knowsJobs = false;
+let trouble = "";
+// What the node directory holds: its jobs, or this page's job.
+let stored = {};
 
-// The cookie now has the token, so it need not be on the screen.
-history.replaceState(null, "", location.pathname + location.hash);
-const stream = new EventSource("events");
-// After a lost connection, the server sends everything again.
-stream.addEventListener("open", () => {
-  forget();
-  news = [];
+document.body.classList.toggle("of-job", isOfJob);
+document.body.classList.toggle("unheard", isOfJob);
+follow({
+  state: showStored,
+  mesh: showMesh,
+  // After a lost connection, the server sends everything again.
+  opened() {
+    forget();
+    news = [];
+  },
+  failed: (label, sentence) => line("bad", label, sentence),
 });
-stream.addEventListener("error", () => {
-  // A browser gives up once it is refused, which a restarted server does for the old token.
-  const isRefused = stream.readyState === EventSource.CLOSED;
-  const advice = isRefused ? "; open the address that it has printed" : "";
-  line("bad", `the dashboard's server does not respond${advice}`);
-});
-stream.addEventListener("message", (event) => show(JSON.parse(event.data)));
 
 for (const control of ["find", "order", "earlier"]) {
   byId(control).addEventListener("input", () => latest && draw(latest));
@@ -42,41 +43,59 @@ function line(kind, text, sentence = "") {
   byId("line").className = `pill ${kind}`;
   say(byId("line"), text);
   byId("state").className = kind;
-  say(byId("state"), sentence);
+  prose(byId("state"), sentence);
 }
 
-function show({ mesh, entries, jobs, has_model: hasModel }) {
+function showStored(state) {
+  stored = state;
+  if (isOfJob) drawJob(state.job);
+  else drawJobs(state);
+  offerModel(state.use);
+  show();
+}
+
+function showMesh({ mesh, entries }) {
   for (const entry of entries) {
     if (entry.loss) addLoss(entry);
     else news.unshift(entry);
   }
   news.length = Math.min(news.length, NEWS_MAX);
   drawNews();
-  if (jobs) drawJobs(jobs);
-  knowsJobs ||= Boolean(jobs);
-  document.body.classList.toggle("no-model", mesh.no_model ?? latest?.no_model ?? (knowsJobs && !hasModel));
-  if (hasModel && mesh.height !== 0) {
-    byId("chat").hidden = false;
-    byId("history").classList.add("half");
-  }
-  // The history and the model are on the disk, also when no node runs.
-  document.body.classList.toggle("unheard", Boolean(mesh.trouble) && !latest);
-  if (mesh.trouble) {
+  trouble = mesh.trouble;
+  if (!trouble) latest = mesh;
+  show();
+}
+
+function show() {
+  const { job } = stored;
+  // The status of a job's process would be stale once the job has ended or is queued again.
+  if (job && (!job.is_live || trouble)) latest = undefined;
+  document.body.classList.toggle("no-model", Boolean(latest?.no_model ?? stored.no_model));
+  // The history, the model and the jobs are on the disk, also when no node runs.
+  document.body.classList.toggle("unheard", !latest);
+  if (job) {
+    byId("history").hidden = !latest && !job.has_losses;
+    line(...jobStatus(job, latest));
+  } else if (trouble) {
     // Nodes may stop when their run has finished.
-    if (!latest?.done) line("bad", "no node answers", mesh.trouble);
-    drawLoss(latest ?? { members: [] });
+    if (!latest?.done) line("bad", "no node answers", trouble);
+  } else if (latest) {
+    const { tone, sentence } = latest.state;
+    const harms = latest.harms.length ? `. ${latest.harms.join(" ")}` : "";
+    const special = (latest.done && tone === "good" && "done") || (latest.no_model && tone === "bad" && "no quorum");
+    line(tone, special || TONES[tone], sentence + harms);
+  }
+  const unit = (latest ?? job)?.unit ?? "tokens";
+  for (const each of document.querySelectorAll(".unit")) say(each, each.textContent.replace(/tokens|examples/, unit));
+  if (!latest) {
+    if (job || trouble) say(byId("mesh"), "");
+    drawLoss(job ?? { members: [] });
     return;
   }
-  latest = mesh;
-  const { tone, sentence } = mesh.state;
-  const harms = mesh.harms?.length ? `. ${mesh.harms.join(" ")}` : "";
-  const special = (mesh.done && tone === "good" && "done") || (mesh.no_model && tone === "bad" && "no quorum");
-  line(tone, special || TONES[tone], sentence + harms);
-  const { id, version, parameters } = mesh;
-  const model = mesh.no_model ? "for jobs" : `${parameters.toLocaleString("en")} parameters`;
-  const job = mesh.job ? `job ${mesh.job}, ` : "";
-  say(byId("mesh"), `${job}mesh ${id.slice(0, 12)}, ${model}, Shoal ${version}`);
-  draw(mesh);
+  const { id, version, parameters } = latest;
+  const model = latest.no_model ? "for jobs" : `${parameters.toLocaleString("en")} parameters`;
+  say(byId("mesh"), `mesh ${id.slice(0, 12)}, ${model}, Shoal ${version}`);
+  draw(latest);
 }
 
 function draw(mesh) {
@@ -94,16 +113,17 @@ function aliveTile({ members, state }) {
 }
 
 function drawJobGlance(mesh) {
-  const inState = (state) => countJobs((job) => job.state === state);
-  const asked = countJobs((job) => job.awaits_decision);
+  const { jobs } = stored;
+  const inState = (state) => jobs?.filter((job) => job.state === state).length;
+  const asked = jobs?.filter((job) => job.awaits_decision).length;
   const jobTiles = [
     ["Awaiting your decision", asked, `of ${inState("proposed")} proposed`, asked && "warn"],
     ["Jobs running", inState("running"), `${inState("waiting") ? `${inState("waiting")} waiting, ` : ""}${inState("queued")} queued`],
   ];
-  drawTiles(byId("tiles"), [...(knowsJobs ? jobTiles : []), aliveTile(mesh)]);
+  drawTiles(byId("tiles"), [...(jobs ? jobTiles : []), aliveTile(mesh)]);
   byId("no-jobs").hidden = !byId("jobs").hidden;
-  say(byId("no-jobs"), knowsJobs
-    ? "The mesh has no jobs yet. Propose one with the command “shoal job propose”."
+  prose(byId("no-jobs"), jobs
+    ? "The mesh has no jobs yet. Propose one with `shoal job propose`."
     : "To see the jobs, start the dashboard with a node directory instead of an address.");
 }
 
@@ -116,7 +136,7 @@ function drawGlance(mesh) {
   const before = mesh.loss_before && `${loss(mesh.loss_before)} before training`;
   const tiles = [
     mesh.length
-      ? ["Progress", `${Math.min(100, Math.floor((100 * mesh.tokens) / mesh.length))} %`, joined(`of ${count(mesh.length)} ${mesh.unit}`, speed)]
+      ? ["Progress", `${Math.min(100, Math.floor(100 * (stored.job?.progress || mesh.tokens / mesh.length)))} %`, joined(`of ${count(mesh.length)} ${mesh.unit}`, speed)]
       : ["Progress", count(mesh.tokens), joined(mesh.unit, speed)],
     mesh.validation
       ? [`Validation ${mesh.validation.name}`, mesh.validation.value, joined(mesh.validation.scope, mesh.validation.name === "loss" && before)]
@@ -139,11 +159,7 @@ function drawValidation({ validation }) {
   say(byId("advice"), validation.advice);
   const [names = [], ...members] = validation.rows;
   byId("by-member").hidden = !members.length;
-  keyed(byId("by-member").querySelector("thead tr"), names, (name) => name, (name) => {
-    const head = say(html("th", name === names[0] ? "" : "n"), name);
-    head.scope = "col";
-    return head;
-  }, () => {});
+  heads(byId("by-member"), names, (index) => (index ? "n" : ""));
   // Names need not be unique, and the columns can change.
   rows(byId("by-member"), [...members.entries()], ([index]) => `${index} ${names}`, ([, [name, ...values]]) =>
     [name, ...values.map((text) => ({ text, kind: "n" }))]);
@@ -158,19 +174,6 @@ function drawProtocol(mesh) {
   ]);
 }
 
-function drawTiles(list, tiles) {
-  keyed(list, tiles, ([name]) => name, ([name]) => {
-    const tile = html("div");
-    tile.append(say(html("dt"), name), html("dd"));
-    tile.lastElementChild.append(html("span"), html("small"));
-    return tile;
-  }, (tile, [, value, meaning, kind]) => {
-    tile.className = kind || "";
-    say(tile.lastElementChild.firstElementChild, value);
-    say(tile.lastElementChild.lastElementChild, meaning);
-  });
-}
-
 function inOrder(members) {
   const sought = byId("find").value.trim().toLowerCase();
   const by = byId("order").value;
@@ -182,7 +185,6 @@ function inOrder(members) {
 }
 
 function drawMembers(mesh) {
-  for (const each of document.querySelectorAll(".unit")) say(each, each.textContent.replace(/tokens|examples/, mesh.unit));
   const names = namesOf(mesh);
   const work = sum(mesh.members, "tokens") || 1;
   const most = Math.max(1, ...mesh.members.map((member) => member.tokens));

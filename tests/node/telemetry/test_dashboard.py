@@ -7,8 +7,10 @@ import signal
 import subprocess
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
+from itertools import product
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlsplit
 
 import pytest
 
@@ -33,15 +35,15 @@ class Page:
         self.process = process
         assert process.stdout is not None
         self.url = process.stdout.readline().split()[1]
-        self.address, self.query = self.url.removeprefix("http://").split("/")
+        self.address, self.query = urlsplit(self.url).netloc, f"?{urlsplit(self.url).query}"
 
     @contextmanager
     def get(
-        self, path: str, query: str | None = None, **headers: str
+        self, path: str, query: str | None = None, method: str = "GET", **headers: str
     ) -> Iterator[http.client.HTTPResponse]:
         with closing(http.client.HTTPConnection(self.address, timeout=60)) as connection:
             connection.request(
-                "GET", path + (self.query if query is None else query), headers=headers
+                method, path + (self.query if query is None else query), headers=headers
             )
             with connection.getresponse() as answer:
                 yield answer
@@ -90,7 +92,7 @@ def test_the_browser_is_told_to_run_nothing_but_the_files_of_this_page() -> None
             with page.get(path) as answer:
                 policy = str(answer.getheader("Content-Security-Policy"))
             assert "default-src 'none'; script-src 'self'; style-src 'self'" in policy
-            assert "unsafe" not in policy
+            assert "unsafe" not in policy and "frame-ancestors 'none'" in policy
             assert "require-trusted-types-for 'script'; trusted-types 'none'" in policy
         with page.get("/%2e%2e/dashboard.py") as answer:
             assert answer.status == 404
@@ -99,18 +101,26 @@ def test_the_browser_is_told_to_run_nothing_but_the_files_of_this_page() -> None
             assert answer.status == 400
 
 
-def test_every_route_needs_the_printed_token_or_its_cookie(tmp_path: Path) -> None:
+def test_everything_but_the_files_of_the_page_needs_the_printed_token(tmp_path: Path) -> None:
     (home,) = found_mesh(tmp_path / "mesh", nodes=1)
+    read = ("state", "events", "v1/models", "jobs/a/state", "jobs/a/events", "jobs/a/report")
+    actions = ("export", "predict", "jobs/a/accept", "jobs/a/decline", "jobs/a/check")
     with dashboard(str(home)) as page:
-        with page.get("/") as answer:
-            cookie, *rules = str(answer.getheader("Set-Cookie")).split("; ")
-        assert {"HttpOnly", "SameSite=Strict"} <= {*rules}
-        for path in ("/", "/main.js", "/events", "/v1/models", "/export"):
-            for query in ("", "?token=", "?token=%C3%A9", page.query[:-1]):
-                with page.get(path, query, cookie=cookie[:-1]) as answer:
-                    assert (answer.status, answer.getheader("Set-Cookie")) == (403, None)
-        with page.get("/events", "", cookie=cookie) as answer:
-            assert answer.readline().startswith(b"data: ")
+        for method, paths in (("GET", read), ("POST", actions)):
+            # An address alone, which a link or a form can hold, is never enough for an action.
+            wrong = ("", "?token=", "?token=%C3%A9", page.query[: None if method == "POST" else -1])
+            for path, query in product(paths, wrong):
+                with page.get(f"/{path}", query, method) as answer:
+                    assert answer.status == 403, (path, query)
+        header = page.query.replace("?token=", "Bearer ")
+        with page.get("/state", "", authorization=header) as answer:
+            assert (answer.status, answer.getheader("Set-Cookie")) == (200, None)
+        with page.get("/jobs/a/accept", "", "POST", authorization=header) as answer:
+            assert answer.status == 400 and b"the decision is invalid" in answer.read()
+        # A page whose own name resolves to this machine is refused even with the token.
+        other = {"authorization": header, "host": "other.example"}
+        with page.get("/jobs/a/accept", "", "POST", **other) as answer:
+            assert answer.read() == b"Invalid host header"
 
 
 def test_the_page_stands_on_its_own_files_and_never_makes_markup_of_text() -> None:
