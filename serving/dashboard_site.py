@@ -106,8 +106,14 @@ class _Site:
         # The recorded losses are worth showing even if the genesis cannot be read.
         with suppress(UserError):
             state["no_model"] = load_document(self._node / "genesis")[0].has_no_model
+        if not (self._node / "jobs.db").is_file():
+            return _state(request, state | {"jobs": []})
+        from shoal.serving.dashboard_releases import releases_view
+
         try:
-            jobs = open_jobs(self._node).list() if (self._node / "jobs.db").is_file() else []
+            opened = open_jobs(self._node)
+            jobs = opened.list()
+            state["releases"] = releases_view(opened.site, {it["id"]: it["name"] for it in jobs})
         except FAILURES as error:
             return _state(request, state | {"trouble": str(error)})
         for job in jobs:

@@ -11,6 +11,7 @@ from threading import Thread
 import pytest
 from playwright.sync_api import Browser, expect
 
+import shoal
 from shoal.node.settings.node_settings import load_settings
 from tests.analysis.cohort import cohort
 from tests.integration.watched import Watched
@@ -277,6 +278,24 @@ def test_a_classifier_is_tried_on_a_text(visit: Visit) -> None:
     expect(page.locator("#chat")).to_be_hidden()
     expect(page.locator("#axis")).to_contain_text("examples")
     watched.is_legible()
+
+
+@pytest.mark.usefixtures("classifiers")
+def test_a_release_is_shown_with_its_history(visit: Visit, sites: Consortium) -> None:
+    releases = shoal.Releases(sites.directories[0])
+    watched = visit()
+    section = watched.page.locator("#releases section", has_text="Release colours")
+    releases.propose("colours", job="slow")
+    expect(section.locator("p")).to_have_text("Version 1")
+    releases.propose("colours", job="fast", note=EVIL)
+    expect(section.locator("summary")).to_contain_text(["version 2", "version 1"])
+    expect(current := section.locator("details[open]")).to_have_count(1)
+    expect(current).to_contain_text(EVIL)
+    watched.is_legible()
+    releases.rollback("colours")
+    expect(current).to_contain_text(["rollback to version 1"])
+    current.get_by_role("link").click()
+    expect(watched.page.locator("#job-name")).to_have_text("slow")
 
 
 def test_a_chat_model_answers_on_the_page_of_its_job(visit: Visit, sites: Consortium) -> None:

@@ -93,6 +93,13 @@ def _scores(evaluation: Mapping[str, Any], root: str) -> str:
 
 def step_lines(step: Mapping[str, Any]) -> Iterator[str]:
     """Describe a step, given as its facts."""
+    title, details = step_statements(step)
+    yield title
+    yield from (f"  {name:<10} {text}" for name, text in details)
+
+
+def step_statements(step: Mapping[str, Any]) -> tuple[str, list[tuple[str, str]]]:
+    """Return a step's title, and its details with their labels."""
     checkpoint = f"checkpoint {step['checkpoint']} of " * bool(step["checkpoint"])
     followers = "none get this version"
     if step["followers"]:
@@ -110,5 +117,5 @@ def step_lines(step: Mapping[str, Any]) -> Iterator[str]:
     ]
     title = f"proposal {step['id'][:8]}" if "state" in step else f"step {step['number']}"
     state = f" ({step['state']})" if "state" in step else ""
-    yield one_line(f"{title}: {_what(step)}{state}, by {step['proposer']} at {step['time']}")
-    yield from (f"  {name:<10} {one_line(text)}" for name, text in details if text)
+    title = f"{title}: {_what(step)}{state}, by {step['proposer']} at {step['time']}"
+    return one_line(title), [(name, one_line(text)) for name, text in details if text]

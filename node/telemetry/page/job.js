@@ -48,9 +48,9 @@ export function drawJob(job) {
   say(byId("decision-title"), job.awaits_decision ? "Your decision" : `This site has ${job.decision}, and can change that until the job starts`);
 }
 
-const capital = (text) => text.charAt(0).toUpperCase() + text.slice(1);
+export const capital = (text) => text.charAt(0).toUpperCase() + text.slice(1);
 
-function drawStatements(section, statements) {
+export function drawStatements(section, statements) {
   section.hidden = !statements.length;
   keyed(section.querySelector("dl"), statements, JSON.stringify, ([label, texts]) => {
     const group = html("div");

@@ -6,6 +6,7 @@ import { drawGraph } from "./graph.js";
 import { drawJob, jobStatus } from "./job.js";
 import { drawJobs } from "./jobs.js";
 import { offerModel } from "./model.js";
+import { drawReleases } from "./releases.js";
 import { follow, isOfJob } from "./server.js";
 
 const NEWS_MAX = 50;
@@ -50,6 +51,7 @@ function showStored(state) {
   stored = state;
   if (isOfJob) drawJob(state.job);
   else drawJobs(state);
+  if (state.releases) drawReleases(state.releases);
   offerModel(state.use);
   show();
 }
