@@ -23,7 +23,7 @@ CANNOT_ACCEPT = "this site cannot accept"
 _DISCLOSED = ("privacy", "its sites see", "all members see", "overlaps", "budget")
 # The part of the page for each label. Any other statement is among the terms.
 _PARTS = {
-    **dict.fromkeys(_DISCLOSED, "disclosed"),
+    **dict.fromkeys((*_DISCLOSED, "afterwards", "they then see"), "disclosed"),
     **dict.fromkeys(("sites", "start", "faults", "record"), "parties"),
     **dict.fromkeys(("state", "result", "next"), ""),
 }

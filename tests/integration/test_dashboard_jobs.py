@@ -298,6 +298,24 @@ def test_a_release_is_shown_with_its_history(visit: Visit, sites: Consortium) ->
     expect(watched.page.locator("#job-name")).to_have_text("slow")
 
 
+@pytest.mark.usefixtures("classifiers")
+def test_an_evaluation_shows_its_scores_with_intervals(visit: Visit, sites: Consortium) -> None:
+    rows = (f"{thing} {colour} {word},{colour}\n" for word, colour, thing in tiny.PHRASES)
+    (table := sites.place / "unseen.csv").write_text("text,label\n" + "".join(rows))
+    sites.jobs[0].add_dataset("unseen", table)
+    sites.jobs[0].propose_evaluation("test", ["slow", "fast"], dataset="unseen", sites=["node0"])
+    watched = visit("test")
+    page = watched.page
+    expect(page.locator("#line")).to_have_text("finished")
+    expect(page.locator("#result")).to_contain_text(f"on {len(tiny.PHRASES)} records")
+    cells = page.locator("#result tbody tr").nth(1).locator("> *")
+    interval = re.compile(r"\d \(.* to .*\)")
+    expect(cells).to_contain_text(["accuracy", "fast", interval, interval])
+    for part in ("#report", "#trial", "#history"):
+        expect(page.locator(part)).to_be_hidden()
+    watched.is_legible()
+
+
 def test_a_chat_model_answers_on_the_page_of_its_job(visit: Visit, sites: Consortium) -> None:
     write_base(base := sites.place / "writer")
     (stories := sites.place / "stories.txt").write_text("The shoal turns as one.\n" * 60)
