@@ -3,6 +3,7 @@
     python -m benchmarks.bad_member                       # everything that has no result yet
     python -m benchmarks.bad_member --rows classifier --faults hostile --splits labels
     python -m benchmarks.bad_member --rows classifier --faults hostile --set mesh.screening=false
+    python -m benchmarks.bad_member --rows program --faults absent hostile --splits iid --secure
 
 Nobody intervenes, except that after a run with the backdoor the validators expel its member with
 `--restore`, and that they run `shoal retrain` without a program that is named as different.
@@ -48,6 +49,7 @@ WORKLOADS = {
     "blind": _BANKING77,
 }
 PROGRAM_ROUNDS, PROGRAM_STEPS, SETTLE_S = 30, 25, 4.0
+SECURE = ["privacy.mode=none", "privacy.secure_aggregation=true"]
 MODIFIED = (SHOAL[0], "-m", "benchmarks.faults.modified_node")
 
 
@@ -128,6 +130,7 @@ class Trial:
             "suspected": [name for name, is_suspended in harms if not is_suspended],
             "costs": {names[it["node_id"]]: round(it["cost"], 3) for it in status["differences"]},
             "restored_at": int(status["restore"]["height"]),
+            "restores": int(status["restore"]["number"]),
         }
 
     def run_programs(self) -> Result:
@@ -137,6 +140,7 @@ class Trial:
             mesh.nodes[0].parent, {"w": weights}, nodes=len(self._parts), host="127.0.0.1",
             port=free_ports(len(self._parts))[0], rounds=PROGRAM_ROUNDS,
             screening="--set=mesh.screening=false" not in self._key["options"],
+            secure_aggregation=f"--set={SECURE[-1]}" in self._key["options"],
         )  # fmt: skip
         running = self._run()
         result = self._run_programs_to_end(running, len(self._parts))
@@ -197,6 +201,7 @@ def main(words: Sequence[str] | None = None) -> None:
     parser.add_argument("--splits", nargs="+", choices=splits, default=faults.SPLITS)
     parser.add_argument("--seeds", nargs="+", type=int, default=[0])
     parser.add_argument("--set", action="append", default=[], help="a setting of `shoal init`")
+    parser.add_argument("--secure", action="store_true", help="with secure aggregation")
     parser.add_argument("--data", type=Path, help="a folder that has the datasets")
     parser.add_argument("--work", type=Path, default=ROOT / "runs" / "bad-member")
     parser.add_argument("--results", type=Path, default=ROOT / "benchmarks/data/bad_member.jsonl")
@@ -205,7 +210,8 @@ def main(words: Sequence[str] | None = None) -> None:
     exit_on_signals()
     torch.set_num_threads(1)
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
-    results, options = Results(arguments.results), [f"--set={each}" for each in arguments.set]
+    settings = SECURE * arguments.secure + arguments.set
+    results, options = Results(arguments.results), [f"--set={each}" for each in settings]
     for row in arguments.rows:
         workload = WORKLOADS[row]
         data = workload.read(fetch(workload.source, arguments.data, arguments.work / "data"))

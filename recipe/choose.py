@@ -293,17 +293,10 @@ def _shrinking(choices: Choices) -> Choices:
     return choices.with_mesh(why, stage_shrink=STAGE_SHRINK)
 
 
-def with_screening(choices: Choices, given: Mapping[str, Any], *, is_private: bool) -> Choices:
-    """Let members test each other's updates, unless the mesh has one of the privacy modes."""
-    if not is_private:
-        why = "with four or more members, one whose updates harm the model is suspended"
-        return choices.with_mesh(why, screening=True)
-    if given.get("screening"):
-        raise RecipeError(
-            "mesh.screening cannot be combined with secure aggregation, which hides each update, "
-            "or with differential privacy, which does not cover an objection"
-        )
-    return choices.with_mesh("off, because the mesh has private data", screening=False)
+def with_screening(choices: Choices) -> Choices:
+    """Let members test each other's updates, as far as the privacy mode shows them."""
+    why = "with four or more members, one whose updates harm the model is suspended"
+    return choices.with_mesh(why, screening=True)
 
 
 def with_settings(

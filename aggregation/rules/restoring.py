@@ -2,7 +2,8 @@
 
 The run rewinds with them: its tokens, rounds, stage and clipping radii are those of the earlier
 checkpoint, so the members train again to the end. Every delta from before the restore expires.
-The computation is the same under all rules.
+Only after a collapse without a culprit does the run go on where it was: its cause may remain, and
+repeating the rounds might never end. The computation is the same under all rules.
 """
 
 from collections.abc import Sized
@@ -31,6 +32,9 @@ def restored_terms(
 ) -> DeltaTerms:
     """Return the terms of the restore that follows `base`, for the roster's members."""
     height, terms = base.height + 1, rule.terms_after(DeltaIndex(base.mesh_id, source), (), roster)
+    if not roster.rewinds:
+        now = base.terms(base.height)
+        terms = replace(terms, tokens=now.tokens, rounds=now.rounds)
     stage = source.terms(source.height).stage
     return replace(terms, height=height, stage=stage, restored=Restored(*roster.restore, height))
 

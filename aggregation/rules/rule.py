@@ -21,6 +21,7 @@ from numpy.typing import NDArray
 
 from shoal.aggregation.rules.mesh_parameters import MeshParameters
 from shoal.aggregation.rules.shrinkage import ReadInitial, removed_share, shrink
+from shoal.aggregation.sliced.sketches import Sketches
 from shoal.aggregation.sums.step import Step
 from shoal.compression.codec import SparseDelta
 from shoal.compression.layout import CHUNK
@@ -66,13 +67,15 @@ class Roster(NamedTuple):
 
     members: (id, shard tokens, share in thousandths) of each. weights: the certified weights, for
     an audit, which does not know the shards and shares of that time. restore: the number of the
-    newest restore that was decided, and the height that it restores (restoring.py).
+    newest restore that was decided, and the height that it restores (restoring.py). rewinds:
+    whether the run returns there too.
     """
 
     mesh: MeshParameters
     members: Sequence[tuple[bytes, int, int]]
     weights: tuple[tuple[bytes, float], ...] | None = None
     restore: tuple[int, int] = (0, 0)
+    rewinds: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,7 +85,8 @@ class Outcome:
     step: the sum that the cut unmasked; problems: why other sums could not be unmasked;
     shrunk: what a new stage subtracted from the trainable values (shrinkage.py);
     shares: the members' weights, if it ends an exact round. If it checks a sliced sum, blamed: what
-    its cut proves about members; silent: those whose answer it lacks.
+    its cut proves about members; silent: those whose answer it lacks; sketches: of a sum
+    that has passed.
     """
 
     anchor: Anchor
@@ -97,6 +101,7 @@ class Outcome:
     shares: Mapping[bytes, float] = field(default_factory=dict)
     blamed: Mapping[bytes, str] = field(default_factory=dict)
     silent: frozenset[bytes] = frozenset()
+    sketches: Sketches | None = None
 
     @classmethod
     def of(

@@ -28,11 +28,15 @@ from shoal.gossip.errors import GossipError
 from shoal.gossip.relay.delta_index import DeltaIndex
 from shoal.gossip.terms import DeltaTerms
 
-# From this many parameters on, a sketch has at most 3% as many numbers as its update.
-PARAMETERS_MIN = 1 << 18
+# From this many parameters on, a sketch has at most 6.25% as many numbers as its update.
+PARAMETERS_MIN = 1 << 17
 # A member sends up to six messages for one height, some of which may come too late for it.
 PENDING_MAX = 16
 REJECTED = "a round left the model unchanged, because its sum failed the check"
+EXCESSIVE = (
+    "a round left the model unchanged, because one member's weight or update was far larger than "
+    "the others'; that member is now scaled down to the limit"
+)
 WRONG_SHARES = "its shares did not give the secret that it had committed to"
 
 
@@ -118,12 +122,15 @@ class SlicedRule(ExactMaskedRule):
             if error.reason == "wrong-shares":
                 return replace(outcome, blamed={error.member: WRONG_SHARES})
             return replace(outcome, silent=frozenset([error.member]))
-        verdict, mean = check.verdict(said), None
+        verdict, mean, sketches = check.verdict(said), None, None
+        problems: tuple[str, ...] = (REJECTED,)
         if (total := verdict.total()) is not None:
             mean = Mean(total.words, total.weight, anchor.trainable, check.round.scale)
-        bases, problems = bases_of(committed.updates.items()), () if mean else (REJECTED,)
+            sketches = check.sketches(said, total, mean, self.schema.layout)
+            mean, problems = (None, (EXCESSIVE,)) if sketches.limits.exceeded else (mean, ())
+        bases = bases_of(committed.updates.items())
         outcome = self._applied(base, anchor, cut, terms, check.senders, bases, mean, problems)
-        return replace(outcome, blamed=verdict.blamed, silent=verdict.silent)
+        return replace(outcome, blamed=verdict.blamed, silent=verdict.silent, sketches=sketches)
 
     def tally(self, me: bytes, index: DeltaIndex, committed: Anchor) -> SlicedTally:
         return SlicedTally(self, self, me, index, committed)

@@ -5,9 +5,10 @@ from functools import partial
 from typing import NamedTuple
 
 from shoal.aggregation.rules.exact_senders import ExactMaskedSender
-from shoal.aggregation.rules.rule import KEYS_TOKENS, Draft
+from shoal.aggregation.rules.rule import KEYS_TOKENS, Change, Closed, Draft
 from shoal.aggregation.rules.sliced_tally import SlicedTally, Step
 from shoal.aggregation.sliced.check import ANSWERS, Stage
+from shoal.aggregation.sliced.limits import Restraint
 from shoal.aggregation.sliced.messages import Head, Lost, Message, Repair, SliceSum, Whole
 from shoal.aggregation.sliced.round import with_masks
 from shoal.aggregation.sliced.scale import ASK_AGAIN, ASK_WIDE, TooNarrow, Words
@@ -15,7 +16,6 @@ from shoal.aggregation.sliced.sketch import Unsigned
 from shoal.aggregation.sums.member import Masker
 from shoal.aggregation.sums.recovery import Round
 from shoal.aggregation.weighting.basis import Weight
-from shoal.compression.dense import WEIGHT_MAX
 from shoal.compression.vectors import Array
 from shoal.gossip.terms import DeltaTerms
 
@@ -49,9 +49,15 @@ class SlicedSender(ExactMaskedSender):
     ) -> None:
         super().__init__(tally, member, made, weight)
         self._own: _Own | None = None
+        self._restraint = Restraint()
         self._asked, self._wide_rounds, self._declined_at = ASK_WIDE, 0, -1
         # The types of the messages that it has sent for one height.
         self._answered: tuple[int, set[type]] = (-1, set())
+
+    def on_change(self, change: Change) -> bool:
+        if isinstance(change, Closed) and change.members and (found := self._tally.sketches):
+            self._restraint = self._restraint.after(found.limits, self._me)
+        return super().on_change(change)
 
     def _open_round(self) -> Round | None:
         return None if self._declined_at == self._tally.terms.height else super()._open_round()
@@ -72,7 +78,8 @@ class SlicedSender(ExactMaskedSender):
         return draft and self._own and draft._replace(sliced_bytes=len(self._own.masked))
 
     def _encode(self, values: Array, weight: Weight) -> bytes:
-        begun, tally, size = self._open_round(), self._tally, min(weight.size, WEIGHT_MAX)
+        begun, tally, (heaviest, kept) = self._open_round(), self._tally, self._restraint
+        size, values = min(weight.size, heaviest), values if kept == 1 else kept * values
         round = tally.collecting
         assert begun is not None and round is not None, "it can send"
         self._own = None
@@ -81,7 +88,7 @@ class SlicedSender(ExactMaskedSender):
         self._asked, self._wide_rounds = update.asked, max(0, self._wide_rounds - 1)
         masked_weight, masked_words = with_masks(size, words, masks)
         masked = masked_words.data.cast("B")
-        head = Head(weight.basis, masked_weight, round.hashes(masked))
+        head = Head(weight.basis, masked_weight, round.hashes(masked), update.level(round.scale))
         tally.offered = {
             it: masked[part] for it, part in zip(head.hashes, round.slices, strict=True)
         }
@@ -134,7 +141,7 @@ class SlicedSender(ExactMaskedSender):
         if kind is Lost or own is None:
             return Lost()
         if kind is Whole or kind is Repair:
-            whole: Whole = kind(own.head.basis, own.head.weight, bytes(own.masked))
+            whole: Whole = kind(own.head.basis, own.head.weight, bytes(own.masked), own.head.level)
             return whole
         assert check is not None and verdict is not None
         if verdict.stage == Stage.STATEMENTS:

@@ -11,6 +11,7 @@ from shoal.aggregation.sliced.check import ANSWERS, Check, Committed, Stage, Ver
 from shoal.aggregation.sliced.messages import Head, Lost, Said, SliceSum, Whole
 from shoal.aggregation.sliced.round import SlicedRound
 from shoal.aggregation.sliced.scale import ASK_AGAIN
+from shoal.aggregation.sliced.sketches import Sketches
 from shoal.aggregation.sums.messages import Keys
 from shoal.aggregation.sums.recovery import NotOpened, Round
 from shoal.compression.blob import Blob, sha256_of
@@ -81,6 +82,7 @@ class SlicedTally(ExactMaskedTally):
         # Of the newest checkpoint: what it proves about members, and who let its sum fail.
         self.blamed: Mapping[bytes, str] = {}
         self.silent = frozenset[bytes]()
+        self.sketches: Sketches | None = None
         super().__init__(rule, index, committed)
 
     def _move_to(self, committed: Anchor, earlier: Earlier | None) -> None:
@@ -113,7 +115,7 @@ class SlicedTally(ExactMaskedTally):
         expired: Deltas,
         earlier: Earlier | None,
     ) -> list[Change]:
-        self.blamed = outcome.blamed
+        self.blamed, self.sketches = outcome.blamed, outcome.sketches
         self.silent = frozenset() if any(outcome.shares.values()) else outcome.silent
         return super().commit(base, outcome, unknown, expired, earlier)
 

@@ -18,6 +18,7 @@ A sum that fails is never added up again without its culprit: the members train 
 """
 
 import hashlib
+import math
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from enum import IntEnum
@@ -26,6 +27,8 @@ from typing import NamedTuple
 
 import numpy as np
 
+from shoal.aggregation.sliced.blur import amplitude, blur
+from shoal.aggregation.sliced.limits import Limits, Size
 from shoal.aggregation.sliced.messages import (
     Evidence,
     Proof,
@@ -35,13 +38,24 @@ from shoal.aggregation.sliced.messages import (
     Whole,
 )
 from shoal.aggregation.sliced.round import SlicedRound, with_masks
-from shoal.aggregation.sliced.sketch import CELLS, Cell, Unsigned, blur, sketch, squared_norm
+from shoal.aggregation.sliced.scale import Mean
+from shoal.aggregation.sliced.sketch import (
+    BUCKETS,
+    CELLS,
+    Cell,
+    Unsigned,
+    signed,
+    sketch,
+    squared_norm,
+)
+from shoal.aggregation.sliced.sketches import Sketches
 from shoal.aggregation.sums.ciphers import public_key
 from shoal.aggregation.sums.groups import needed
 from shoal.aggregation.sums.messages import Keys
 from shoal.aggregation.sums.recovery import Round, pair_key
 from shoal.aggregation.sums.sum import Mask
 from shoal.compression.dense import WEIGHT_MAX
+from shoal.compression.layout import Layout
 
 # A sketch may exceed the limit of the norm by this factor, since it only estimates the norm.
 NORM_SLACK = 4
@@ -131,6 +145,12 @@ class Check:
                 self._known[group.group[place]] = group.known_masks(place, found)
                 seeds.update(group.label + found[place])
         self.seed = seeds.digest()
+        honest = (
+            len(it.senders) - len(it.group) + needed(len(it.group)) for it in committed.groups
+        )
+        levels = [each.level for each in self._updates.values()]
+        self._blur = amplitude(levels, self.round.scale.norm_max, max(1, min(honest) - 1))
+        self._pairs = len(self.senders) / len(committed.groups) - 1
         self._hashes: dict[Whole, list[bytes]] = {}
         self._repaired: tuple[Total, dict[bytes, str]] | None = None
         self._cells: dict[int, Cell] = {}
@@ -143,7 +163,7 @@ class Check:
         """Return a sender's statement about its unmasked update."""
         cells = sketch(words, self.seed)
         for mask in self._shared(me, mask_key).values():
-            cells += blur(mask, words.dtype)
+            cells += blur(mask, words.dtype, self._blur)
         return Statement(weight.bit_length(), cells.tobytes())
 
     def evidence(self, me: bytes, mask_key: bytes, cell: int) -> Evidence:
@@ -236,6 +256,25 @@ class Check:
             return int(np.flatnonzero(cells)[0])
         return None if total.weight in weights else WEIGHT_CELL
 
+    def sketches(self, said: Said, total: Total, mean: Mean, layout: Layout) -> Sketches:
+        """Return what the statements show, once their sum has passed."""
+        stated = self.statements(said)
+        cells = {member: self.round.words(each.cells) for member, each in stated.items()}
+        bits = {member: each.weight_bits for member, each in stated.items()}
+        # Silence hides nothing: the members without a statement answer for the rest together.
+        if silent := sorted(self.senders.difference(stated)):
+            cells[silent[0]], weights = self._rest(total, stated)
+            bits[silent[0]] = (total.weight - weights.start).bit_length()
+        norms = {member: math.isqrt(squared_norm(each)) for member, each in cells.items()}
+        limits = Limits.of({member: Size(bits[member], each) for member, each in norms.items()})
+        for member in silent[1:]:
+            cells[member], bits[member] = cells[silent[0]], bits[silent[0]]
+            limits = limits.shared(silent[0], member)
+        values = {who: signed(it).astype(np.float64) for who, it in cells.items() if bits[who]}
+        scale = layout, mean.factors, mean.unit(layout)
+        blurring = BUCKETS * self._blur * (self._blur + 1) / 3, self._pairs
+        return Sketches(self.seed, values, bits, frozenset(silent), limits, *scale, *blurring)
+
     # --- finding the author ---------------------------------------------------------------------
 
     def _differs(self, member: bytes, repair: Whole) -> bool:
@@ -261,7 +300,7 @@ class Check:
     def _pair_value(self, cell: int, mask: Mask) -> int:
         """Return how much more a pair's mask adds to a cell of the update than of the statement."""
         zeros = np.zeros(self.round.size, self.round.scale.dtype)
-        blurred = 0 if cell == WEIGHT_CELL else int(blur(mask, zeros.dtype)[cell])
+        blurred = 0 if cell == WEIGHT_CELL else int(blur(mask, zeros.dtype, self._blur)[cell])
         return (self._cell(cell, 0, zeros, [mask]) - blurred) % (1 << 64)
 
     def _by_evidence(

@@ -1,8 +1,8 @@
 """The messages of a sliced round besides its keys. Each is the frame of a signed delta.
 
-    head        "H" | basis u8 | masked weight u64 | the SHA-256 of each slice
+    head        "H" | basis u8 | masked weight u64 | blur level u8 | the SHA-256 of each slice
     slice sum   "S" | digest[32] | n u16 | n * is a sender u8 | the sum of one slice
-    whole       "W" | basis u8 | masked weight u64 | all masked words
+    whole       "W" | basis u8 | masked weight u64 | blur level u8 | all masked words
     statement   "C" | bits of the weight u8 | the sketch of the unmasked words
     repair      "R" | like a whole update
     evidence    "E" | cell u16 | for each member of the group, that cell of the pair's mask u64
@@ -29,7 +29,7 @@ from shoal.gossip.errors import DeltaError
 from shoal.gossip.terms import MEMBERS_MAX
 
 T = TypeVar("T")
-_UPDATE, _SUM, _CELL = Struct("<cBQ"), Struct("<c32sH"), Struct("<cH")
+_UPDATE, _SUM, _CELL = Struct("<cBQB"), Struct("<c32sH"), Struct("<cH")
 _HASH, _VALUE, _KEY = Struct("32s"), Struct("<Q"), Struct("B32s")
 # Everything in a frame but its words.
 OVERHEAD_BYTES_MAX = max(_UPDATE.size + _HASH.size * MEMBERS_MAX, 2 + 8 * CELLS)
@@ -42,9 +42,10 @@ class Head:
     basis: int
     weight: int
     hashes: Sequence[bytes]
+    level: int = 0
 
     def to_bytes(self) -> bytes:
-        return _UPDATE.pack(b"H", self.basis, self.weight) + b"".join(self.hashes)
+        return _UPDATE.pack(b"H", self.basis, self.weight, self.level) + b"".join(self.hashes)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -66,10 +67,11 @@ class Whole:
     basis: int
     weight: int
     words: Blob
+    level: int = 0
     tag: ClassVar[bytes] = b"W"
 
     def to_bytes(self) -> bytes:
-        return _UPDATE.pack(self.tag, self.basis, self.weight) + self.words[:]
+        return _UPDATE.pack(self.tag, self.basis, self.weight, self.level) + self.words[:]
 
 
 class Repair(Whole):
@@ -131,17 +133,17 @@ def parse(frame: Blob) -> Message:
 def _parse(frame: Blob) -> Message:
     match tag := frame[:1]:
         case b"W" | b"R":
-            _, basis, weight = _UPDATE.unpack(frame[: _UPDATE.size])
+            _, basis, weight, level = _UPDATE.unpack(frame[: _UPDATE.size])
             kind = Whole if tag == Whole.tag else Repair
-            return kind(Basis(basis), weight, tail(frame, _UPDATE.size))
+            return kind(Basis(basis), weight, tail(frame, _UPDATE.size), level)
         case b"S":
             _, digest, count = _SUM.unpack(frame[: _SUM.size])
             if len(frame) >= (end := _SUM.size + count):
                 return SliceSum(digest, frame[_SUM.size : end], tail(frame, end))
         case b"H" if len(frame) <= OVERHEAD_BYTES_MAX:
-            _, basis, weight = _UPDATE.unpack(frame[: _UPDATE.size])
+            _, basis, weight, level = _UPDATE.unpack(frame[: _UPDATE.size])
             hashes = [each for (each,) in _HASH.iter_unpack(frame[_UPDATE.size :])]
-            return Head(Basis(basis), weight, hashes)
+            return Head(Basis(basis), weight, hashes, level)
         case b"C" if 1 < len(frame) <= OVERHEAD_BYTES_MAX:
             return Statement(frame[1:2][0], frame[2:])
         case b"E" if len(frame) <= _CELL.size + GROUP_MAX * _VALUE.size:

@@ -15,9 +15,11 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from shoal.aggregation.sliced.blur import BLOCK, BLOCK_FACTOR, ROOM_BITS, level_of
 from shoal.aggregation.sliced.sketch import Unsigned, signed
 from shoal.aggregation.sums.wide import ROUNDING_MAX, OutOfRange, largest_weights, units_of
 from shoal.compression.dense import Piece, pieces
+from shoal.compression.layout import Layout
 from shoal.compression.select import NonFiniteError
 from shoal.compression.vectors import Array
 from shoal.gossip.anchor import Anchor
@@ -28,6 +30,7 @@ ASK_WIDE, ASK_AGAIN = 255, 254
 HEADROOM = 16
 # Beside much larger updates, rounding may change one by this share of its norm.
 COARSE_MAX = 2.0**-5
+SAMPLED = 1 << 13
 
 
 class TooNarrow(Exception):
@@ -67,23 +70,30 @@ class Words:
         self._update, self._layout, self._members = update, model.schema.layout, members
         largest = largest_weights(model)
         self._units, self._is_unscaled, self._weight = units_of(largest), largest == 0, weight
-        # For each chunk: the sum of its squares, and the largest.
-        self._squares, most = np.empty((2, len(largest)))
+        # For each chunk: the sum of its squares, the largest, and the blur for its blocks.
+        self._squares, most, blur = np.empty((3, len(largest)))
         for piece in pieces(self._layout):
             starts = self._layout.chunk_offsets[piece.chunks] - piece.values.start
             squares = np.square(update[piece.values], dtype=np.float64)
-            self._squares[piece.chunks] = np.add.reduceat(squares, starts)
+            blocks = np.union1d(starts, np.arange(0, len(squares), BLOCK))
+            sums, firsts = np.add.reduceat(squares, blocks), np.searchsorted(blocks, starts)
+            self._squares[piece.chunks] = np.add.reduceat(sums, firsts)
+            blur[piece.chunks] = np.maximum.reduceat(sums, firsts) * (BLOCK_FACTOR**2 / BLOCK)
             most[piece.chunks] = np.maximum.reduceat(squares, starts)
         if not np.isfinite(self._squares).all():
             raise NonFiniteError
         self._norm = weight * math.sqrt((self._squares / self._units**2).sum())
         self._largest = weight * math.sqrt((most / self._units**2).max())
+        self._blur = max(self._largest, weight * math.sqrt((blur / self._units**2).max()))
 
     def _excess(self, scale: Scale) -> float:
-        """By what factor the words exceed the limit of their norm, or that of their sum."""
-        return math.ldexp(
-            max(self._norm, self._largest * self._members / 2) / scale.norm_max, -scale.shift
-        )
+        """By what factor the words exceed the limit of their norm, their sum or their blur."""
+        most = max(self._norm, self._largest * self._members / 2, self._blur * 2**ROOM_BITS)
+        return math.ldexp(most / scale.norm_max, -scale.shift)
+
+    def level(self, scale: Scale) -> int:
+        """Return the level of the blur that these words need."""
+        return level_of(math.ldexp(self._blur, -scale.shift))
 
     def _error(self, shift: int, chunks: NDArray[np.bool_] | slice = slice(None)) -> float:
         """The share of the update's norm by which rounding changes these chunks."""
@@ -122,10 +132,17 @@ class Mean:
 
     def __init__(self, words: Unsigned, weight: int, model: Anchor, scale: Scale) -> None:
         self._words, self.weight = signed(words), weight
-        self._factors = np.ldexp(units_of(largest_weights(model)), scale.shift) / max(1, weight)
+        self.factors = np.ldexp(units_of(largest_weights(model)), scale.shift) / max(1, weight)
+
+    def unit(self, layout: Layout) -> float:
+        """Return the length of the mean divided by that of the words, from a sample of them."""
+        places = np.arange(0, layout.total, layout.total // SAMPLED | 1)
+        words = self._words[places].astype(np.float64)
+        factors = self.factors[np.searchsorted(layout.chunk_offsets, places, "right") - 1]
+        return float(np.linalg.norm(words * factors) / (np.linalg.norm(words) or 1.0))
 
     def of(self, piece: Piece) -> NDArray[np.float64]:
         """Return the mean of a piece."""
-        values = np.repeat(self._factors[piece.chunks], piece.sizes)
+        values = np.repeat(self.factors[piece.chunks], piece.sizes)
         values *= self._words[piece.values]
         return values

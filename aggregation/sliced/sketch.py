@@ -9,22 +9,19 @@ Source: Charikar et al., "Finding frequent items in data streams" (2002).
 """
 
 from collections.abc import Iterator
-from typing import Any, TypeAlias
+from typing import Any, TypeAlias, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
 
 from shoal.aggregation.sums.ciphers import KeyStream, derived_key
-from shoal.aggregation.sums.sum import Mask
 
 ROWS, BUCKETS = 4, 2048
 CELLS = ROWS * BUCKETS
 _PIECE = 1 << 15
-# The blur of one pair is this many bits smaller than a word. That of a whole group then has a norm
-# like the largest allowed update (scale.py).
-_BLUR_BITS = 8
 
 Unsigned: TypeAlias = NDArray[np.unsignedinteger[Any]]
+Number = TypeVar("Number", bound=np.number[Any])
 
 
 def _places(seed: bytes, row: int, size: int) -> Iterator[tuple[slice, NDArray[np.intp]]]:
@@ -35,26 +32,24 @@ def _places(seed: bytes, row: int, size: int) -> Iterator[tuple[slice, NDArray[n
         yield slice(start, start + _PIECE), (drawn & 2 * BUCKETS - 1).astype(np.intp)
 
 
-def sketch(words: Unsigned, seed: bytes) -> Unsigned:
+def sketch(words: NDArray[Number], seed: bytes) -> NDArray[Number]:
     """Return the CELLS sums of some words, row after row."""
     sums = np.zeros((ROWS, 2 * BUCKETS), words.dtype)
     for row, buckets in enumerate(sums):
         for piece, places in _places(seed, row, len(words)):
             np.add.at(buckets, places, words[piece])
-    cells: Unsigned = (sums[:, :BUCKETS] - sums[:, BUCKETS:]).ravel()
+    cells: NDArray[Number] = (sums[:, :BUCKETS] - sums[:, BUCKETS:]).ravel()
     return cells
 
 
-def blur(mask: Mask, dtype: np.dtype[Any]) -> Unsigned:
-    """Return the noise that one member of a pair adds to its sketch, and the other subtracts.
-
-    A plain sketch would give away an update that changes few parameters. Unlike a mask, the noise
-    is too small to hide words that exceed their limit.
-    """
-    stream = KeyStream(derived_key(mask.key, b"SHOAL-SKETCH-BLUR\x01"))
-    drawn = signed(np.frombuffer(stream.read(CELLS * dtype.itemsize), dtype))
-    noise: Unsigned = (mask.sign * (drawn >> _BLUR_BITS)).view(dtype)
-    return noise
+def unsketch(cells: NDArray[np.float64], seed: bytes, size: int) -> NDArray[np.float32]:
+    """Return the transpose of `sketch` applied to cells, whose expectation is the words."""
+    values = np.zeros(size, np.float32)
+    for row, buckets in enumerate((cells / ROWS).astype(np.float32).reshape(ROWS, BUCKETS)):
+        both = np.concatenate([buckets, -buckets])
+        for piece, places in _places(seed, row, size):
+            values[piece] += both[places]
+    return values
 
 
 class Cell:
@@ -84,7 +79,7 @@ def squared_norm(cells: Unsigned) -> int:
     This is the second largest of the rows' estimates, so no single unlucky row decides.
     """
     rows = signed(cells).reshape(ROWS, BUCKETS).astype(np.float64)
-    # Each term is rounded to 20 bits of the word's range, so that all sums are exact.
-    unit = 8 * cells.itemsize - 21
+    # Each term is rounded to 20 bits of the largest, so that all sums are exact.
+    unit = max(0, int(np.abs(rows).max()).bit_length() - 20)
     squares = np.square(np.rint(np.ldexp(rows, -unit))).sum(axis=1)
     return int(np.sort(squares)[-2]) << 2 * unit

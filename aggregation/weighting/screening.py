@@ -5,7 +5,7 @@ A member is suspended only on evidence that a different population would not pro
     by_loss        harm to a built-in task's loss with the judge's own rates (training/own_rates.py)
     by_response    for user code, updates that climb a loss, whichever loss that is
     by_size        in exact rounds, an update that is larger than any before by orders of magnitude
-    by_check       in a sliced secure round, a wrong slice, mask or statement
+    by_check       in a sliced secure round, a wrong slice, mask or statement, or an excess
 
 Harm to an ordinary loss, such as that of user code, and `by_direction` only show that it differs.
 A mesh with `evict_harmful` expels for such harm all the same, and for that of `by_full_trust`.
@@ -15,7 +15,7 @@ others, of which fewer than a third may be harmful too (docs/design/aggregation.
 """
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from statistics import fmean, median
 from typing import Any, NamedTuple
 
@@ -34,6 +34,8 @@ STARK_OUTLIER, GRAVE_SHARE, GRAVE_MIN, SLIGHT_SHARE = 10, 0.1, 0.1, 0.005
 # At first, all honest updates help. Later ones overshoot, and hide moderate harm in that noise.
 FIRST_SHARE = 0.05
 SIZE_FACTOR = 1000
+# Harm that is measured with a sketch counts only beyond this many standard errors.
+STANDARD_ERRORS = 2
 # Up to this trust score, a member has too little weight for `by_loss` to find its harm.
 MUTED_TRUST = 0.5
 # Later on, every member that differs from the others opposes them.
@@ -66,13 +68,17 @@ Results = dict[bytes, Result]
 
 
 class Effect(NamedTuple):
-    """The loss without REMOVED_SHARE of a member's contribution, and that contribution's norm."""
+    """The loss without REMOVED_SHARE of a member's contribution, and that contribution's norm.
+
+    error: the standard error of that loss, if the contribution is only known from its sketch.
+    """
 
     loss: float
     norm: float
+    error: float = 0.0
 
 
-def _ordinary(values: Iterable[float], members: int) -> float:
+def ordinary(values: Iterable[float], members: int) -> float:
     """Return the largest value that is left without those of the members that may be harmful."""
     ranked = sorted(values, reverse=True)
     return ranked[min(max(1, (members - 1) // 3), len(ranked) - 1)]
@@ -93,12 +99,13 @@ def by_loss(
     usual = median(each.norm for each in effects.values()) or 1.0
     # A member with more data has a larger effect, which alone must not make it an outlier.
     harms = {n: (loss - each.loss) / max(1.0, each.norm / usual) for n, each in effects.items()}
-    ordinary, results = max(0.0, _ordinary(harms.values(), members)), {}
+    common, results = max(0.0, ordinary(harms.values(), members)), {}
     benefit = -median(harms.values())
     for member, each in effects.items():
-        harm, ratio = loss - each.loss, harms[member] / (ordinary or math.ulp(1))
+        harm, ratio = loss - each.loss, harms[member] / (common or math.ulp(1))
         if ratio <= 1:
             continue
+        harm -= STANDARD_ERRORS * each.error
         strikes = HARMFUL * (ratio > OUTLIER and harm > max(LOSS_MIN, LOSS_SHARE * abs(loss)))
         is_grave = ratio > STARK_OUTLIER and harm > max(GRAVE_MIN, GRAVE_SHARE * abs(loss))
         if is_grave or (strikes and is_first and harm > FIRST_SHARE * abs(loss)):
@@ -126,12 +133,17 @@ def by_full_trust(loss: float, losses: Mapping[bytes, float], height: int) -> Re
     }
 
 
-def confirmed(with_own_rates: Results, ordinary: Results) -> Results:
+def confirmed(with_own_rates: Results, plain: Results) -> Results:
     """Combine the results of both losses. The first shows harm, and either how grave it is."""
     return {
-        member: max(each, ordinary.get(member, each)) if each.strikes >= HARMFUL else each
+        member: max(each, plain.get(member, each)) if each.strikes >= HARMFUL else each
         for member, each in with_own_rates.items()
     }
+
+
+def after_collapse(results: Results) -> Results:
+    """Judge by an ordinary loss that has collapsed (collapse.py), which no population explains."""
+    return {n: Result(STRIKES, it.evidence) for n, it in results.items() if it.strikes >= HARMFUL}
 
 
 def cost(loss: float, lowest: float) -> float:
@@ -157,7 +169,7 @@ def by_size(
     """Judge the updates of a round by their norms. `largest` has each member's largest so far."""
     # A member with more data may take that many more steps.
     usual_share = median(shares.values() or [0]) or 1.0
-    usual = _ordinary(largest.values(), len(largest))
+    usual = ordinary(largest.values(), len(largest))
     return {
         member: Result(
             STRIKES,
@@ -170,10 +182,14 @@ def by_size(
 
 
 class Round(NamedTuple):
-    """Some coordinates of the weights before a round, and of the members' updates in it."""
+    """Some coordinates of the weights before a round, and of the members' updates in it.
+
+    If the updates are sketches, `pulls` has their components along the way that the model has gone.
+    """
 
     weights: NDArray[Any]
     updates: Mapping[bytes, NDArray[Any]]
+    pulls: Mapping[bytes, float] | None = None
 
 
 def _unit(vector: NDArray[Any]) -> NDArray[Any]:
@@ -186,7 +202,7 @@ def by_direction(updates: Mapping[bytes, NDArray[Any]], judge: bytes, height: in
     """Find the members whose updates agree with the judge's far less than the others' do."""
     own = _unit(updates[judge])
     cosines = {n: float(own @ _unit(each)) for n, each in updates.items() if n != judge}
-    usual = -_ordinary((-each for each in cosines.values()), len(updates))
+    usual = -ordinary((-each for each in cosines.values()), len(updates))
     return {
         member: Result(
             HARMFUL,
@@ -223,8 +239,13 @@ def by_response(rounds: Sequence[Round], height: int) -> Results:
         return {}
     way = _unit(rounds[-1].weights - rounds[0].weights)
     positions = [float(way @ each.weights) for each in rounds]
-    cosines = [{n: float(way @ _unit(it)) for n, it in each.updates.items()} for each in rounds]
     norms = [{n: float(np.linalg.norm(it)) for n, it in each.updates.items()} for each in rounds]
+    cosines = [
+        {n: it / (lengths[n] or math.inf) for n, it in each.pulls.items()}
+        if each.pulls
+        else {n: float(way @ _unit(it)) for n, it in each.updates.items()}
+        for each, lengths in zip(rounds, norms, strict=True)
+    ]
     trends, suspects = {}, []
     for member in rounds[-1].updates:
         seen = [at for at, each in enumerate(rounds) if member in each.updates]
@@ -243,7 +264,7 @@ def by_response(rounds: Sequence[Round], height: int) -> Results:
             and sum(_unit(first[member]) @ _unit(first[n]) for n in first if n != member) < 0
         ):
             suspects.append(member)
-    if not suspects or _ordinary(trends.values(), len(trends)) > -TREND_MIN:
+    if not suspects or ordinary(trends.values(), len(trends)) > -TREND_MIN:
         return {}
     evidence = (
         f"up to checkpoint {height}, its updates responded to the model in the opposite way to "
@@ -270,6 +291,26 @@ def by_check(blamed: Mapping[bytes, str], silent: Iterable[bytes]) -> Results:
     unanswered = Result(1, "it left the checks of several failed sums unanswered")
     proven = {member: Result(STRIKES, why) for member, why in blamed.items()}
     return dict.fromkeys(silent, unanswered) | proven
+
+
+def by_limits(excesses: Mapping[bytes, float], *, is_first: bool) -> Results:
+    """Judge the members that exceeded a limit of a secure sum, by their updates' relative lengths.
+
+    An honest member keeps to the limit from then on. Later, the others may simply have converged.
+    """
+    evidence = "its weight or its update was far larger than the others'"
+    return {
+        member: Result(STRIKES if is_first and each > SIZE_FACTOR else 1, evidence)
+        for member, each in excesses.items()
+    }
+
+
+def doubted(results: Results, members: Collection[bytes]) -> Results:
+    """Allow one strike against members that stated no sketch, since a liar can shift it to them."""
+    return {
+        member: each._replace(strikes=min(1, each.strikes)) if member in members else each
+        for member, each in results.items()
+    }
 
 
 def with_results(

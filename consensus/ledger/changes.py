@@ -60,7 +60,7 @@ class Change:
 
     `height` is the checkpoint to restore. A RESTORE that names a member also expels it, so that
     none of its updates can follow the restore. A REPORT states the `cost` that was measured at
-    `height`.
+    `height`. A SUSPEND of NOBODY says that the model has collapsed since then.
     """
 
     kind: ChangeKind
@@ -124,7 +124,8 @@ def read_change(reader: Reader) -> Change:
         reader.u16() if kind is ChangeKind.REPORT else 0,
     )
     is_unnamed = change.member == NOBODY
-    if kind is not ChangeKind.RESTORE and (kind is ChangeKind.PARAMETERS) != is_unnamed:
+    may_be_either = kind in (ChangeKind.RESTORE, ChangeKind.SUSPEND)
+    if not may_be_either and (kind is ChangeKind.PARAMETERS) != is_unnamed:
         raise ConsensusError(
             "bad-change",
             "a proposed change to the mesh must concern either one member or the mesh parameters",

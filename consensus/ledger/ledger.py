@@ -250,7 +250,8 @@ class Ledger:
                 return self._check_removal(change.member)
 
     def _check_opinion(self, change: Change, judge: bytes) -> str | None:
-        if change.member not in self.members:
+        is_collapse = change.kind is ChangeKind.SUSPEND and change.member == NOBODY
+        if change.member not in self.members and not is_collapse:
             return "not-a-member"
         if change.height > self.height:
             return "future-height"

@@ -4,6 +4,7 @@ A member that measures harm in another's updates *objects* to it. That is an opi
 wrong about unfamiliar data, so it takes more than two thirds of the other members to *suspend* one.
 A suspended member keeps its seat and its vote, but its updates do not count until a quorum of the
 validators admits it again. A *restore* is always decided by such a quorum.
+Where no culprit can be named, members object to NOBODY, which records a *collapse* of the model.
 
 A member that finds another one only different *reports* that, with what it costs. Reports decide
 nothing. They let all members tell their operators the same, who may then set that member aside.
@@ -14,7 +15,7 @@ from dataclasses import dataclass, field
 from statistics import median_low
 from typing import NamedTuple
 
-from shoal.consensus.ledger.changes import TERM_HEIGHTS, Change, ChangeKind
+from shoal.consensus.ledger.changes import NOBODY, TERM_HEIGHTS, Change, ChangeKind
 from shoal.consensus.ledger.fields import ID_BYTES, Reader, u16, u64
 
 # With fewer other members, there is no majority to compare with.
@@ -76,6 +77,21 @@ class Oversight:
     # The newest report, by (member, reporter).
     reports: dict[tuple[bytes, bytes], Report] = field(default_factory=dict)
     is_dormant: bool = False
+    # The newest collapse. A snapshot lists it as the suspension of NOBODY.
+    collapse: Suspension | None = None
+
+    def causes(self, number: int) -> dict[bytes, Suspension]:
+        """Return the suspensions, and any collapse, that ask for the restore of this number."""
+        return {n: each for n, each in self._with_collapse().items() if each.restores == number - 1}
+
+    def _with_collapse(self) -> dict[bytes, Suspension]:
+        return self.suspended | ({NOBODY: self.collapse} if self.collapse else {})
+
+    @property
+    def undoes_collapse(self) -> bool:
+        """Whether the newest restore has a collapse as its only cause."""
+        asked = {n: each.height for n, each in self.causes(self.restore.number).items()}
+        return asked == {NOBODY: self.restore.height}
 
     def clean_heights(self, members: Iterable[bytes]) -> dict[bytes, int]:
         """Return `clean`. Without a record, only the genesis is known to be clean."""
@@ -93,7 +109,7 @@ class Oversight:
         """Why an objection does not count. `judges` excludes the accused."""
         if change.term != self.term:
             return "wrong-term"
-        if change.member in self.suspended:
+        if change.member in self.suspended or change.member in self.causes(self.restore.number + 1):
             return "suspended-already"
         if objector not in judges or len(judges) < JUDGES_MIN:
             return "not-a-judge"
@@ -109,8 +125,11 @@ class Oversight:
         self.objections[member, objector] = change.height
         heights = [self.objections[member, it] for it in self.objectors(member) if it in judges]
         if len(heights) >= objections_needed(len(judges)):
-            height = median_low(heights)
-            self.suspended[member] = Suspension(len(heights), height, self.restore.number)
+            found = Suspension(len(heights), median_low(heights), self.restore.number)
+            if member == NOBODY:
+                self.collapse = found
+            else:
+                self.suspended[member] = found
             self._next_term()
 
     def report_refusal(
@@ -164,7 +183,7 @@ class Oversight:
 
     def to_bytes(self, *, is_last: bool = True) -> bytes:
         """Encode the record, which may end a snapshot; `read_oversight` is the inverse."""
-        objections, suspended = self.objections.items(), self.suspended.items()
+        objections, suspended = self.objections.items(), self._with_collapse().items()
         lists = [
             [member + u64(height) for member, height in self.clean.items()],
             [accused + objector + u64(height) for (accused, objector), height in objections],
@@ -186,9 +205,10 @@ def read_oversight(reader: Reader) -> Oversight:
     for _ in range(reader.count(OBJECTIONS_MAX)):
         pair = reader.take(ID_BYTES), reader.take(ID_BYTES)
         record.objections[pair] = reader.u64()
-    for _ in range(reader.count(MEMBERS_MAX)):
+    for _ in range(reader.count(MEMBERS_MAX + 1)):
         member = reader.take(ID_BYTES)
         record.suspended[member] = Suspension(reader.u64(), reader.u64(), reader.u64())
+    record.collapse = record.suspended.pop(NOBODY, None)
     for _ in range(0 if reader.is_at_end else reader.count(REPORTS_MAX)):
         pair = reader.take(ID_BYTES), reader.take(ID_BYTES)
         record.reports[pair] = Report(reader.u64(), reader.u16())

@@ -190,7 +190,7 @@ def with_request(
         else:
             choices = with_strategy(choices, request.strategy, **mode)
         require_effect(choices.recipe, given, is_secure=is_secure)
-        choices = with_screening(choices, request.mesh, is_private=privacy is not None)
+        choices = with_screening(choices)
         choices = with_settings(
             choices, request.mesh, ends=ends, has_link_budget=has_link_budget, **mode
         )

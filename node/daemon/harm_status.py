@@ -63,4 +63,7 @@ def restore(ledger: Ledger, restored: Restored) -> inspect_pb2.Restore:
     is_pending = record.restore.number > restored.number
     number, source, height = (*record.restore, 0) if is_pending else restored
     clean = {member.hex(): each for member, each in record.clean_heights(ledger.members).items()}
-    return inspect_pb2.Restore(number=number, source=source, height=height, clean_heights=clean)
+    found = inspect_pb2.Restore(number=number, source=source, height=height, clean_heights=clean)
+    if record.collapse and record.undoes_collapse:
+        found.collapse_objections = record.collapse.objections
+    return found

@@ -1,16 +1,21 @@
 """What screening measures of the members' updates: lengths, directions and losses.
 
 This is the only part of screening that reads an update. It draws no conclusions.
+With secure aggregation, it has only the checked sketches of a sliced round, or nothing.
 """
 
 import asyncio
 import time
+from collections.abc import Collection, Mapping
+from math import hypot, sqrt
 
 import numpy as np
 from numpy.typing import NDArray
 
 from shoal.aggregation.rules.exact import ExactTally
-from shoal.aggregation.weighting.screening import Lengths, Round
+from shoal.aggregation.rules.sliced_tally import SlicedTally
+from shoal.aggregation.sliced.sketches import Sketches
+from shoal.aggregation.weighting.screening import REMOVED_SHARE, Lengths, Round
 from shoal.compression.vectors import Array, norm
 from shoal.gossip.delta import DeltaReference
 from shoal.gossip.relay.delta_index import DeltaIndex
@@ -22,6 +27,11 @@ from shoal.training.scores import ScreeningLoss
 
 # Updates are compared on this many random coordinates.
 COORDINATES = 1 << 14
+# A slope is measured this far to both sides, in lengths of the contribution. Nearly all of that
+# step is noise, which the model hardly notices.
+PROBE = 2.0
+# The directions of pure noise from which the error of a slope is estimated.
+DECOYS = 4
 
 
 class Contributions:
@@ -34,11 +44,15 @@ class Contributions:
         self.deltas: dict[bytes, list[DeltaReference]] = {}
         for each in found.cut:
             self.deltas.setdefault(each.member, []).append(each)
-        self.members = self.deltas.keys()
-        trusted = self._base.terms(self._base.height).trusted
-        self.trust = {n: trusted.get(n, FULL_PERMILLE) / FULL_PERMILLE for n in self.members}
         tally = state.model.tally
         self.shares = tally.shares if isinstance(tally, ExactTally) else {}
+        self.sketches = tally.sketches if isinstance(tally, SlicedTally) else None
+        self.unstated = self.sketches.unstated if self.sketches else frozenset[bytes]()
+        self.members = set[bytes]() if state.model.rule.is_masked else {*self.deltas}
+        if self.sketches and any(self.shares.values()):
+            self.members, self.is_first = {*self.sketches.cells}, found.terms.rounds == 1
+        trusted = self._base.terms(self._base.height).trusted
+        self.trust = {n: trusted.get(n, FULL_PERMILLE) / FULL_PERMILLE for n in self.members}
 
     async def step(self, member: bytes) -> Array | None:
         """Return a member's change to the weights; None if its deltas are no longer stored."""
@@ -62,22 +76,42 @@ class Measurements:
             return None
         return Lengths(tally.terms.height, tally.norms, tally.shares)
 
-    async def directions(self, cut: Contributions) -> Round | None:
-        """Return the same few coordinates of each round; None if it is no longer stored."""
-        if (anchor := await self._state.model.stored(cut.height - 1)) is None:
+    async def _weights(self, height: int) -> Array | None:
+        if (anchor := await self._state.model.stored(height)) is None:
             return None
         weights = np.empty((anchor := anchor.trainable).schema.layout.total, np.float32)
         await asyncio.to_thread(anchor.write_weights, weights)
+        return weights
+
+    async def directions(self, cut: Contributions) -> Round | None:
+        """Return the same few coordinates of each round; None if they cannot be had."""
+        if (cut.sketches and not cut.sketches.is_sharp) or (
+            weights := await self._weights(cut.height - 1)
+        ) is None:
+            return None
         if self._coordinates is None:
             count = min(len(weights), COORDINATES)
             self._coordinates = np.random.default_rng().choice(len(weights), count, replace=False)
         weights, updates = weights[self._coordinates], {}
-        del anchor
+        if cut.sketches:
+            return Round(weights, cut.sketches.vectors())
         for member, deltas in cut.deltas.items():
             if (step := await cut.step(member)) is None:
                 return None
             updates[member] = step[self._coordinates] / len(deltas)
         return Round(weights, updates)
+
+    async def pulls(self, rounds: Mapping[int, Sketches]) -> list[dict[bytes, float]] | None:
+        """Return the pulls of these sketched rounds along the way from the first to the last."""
+        began = time.perf_counter()
+        first, way = await self._weights(min(rounds) - 1), await self._weights(max(rounds) - 1)
+        if first is None or way is None:
+            return None
+        way -= first
+        way /= norm(way) or 1.0
+        found = [await asyncio.to_thread(each.pulls, way) for each in rounds.values()]
+        self.spent_s += time.perf_counter() - began
+        return found
 
     async def loss(self, cut: Contributions, step: Array | None = None) -> ScreeningLoss | None:
         """Return this node's loss of the checkpoint plus a step; raises TrainingFailed."""
@@ -88,14 +122,51 @@ class Measurements:
         self.spent_s += seconds
         return loss
 
+    async def _slope(self, cut: Contributions, member: bytes, decoy: int = 0) -> Array | None:
+        """Return how much both losses rise with a contribution that is known from its sketch."""
+        assert cut.sketches, "the round was sliced"
+        began = time.perf_counter()
+        step = await asyncio.to_thread(cut.sketches.step, member, decoy)
+        share = min(REMOVED_SHARE, PROBE * cut.sketches.norm(member) / (norm(step) or 1.0))
+        step *= share
+        self.spent_s += time.perf_counter() - began
+        ahead = await self.loss(cut, step)
+        if ahead is None or (behind := await self.loss(cut, np.negative(step, out=step))) is None:
+            return None
+        rises = [(one or 0.0) - (other or 0.0) for one, other in zip(ahead, behind, strict=True)]
+        return np.array(rises, np.float32) / (2 * share or 1.0)
+
+    async def slope_errors(
+        self, cut: Contributions, members: Collection[bytes]
+    ) -> dict[bytes, tuple[float, float]] | None:
+        """Return the standard errors of both slopes of each sketched contribution."""
+        assert cut.sketches, "the round was sliced"
+        lengths = {member: cut.sketches.blurred_norm(member) for member in members}
+        longest = max(lengths, key=lengths.__getitem__)
+        slopes = [await self._slope(cut, longest, 1 + each) for each in range(DECOYS)]
+        if len(known := [each for each in slopes if each is not None]) < DECOYS:
+            return None
+        scale = sqrt(DECOYS) * lengths[longest] or 1.0
+        plain, own = (hypot(*each) / scale for each in zip(*known, strict=True))
+        return {member: (plain * each, own * each) for member, each in lengths.items()}
+
     async def loss_without(
-        self, cut: Contributions, member: bytes, removed: float
+        self, cut: Contributions, member: bytes, removed: float, loss: ScreeningLoss
     ) -> tuple[ScreeningLoss, float] | None:
-        """Return the loss without this multiple of a member's contribution, and its norm."""
+        """Return the loss without this multiple of a member's contribution, and its norm.
+
+        `loss` is that of the checkpoint. With a sketch, the result follows from it and the slope.
+        """
+        if cut.sketches:
+            if (slope := await self._slope(cut, member)) is None:
+                return None
+            plain, own = (removed * slope).tolist()
+            own = None if loss.with_own_rates is None else loss.with_own_rates - own
+            return ScreeningLoss(loss.ordinary - plain, own), removed * cut.sketches.norm(member)
         began = time.perf_counter()
         if (step := await cut.step(member)) is None:
             return None
         step *= -removed * cut.shares.get(member, 1.0)
         self.spent_s += time.perf_counter() - began
-        loss = await self.loss(cut, step)
-        return None if loss is None else (loss, norm(step))
+        without = await self.loss(cut, step)
+        return None if without is None else (without, norm(step))

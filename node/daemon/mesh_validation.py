@@ -192,6 +192,7 @@ class MeshValidation:
             self.scores.add_own(ScoreKey(height, False), replace(score, weight=weight))
         await self.secure.sampled(height, score)
         await state.best.found(height, score["loss"], score.count, weight)
+        state.evaluated.notify()
         self.news()
 
     async def score_program(self, trainer: TrainerProcess) -> None:

@@ -22,7 +22,12 @@ from shoal.node.daemon.status import status_reply
 from shoal.node.jobs.site import Attendance
 from shoal.node.settings.disclosures import Disclosed
 from shoal.node.storage.genesis import Genesis
-from shoal.node.telemetry.harm_text import checkpoint_name, difference_text, is_set_aside
+from shoal.node.telemetry.harm_text import (
+    checkpoint_name,
+    collapse_text,
+    difference_text,
+    is_set_aside,
+)
 from shoal.node.telemetry.status_client import CheckpointReply, StatusReply
 from shoal.node.telemetry.validation_text import (
     SUMMED,
@@ -197,7 +202,9 @@ def _oversight(reply: StatusReply) -> Iterator[str]:
             )
     for other in reply.differences:
         yield f"Member `{other.node_id[:16]}` {difference_text(other)} Its updates are included."
-    if height := reply.restore.height:
+    if reply.restore.collapse_objections:
+        yield collapse_text(reply)
+    elif height := reply.restore.height:
         source = checkpoint_name(reply.restore.source)
         yield f"At checkpoint {height}, the mesh returned to {source} and dropped later updates."
 

@@ -101,6 +101,7 @@ class NodeState:
     # What background tasks wait for, apart from `links.changed`.
     ledger_changed: Signal = field(default_factory=Signal)
     checkpoint_written: Signal = field(default_factory=Signal)
+    evaluated: Signal = field(default_factory=Signal)
     validation_changed: Signal = field(default_factory=Signal)
     # What this node discloses, with its metrics and without them.
     _disclosed: dict[bool, Disclosed] = field(default_factory=dict)

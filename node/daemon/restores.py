@@ -35,16 +35,12 @@ class Restores:
     ) -> None:
         """`fetch` downloads the checkpoint of a height from some peers; it raises FetchFailed."""
         self._state, self._vote, self._fetch = state, vote, fetch
-        self._seen_at: dict[bytes, float] = {}
+        self._seen_at: dict[tuple[bytes, int], float] = {}
 
     def _proposed(self) -> dict[bytes, int]:
-        """The suspended members whose updates are still in the model, and the height to restore."""
+        """The height to restore for each suspension or collapse that is not undone yet."""
         record = self._state.member.replica.ledger.oversight
-        return {
-            member: each.height
-            for member, each in record.suspended.items()
-            if each.restores == record.restore.number
-        }
+        return {n: each.height for n, each in record.causes(record.restore.number + 1).items()}
 
     def _decided(self) -> int | None:
         model, replica = self._state.model, self._state.member.replica
@@ -53,7 +49,9 @@ class Restores:
     def is_awaited(self) -> bool:
         """Whether a restore is about to happen, so that training would be in vain."""
         now = asyncio.get_running_loop().time()
-        self._seen_at = {each: self._seen_at.get(each, now) for each in self._proposed()}
+        number = self._state.member.replica.ledger.last_restore.number
+        causes = [(each, number) for each in self._proposed()]
+        self._seen_at = {each: self._seen_at.get(each, now) for each in causes}
         is_recent = any(now < each + DECISION_S for each in self._seen_at.values())
         return is_recent or self._decided() is not None
 

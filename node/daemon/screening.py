@@ -14,6 +14,7 @@ from contextlib import suppress
 import structlog
 
 from shoal.aggregation.rules.sliced_tally import SlicedTally
+from shoal.aggregation.sliced.sketches import Sketches
 from shoal.aggregation.weighting import screening as tests
 from shoal.aggregation.weighting.screening import (
     EXPULSION_STRIKES,
@@ -24,14 +25,16 @@ from shoal.aggregation.weighting.screening import (
     Results,
     Round,
 )
-from shoal.consensus.ledger.changes import Change, ChangeKind, objection
+from shoal.consensus.ledger.changes import NOBODY, Change, ChangeKind, objection
 from shoal.consensus.ledger.oversight import COST_UNKNOWN, JUDGES_MIN, WHOLE_LOSS, Report
 from shoal.node.common.signals import Watch
+from shoal.node.daemon.collapses import Collapses
 from shoal.node.daemon.measurements import Contributions, Measurements
 from shoal.node.daemon.node_state import NodeState
 from shoal.node.daemon.trainer import TrainingFailed
 from shoal.node.identity.identity import short
 from shoal.node.storage.certified_checkpoint import CertifiedCheckpoint
+from shoal.training.scores import ScreeningLoss
 
 log = structlog.get_logger()
 
@@ -72,6 +75,7 @@ class Screening:
         }
         # The rounds since the start, a restore or the first update of a new member.
         self._rounds: list[Round] = []
+        self._sketched: dict[int, Sketches] = {}
         self._rounds_left, self._restores = tests.RESPONSE_ROUNDS, 0
         self._senders: set[bytes] = set()
         # What this node has last measured of the members that differ.
@@ -81,6 +85,11 @@ class Screening:
         self._overdue_at, self._held_until = 1, 0.0
         self._expelling: set[Change] = set()
         self._suspended: Collection[bytes] = ()
+        self._collapses = Collapses(state)
+        # The newest round whose members can be tested, and how far the search for the culprit of a
+        # collapse has come: the height that it began with, and the last that it has finished.
+        self._latest: Contributions | None = None
+        self._sought = self._searched = 0
 
     @property
     def findings(self) -> dict[bytes, Finding]:
@@ -101,7 +110,9 @@ class Screening:
     def heights(self) -> list[int]:
         """Return the checkpoints that a test or a later restore may need."""
         testing = [self._testing - 1, self._testing] if self._testing else []
-        return [*(each.clean for each in self.findings.values()), *testing]
+        clean = (each.clean for each in self.findings.values())
+        followed = [each - 1 for each in self._sketched][:1] if self._rounds_left else []
+        return [*clean, *testing, *followed, *self._collapses.heights()]
 
     @property
     def _may_object(self) -> bool:
@@ -143,10 +154,14 @@ class Screening:
     def on_checkpoint(self, found: CertifiedCheckpoint) -> None:
         """Begin the tests of the newest checkpoint."""
         state, tally = self._state, self._state.model.tally
+        self._collapses.on_checkpoint()
         if state.model.base.height != found.height - 1:
             return
         if isinstance(tally, SlicedTally) and (tally.blamed or tally.silent):
             self._record(CHECK, (), tests.by_check(tally.blamed, tally.silent), found.height)
+        if isinstance(tally, SlicedTally) and (it := tally.sketches) and it.limits.exceeded:
+            results = tests.by_limits(it.limits.excesses(), is_first=found.terms.rounds == 1)
+            self._record(CHECK, (), tests.doubted(results, it.unstated), found.height)
         if state.trainer is None or not (self._suspends or self._expels):
             return
         self.holds_training()
@@ -159,8 +174,12 @@ class Screening:
         is_user_code = state.settings.train.program or state.genesis.workload.runs_user_code
         if is_user_code and self._suspends:
             self._follow(cut)
+        # Differential privacy does not cover what follows from validation data.
+        if state.genesis.budget:
+            return
+        self._latest = cut if cut.sketches else None
         is_due = found.height >= self._overdue_at or self._is_affordable or self._suspects()
-        if found.height >= self._resumes_at and is_due:
+        if found.height >= self._resumes_at and (is_due or cut.unstated):
             self._queue(LOSS, cut)
             while self._overdue_at <= found.height:
                 self._overdue_at *= GROWTH
@@ -169,7 +188,7 @@ class Screening:
         """Queue the first rounds after the start, a restore or the arrival of a member."""
         if cut.members - self._senders:
             self._senders |= cut.members
-            self._rounds, self._rounds_left = [], tests.RESPONSE_ROUNDS
+            self._rounds, self._sketched, self._rounds_left = [], {}, tests.RESPONSE_ROUNDS
         if self._rounds_left:
             self._rounds_left -= 1
             self._queue(RESPONSE, cut)
@@ -215,7 +234,8 @@ class Screening:
         async with asyncio.TaskGroup() as group:
             group.create_task(self._keep_testing(LOSS, self._by_loss))
             group.create_task(self._keep_testing(RESPONSE, self._by_response))
-            watch = Watch(self._state.ledger_changed, self._state.checkpoint_written)
+            state = self._state
+            watch = Watch(state.ledger_changed, state.checkpoint_written, state.evaluated)
             while True:
                 await watch.wait()
                 self._object()
@@ -245,39 +265,64 @@ class Screening:
             # With too few others to tell what is ordinary, this node's own update shows it.
             reference = cut.members & {self._state.node_id} if len(members) < JUDGES_MIN else ()
             for member in (*members, *reference):
-                without = await self._measure.loss_without(cut, member, tests.REMOVED_SHARE)
+                without = await self._measure.loss_without(cut, member, tests.REMOVED_SHARE, loss)
                 if without is None:
                     return
                 effects[member] = Effect(without[0].ordinary, without[1])
                 own[member] = Effect(without[0].with_own_rates or 0.0, without[1])
-            results = self._judged(cut, LOSS, loss.ordinary, effects)
+            if cut.sketches and not await self._add_errors(cut, loss, effects, own):
+                return
+            results, harms = self._judged(cut, LOSS, loss.ordinary, effects), {}
             self._record(LOSS, members, results, cut.height)
             if loss.with_own_rates is not None:
-                harms = self._judged(cut, HARM, loss.with_own_rates, own)
-                self._record(HARM, members, tests.confirmed(harms, results), cut.height)
+                harms = tests.confirmed(self._judged(cut, HARM, loss.with_own_rates, own), results)
+            elif self._collapses.sound_height() is not None:
+                harms = tests.after_collapse(results)
+            if harms or loss.with_own_rates is not None:
+                self._record(HARM, members, tests.doubted(harms, cut.unstated), cut.height)
             if self._expels:
-                await self._by_full_trust(cut, members, loss.ordinary)
+                await self._by_full_trust(cut, members, loss)
             for member in self._differing().intersection(members if self._suspends else ()):
-                lowest = await self._lowest(cut, member, effects[member].loss)
-                cost = round(WHOLE_LOSS * tests.cost(loss.ordinary, lowest))
+                cost = await self._cost(cut, member, loss, effects[member].loss)
                 self._report(member, Report(cut.height, cost))
         finally:
-            self._testing = 0
+            self._testing, self._searched = 0, cut.height
+            self._state.evaluated.notify()
+
+    async def _add_errors(
+        self, cut: Contributions, loss: ScreeningLoss, *both: dict[bytes, Effect]
+    ) -> bool:
+        """Give sketched effects their errors, if they might count. Returns False if that fails."""
+        results = (
+            tests.by_loss(value, effects, len(cut.members), cut.height)
+            for value, effects in zip(loss, both, strict=True)
+            if value is not None
+        )
+        if not any(it.strikes for each in results for it in each.values()):
+            return True
+        errors = await self._measure.slope_errors(cut, both[0].keys())
+        for member, pair in (errors or {}).items():
+            for effects, error in zip(both, pair, strict=True):
+                effects[member] = effects[member]._replace(error=tests.REMOVED_SHARE * error)
+        return errors is not None
 
     async def _by_full_trust(
-        self, cut: Contributions, members: Sequence[bytes], loss: float
+        self, cut: Contributions, members: Sequence[bytes], loss: ScreeningLoss
     ) -> None:
         losses = {}
         for member in (each for each in members if cut.trust[each] <= tests.MUTED_TRUST):
-            if whole := await self._measure.loss_without(cut, member, 1 - 1 / cut.trust[member]):
+            removed = 1 - 1 / cut.trust[member]
+            if whole := await self._measure.loss_without(cut, member, removed, loss):
                 losses[member] = whole[0].ordinary
-        self._record(MUTED, members, tests.by_full_trust(loss, losses, cut.height), cut.height)
+        results = tests.by_full_trust(loss.ordinary, losses, cut.height)
+        self._record(MUTED, members, results, cut.height)
 
     def _judged(
         self, cut: Contributions, test: str, loss: float, effects: Mapping[bytes, Effect]
     ) -> Results:
         shown = {
-            short(n): [round(loss - it.loss, 4), round(it.norm, 3)] for n, it in effects.items()
+            short(n): [round(loss - it.loss, 4), round(it.norm, 3), round(it.error, 4)]
+            for n, it in effects.items()
         }
         log.info(
             "members.screened", test=test, height=cut.height, loss=round(loss, 4), effects=shown
@@ -286,24 +331,36 @@ class Screening:
         results.pop(self._state.node_id, None)
         return results
 
-    async def _lowest(self, cut: Contributions, member: bytes, lowest: float) -> float:
-        """Return the lowest loss on the way against a member's pull."""
+    async def _cost(
+        self, cut: Contributions, member: bytes, loss: ScreeningLoss, lowest: float
+    ) -> int:
+        """Return what a member costs, from the lowest loss on the way against its pull."""
+        if cut.sketches:
+            # A slope does not show how far that way goes.
+            return COST_UNKNOWN if tests.cost(loss.ordinary, lowest) else 0
         for multiple in tests.REMOVED_MULTIPLES:
-            without = await self._measure.loss_without(cut, member, multiple)
+            without = await self._measure.loss_without(cut, member, multiple, loss)
             if without is None or without[0].ordinary >= lowest:
                 break
             lowest = without[0].ordinary
-        return lowest
+        return round(WHOLE_LOSS * tests.cost(loss.ordinary, lowest))
 
     async def _by_response(self, cut: Contributions, members: Sequence[bytes]) -> None:
         del members  # A trend needs every round of a member.
-        rounds, me = self._rounds, self._state.node_id
+        rounds, sketched, me = self._rounds, self._sketched, self._state.node_id
         if (latest := await self._measure.directions(cut)) is None or len(
             latest.updates
         ) <= JUDGES_MIN:
             return
         rounds.append(latest)
         others = [*latest.updates.keys() - {me}]
+        if cut.sketches and len(rounds) > 1:
+            sketched[cut.height] = cut.sketches
+        if len(sketched) >= tests.TREND_ROUNDS:
+            # Each round has its own sketch, so the cost of this grows with their number.
+            if not (pulls := self._is_affordable and await self._measure.pulls(sketched)):
+                return
+            rounds[1:] = (r._replace(pulls=it) for r, it in zip(rounds[1:], pulls, strict=True))
         results = await asyncio.to_thread(tests.by_response, rounds, cut.height)
         results.pop(me, None)
         # An objection that has been made is renewed until enough members agree.
@@ -312,7 +369,7 @@ class Screening:
         if len(rounds) <= tests.DIRECTION_ROUNDS and me in latest.updates:
             results = tests.by_direction(latest.updates, me, cut.height)
             self._record(DIRECTION, others, results, cut.height)
-        if self._pause and len(rounds) >= tests.DIRECTION_ROUNDS:
+        if (self._pause or self._state.genesis.budget) and len(rounds) >= tests.DIRECTION_ROUNDS:
             for member in self._differing() - self._reports.keys():
                 self._report(member, Report(cut.height, COST_UNKNOWN))
 
@@ -336,8 +393,26 @@ class Screening:
     def _object(self) -> None:
         """Submit the objections and reports that the ledger lacks, for example in a new term."""
         self._suspend()
+        self._undo_collapse()
         if self._expels:
             self._expel()
+
+    def _undo_collapse(self) -> None:
+        state, latest = self._state, self._latest
+        record, restored = state.member.replica.ledger.oversight, state.model.terms.restored
+        is_decided = record.restore.number > restored.number
+        if is_decided or record.causes(record.restore.number + 1) or not self._may_object:
+            return
+        if (height := self._collapses.sound_height()) is None:
+            self._sought = 0
+            return
+        # A suspension removes the cause as well, so it comes first.
+        if latest and latest.height > restored.height >= self._sought:
+            self._sought = latest.height
+            self._queue(LOSS, latest)
+            self._searched = 0
+        if self._sought <= max(self._searched, restored.height):
+            self._vote(Change(ChangeKind.SUSPEND, NOBODY, term=record.term, height=height))
 
     def _expel(self) -> None:
         ledger = self._state.member.replica.ledger

@@ -227,7 +227,8 @@ class Checkpointer:
             for member, known in sorted(self._replica.ledger.contributors.items())
             if among is None or member in among
         ]
-        return Roster(self._model.mesh(), members, restore=self._replica.ledger.last_restore)
+        record = self._replica.ledger.oversight
+        return Roster(self._model.mesh(), members, None, record.restore, not record.undoes_collapse)
 
     # --- the anchor follows ---------------------------------------------------------------------
 

@@ -82,7 +82,7 @@ DISCLOSURES = (
             "archived_heights carried_connections reached_through retention",
             "status.harms": "node_id name suspended objections needed restore_height is_undone",
             "status.differences": "node_id name reports cost",
-            "status.restore": "number source height",
+            "status.restore": "number source height collapse_objections",
             "status.event_loop": "lag_p50_ms lag_p99_ms lag_max_ms",
             "status.evicted": "node_id why",
             "status.gossip": "pending_deltas missing_deltas bits_per_kept_value "
@@ -142,8 +142,8 @@ DISCLOSURES = (
     Disclosure("masked updates", "only their sums can be read", Mode.SECURE | Mode.BOTH),
     Disclosure(
         "a check of each update",
-        "in exact rounds of a large model, its length and weight to within a factor of two, and a "
-        "blurred sketch",
+        "in exact rounds of a large model, the rough size of its weight and of its largest values, "
+        "and a blurred sketch, which shows its length and its cosine with any direction",
         Mode.SECURE | Mode.BOTH,
     ),
     Disclosure(
@@ -217,6 +217,14 @@ DISCLOSURES = (
             "status.scores.metrics": _METRIC,
             "status.scores.other_labels": "correct predicted references",
         },
+        (SHARE_METRICS,),
+    ),
+    Disclosure(
+        "objections",
+        "that a member harms the model or differs, or that the model has collapsed; with DP, from "
+        "noisy updates only",
+        WITH_DP | Mode.SECURE,
+        {"ledger": "objections"},
         (SHARE_METRICS,),
     ),
     Disclosure(

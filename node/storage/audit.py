@@ -212,7 +212,11 @@ def _audit_restore(
             raise UserError(f"{directory} restores checkpoint {source}, which is not at {place}")
         members = [(member, 1, 1000) for member, _ in certified.weights]
         decision = certified.restored.number, source
-        roster = Roster(_in_force(directory, genesis), members, certified.weights, decision)
+        # Only a secure run may undo rounds without repeating them.
+        rewinds = not rule.is_masked or certified.tokens != base.terms(base.height).tokens
+        roster = Roster(
+            _in_force(directory, genesis), members, certified.weights, decision, rewinds
+        )
         outcome = restored_outcome(base, anchor, record.cut, certified)
         problems = _differences(record, outcome, restored_terms(rule, base, settled, roster))
     except GossipError as error:

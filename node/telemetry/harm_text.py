@@ -26,21 +26,35 @@ def difference_text(difference: DifferenceReply) -> str:
     """Return what the others have found about a member, to follow its name."""
     found = f"differs from the other members, as {difference.reports} of them have measured."
     if not difference.cost:
-        return f"{found} What that costs them is unknown, because they report no validation loss."
+        return f"{found} What that costs them is unknown, because they cannot measure it."
     return (
         f"{found} They estimate that their validation loss would be {difference.cost:.0%} lower "
         "without it."
     )
 
 
+def collapse_text(reply: StatusReply) -> str:
+    """Return what has happened in a restore that undoes a collapse."""
+    restore = reply.restore
+    repeated = f" This is the mesh's restore number {restore.number}." * (restore.number > 1)
+    return (
+        f"The model collapsed, as {restore.collapse_objections} members found, so the mesh "
+        f"{'returned' if restore.height else 'returns'} to {checkpoint_name(restore.source)}. "
+        f"The undone rounds are not repeated, so the model has had less training.{repeated} The "
+        "cause is a harmful member, which secure aggregation hides, or too high a learning rate."
+    )
+
+
 def harm_summary(reply: StatusReply) -> str:
     """Return the harmful members in a few words, or ""."""
-    return "; ".join(
+    harms = (
         f"{'this node' if each.node_id == reply.node_id else each.name or each.node_id[:8]} "
         f"{'is suspended for' if each.suspended else 'is suspected of'} harmful updates"
         for each in reply.harms[:NAMED_MAX]
         if not is_set_aside(each)
     )
+    undone = ["collapsed rounds were undone"] * bool(reply.restore.collapse_objections)
+    return "; ".join([*harms, *undone])
 
 
 def harm_lines(reply: StatusReply, directory: object = "DIR") -> Iterator[str]:
@@ -62,7 +76,9 @@ def harm_lines(reply: StatusReply, directory: object = "DIR") -> Iterator[str]:
             "as do wrong labels. To train again without it, the validators run "
             f"`shoal retrain {directory} --without {other.node_id[:8]}`."
         )
-    if (restore := reply.restore).height:
+    if (restore := reply.restore).collapse_objections:
+        yield collapse_text(reply)
+    elif restore.height:
         yield (
             f"The mesh returned to {checkpoint_name(restore.source)} at checkpoint "
             f"{restore.height}, and trained again from there."

@@ -212,7 +212,7 @@ def test_a_large_secure_model_has_checked_rounds_with_the_recipe_of_delta_log(tm
 @pytest.mark.parametrize(
     "options",
     [
-        {"parameters": (1 << 18) - 1},
+        {"parameters": (1 << 17) - 1},
         {"flags": {"recipe.strategy": "delta-log"}},
         {"flags": {"mesh.clip_factor": 3.0}},
         {"budget": "1"},
