@@ -27,6 +27,8 @@ from shoal.gossip.delta import TOKENS_MAX, Delta, DeltaHeader
 from shoal.gossip.terms import DeltaTerms, Restored
 
 STEPS_MAX = (1 << 32) - 1
+# The smallest share of its update that a member sends in a repeated secure round.
+REPEATED_SHARE_MIN = 1 / 8
 
 
 class _Sent(NamedTuple):
@@ -89,7 +91,7 @@ class ExactSender:
             values, weight = values + lost.values, weight if steps and weight.size else lost.weight
             steps, tokens = steps + lost.draft.steps, tokens + lost.draft.tokens
         try:
-            frame = self._encode(values, weight)
+            frame = self._encode(self._varied(values), weight)
         except NonFiniteError:
             # The caller clears the residual, and its zeros must not dilute the others' updates.
             self._weight = weight._replace(size=0)
@@ -101,6 +103,9 @@ class ExactSender:
         self._sent = _Sent(values, draft._replace(frame=b""), weight)
         self.residual.error, self._steps, self._tokens = self._zeros(), 0, 0
         return draft
+
+    def _varied(self, values: Array) -> Array:
+        return values
 
     def _encode(self, values: Array, weight: Weight) -> bytes:
         return self._dense(values, weight, self._tally.rule.bits)
@@ -172,9 +177,15 @@ class ExactSender:
 
 
 class ExactMaskedSender(ExactSender):
-    """Sends keys or a masked update after each checkpoint (exact_masked.py)."""
+    """Sends keys or a masked update after each checkpoint (exact_masked.py).
+
+    After a restore or a discarded sum, members train from the same weights again, and may get the
+    same updates. Two sums would then differ by exactly the update of a member that is missing. With
+    `varies_repeats`, each member therefore sends a secret random share of that one update.
+    """
 
     _tally: ExactMaskedTally
+    varies_repeats = False
 
     def __init__(
         self, tally: ExactMaskedTally, member: Masker, made: int, weight: Callable[[], Weight]
@@ -183,6 +194,21 @@ class ExactMaskedSender(ExactSender):
         self._member = member
         # In earlier runs, every second delta was an update.
         self.keys_made, self._spoke_at = made - made // 2, -1
+        restored = tally.terms.restored
+        self._repeats = bool(restored.number) and tally.terms.height <= restored.height + 2
+
+    def on_change(self, change: Change) -> bool:
+        if isinstance(change, Restored):
+            self._repeats = True
+        elif isinstance(change, Closed) and change.members:
+            self._repeats = not any(self._tally.shares.values())
+        return super().on_change(change)
+
+    def _varied(self, values: Array) -> Array:
+        if not (self._repeats and self.varies_repeats):
+            return values
+        share = REPEATED_SHARE_MIN + (1 - REPEATED_SHARE_MIN) * self._member.secret_fraction()
+        return values * np.float32(share)
 
     def _open_round(self) -> Round | None:
         return next(filter(self._member.is_able, self._tally.begun), None)

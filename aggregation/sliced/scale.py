@@ -1,6 +1,6 @@
 """An update as words of 32 or 64 bits.
 
-    word = round(update * weight / (unit_t * 2^shift))        unit_t: as in sums/wide.py
+    word = round(update * weight / (unit_t * 2^shift))        unit_t: see `_units`
 
 With its keys, each member asks for the shift that would have suited its last update, and a round
 uses the largest. If a member has no such update, or 32 bits are too few for it, the words have 64
@@ -31,6 +31,8 @@ HEADROOM = 16
 # Beside much larger updates, rounding may change one by this share of its norm.
 COARSE_MAX = 2.0**-5
 SAMPLED = 1 << 13
+# The unit of a tensor with small weights is raised toward the usual one by up to this factor.
+RAISED_UNIT_MAX = 64
 
 
 class TooNarrow(Exception):
@@ -60,6 +62,16 @@ class Scale(NamedTuple):
         return 1 << self.bits - 3
 
 
+def _units(largest: NDArray[np.float64]) -> NDArray[np.float64]:
+    """Return the units of sums/wide.py, but closer together.
+
+    A bias that began at zero changes as much as any tensor. In its own units, it would fill the
+    sketch and set the blur, and nothing could be measured of the other tensors.
+    """
+    usual = np.sort(largest)[len(largest) // 2]
+    return units_of(np.maximum(largest, np.minimum(usual, RAISED_UNIT_MAX * largest)))
+
+
 class Words:
     """One member's weighted update, before it is rounded; raises NonFiniteError.
 
@@ -69,7 +81,7 @@ class Words:
     def __init__(self, update: Array, weight: int, model: Anchor, members: int) -> None:
         self._update, self._layout, self._members = update, model.schema.layout, members
         largest = largest_weights(model)
-        self._units, self._is_unscaled, self._weight = units_of(largest), largest == 0, weight
+        self._units, self._is_unscaled, self._weight = _units(largest), largest == 0, weight
         # For each chunk: the sum of its squares, the largest, and the blur for its blocks.
         self._squares, most, blur = np.empty((3, len(largest)))
         for piece in pieces(self._layout):
@@ -132,7 +144,7 @@ class Mean:
 
     def __init__(self, words: Unsigned, weight: int, model: Anchor, scale: Scale) -> None:
         self._words, self.weight = signed(words), weight
-        self.factors = np.ldexp(units_of(largest_weights(model)), scale.shift) / max(1, weight)
+        self.factors = np.ldexp(_units(largest_weights(model)), scale.shift) / max(1, weight)
 
     def unit(self, layout: Layout) -> float:
         """Return the length of the mean divided by that of the words, from a sample of them."""

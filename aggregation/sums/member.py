@@ -54,6 +54,10 @@ class Masker:
         self._shared_with = lru_cache(maxsize=4 * GROUP_MAX)(shared_with)
         self._secrets: dict[int, _Secrets] = {}
 
+    def secret_fraction(self) -> float:
+        """Return a random number from 0 to 1 that nobody else knows."""
+        return int.from_bytes(self._draw(4), "little") / 2**32
+
     def keys(
         self,
         height: int,

@@ -35,7 +35,7 @@ STARK_OUTLIER, GRAVE_SHARE, GRAVE_MIN, SLIGHT_SHARE = 10, 0.1, 0.1, 0.005
 FIRST_SHARE = 0.05
 SIZE_FACTOR = 1000
 # Harm that is measured with a sketch counts only beyond this many standard errors.
-STANDARD_ERRORS = 2
+STANDARD_ERRORS = 3
 # Up to this trust score, a member has too little weight for `by_loss` to find its harm.
 MUTED_TRUST = 0.5
 # Later on, every member that differs from the others opposes them.

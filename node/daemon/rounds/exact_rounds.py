@@ -12,7 +12,7 @@ from struct import Struct, error
 
 import structlog
 
-from shoal.aggregation.rules.exact_senders import ExactSender
+from shoal.aggregation.rules.exact_senders import ExactMaskedSender, ExactSender
 from shoal.aggregation.rules.rule import Draft
 from shoal.aggregation.sums.messages import is_update
 from shoal.compression.frame import FrameError
@@ -50,6 +50,9 @@ class ExactRounds:
         assert isinstance(publisher.sender, ExactSender), "the mesh has exact rounds"
         self._sender, self._model, self._facts = publisher.sender, publisher.model, publisher.facts
         self._me, self._trainer, self._presence = publisher.identity.node_id, trainer, presence
+        if isinstance(self._sender, ExactMaskedSender):
+            # The result of a single round must be the mean itself.
+            self._sender.varies_repeats = self._model.mesh().rounds != 1
         self._path = directory / UNSENT
         self._stalled_at: float | None = None
         self._is_alone = self._has_file = False
