@@ -3,6 +3,7 @@
     python -m benchmarks.honest_sites DATA             # simulated, with the tests of real nodes
     python -m benchmarks.honest_sites DATA --tuning    # the splits on which the method was chosen
     python -m benchmarks.honest_sites DATA --real 10   # on real nodes, with default settings
+    python -m benchmarks.honest_sites DATA --real 10 --secure
 
 DATA is as for benchmarks/tables.py. faults/populations.py describes the sites and their programs.
 """
@@ -28,6 +29,7 @@ from benchmarks.federated.nodes import Mesh
 from benchmarks.federated.processes import ROOT, exit_on_signals
 from benchmarks.federated.results import Result, Results, origin
 from shoal.aggregation.weighting import screening as tests
+from shoal.aggregation.weighting.collapse import last_sound
 from shoal.consensus.ledger.oversight import objections_needed
 from shoal.node.common.free_ports import free_ports
 
@@ -98,6 +100,17 @@ class Simulation:
         needed = objections_needed(len(self.sites) - 1)
         return [n[0] for n in self.sites if len(self._found[test, n]) >= needed]
 
+    def has_collapsed(self) -> bool:
+        """Whether enough sites would undo a round under secure aggregation."""
+        steps, objectors = [*(each.weights for each in self._rounds), self.weights], set()
+        for member, site in self.sites.items():
+            losses: dict[int, float] = {}
+            for height, weights in enumerate(steps):
+                losses[height] = site.loss(weights)
+                if last_sound(losses[0], losses, is_repeated=False) is not None:
+                    objectors.add(member)
+        return len(objectors) >= objections_needed(len(self.sites))
+
     def costs(self) -> dict[int, dict[int, float]]:
         """Return each site that is named as different, with the cost that each judge estimates."""
         costs = {
@@ -125,6 +138,7 @@ def simulate(makers: Sequence[Maker], first_seed: int) -> None:
             "with a built-in task's loss": run.suspended("built-in"),
             "if the ordinary loss counted": run.suspended("differs"),
             "named": run.costs(),
+            "a secure round undone": run.has_collapsed(),
         }
         for site, estimates in run.costs().items():
             sites = programs(consortium, kind, seed)
@@ -163,13 +177,14 @@ def _train(node: Path, site: Program) -> None:
             mesh.send({"w": (start + site.update(start)).astype(np.float32)})
 
 
-def on_real_nodes(sites: Sequence[Program]) -> Result:
+def on_real_nodes(sites: Sequence[Program], *, is_secure: bool = False) -> Result:
     """Train a consortium, and return what its last node says about the members."""
     with tempfile.TemporaryDirectory() as folder:
         mesh = Mesh(Path(folder), len(sites))
         shoal.create_mesh(
             mesh.nodes[0].parent, {"w": sites[0].initial().astype(np.float32)}, nodes=len(sites),
             host="127.0.0.1", port=free_ports(len(sites))[0], rounds=REAL_ROUNDS,
+            secure_aggregation=is_secure,
         )  # fmt: skip
         with ThreadPoolExecutor(len(sites)) as pool, mesh.stack:
             running = mesh.node(mesh.nodes[0].parent, "run", mesh.nodes[0].parent)
@@ -180,6 +195,7 @@ def on_real_nodes(sites: Sequence[Program]) -> Result:
         "sites": len(sites),
         "suspended": sum(each["suspended"] for each in status["harms"]),
         "costs": [round(each["cost"], 3) for each in status["differences"]],
+        "restores": int(status["restore"]["number"]),
         "cpu_s": mesh.cpu_s,
     }
 
@@ -191,6 +207,7 @@ def main() -> None:
     parser.add_argument("data", type=Path)
     parser.add_argument("--tuning", action="store_true")
     parser.add_argument("--real", type=int, default=0, metavar="COUNT")
+    parser.add_argument("--secure", action="store_true", help="real nodes with secure aggregation")
     parser.add_argument("--results", type=Path, default=ROOT / "benchmarks/data/honest_sites.jsonl")
     arguments = parser.parse_args()
     natural = [*populations.natural(arguments.data, tuning=arguments.tuning)]
@@ -204,8 +221,10 @@ def main() -> None:
     for seed, (make, kind) in enumerate(islice(chosen, arguments.real), 2):
         consortium = make(seed)
         key = {"consortium": consortium.name, "program": kind, "seed": seed}
+        key |= {"program": f"{kind}, secure"} if arguments.secure else {}
         if not results.find(**key):
-            results.add(key | origin() | on_real_nodes(programs(consortium, kind, seed)))
+            found = on_real_nodes(programs(consortium, kind, seed), is_secure=arguments.secure)
+            results.add(key | origin() | found)
 
 
 if __name__ == "__main__":

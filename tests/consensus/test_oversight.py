@@ -6,6 +6,7 @@ import pytest
 
 from shoal.consensus.ledger.admission import Approval
 from shoal.consensus.ledger.changes import NOBODY, TERM_HEIGHTS, Approve, Change, ChangeKind
+from shoal.consensus.ledger.fields import Reader
 from shoal.consensus.ledger.ledger import MEMBERS_MAX, Eviction, Ledger
 from shoal.consensus.ledger.members import MemberRecord
 from shoal.consensus.ledger.oversight import (
@@ -16,6 +17,7 @@ from shoal.consensus.ledger.oversight import (
     Oversight,
     Restore,
     Suspension,
+    read_oversight,
 )
 from shoal.consensus.ledger.records import (
     Leave,
@@ -279,3 +281,14 @@ def test_a_quorum_sets_a_member_aside_and_can_admit_it_again():
     votes(ledger, Change(ChangeKind.ADMIT, key(0)), *QUORUM)
     assert key(0) in ledger.contributors
     assert votes(ledger_of(1), aside, 0) == ["last-contributor"]
+
+
+def test_a_collapse_suspends_nobody_and_asks_for_one_restore():
+    ledger, collapse = ledger_of(4), Change(ChangeKind.SUSPEND, NOBODY, term=0, height=5)
+    assert votes(ledger, collapse, 0, 1, 2) == [""] * 3
+    record = ledger.oversight
+    assert len(ledger.contributors) == 4 and record.causes(1) == {NOBODY: Suspension(3, 5, 0)}
+    assert votes(ledger, replace(collapse, term=record.term), 3) == ["suspended-already"]
+    votes(ledger, restore(), *QUORUM)
+    assert record.undoes_collapse and not record.causes(2)
+    assert read_oversight(Reader(record.to_bytes())).collapse == record.collapse

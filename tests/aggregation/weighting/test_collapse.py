@@ -1,0 +1,35 @@
+"""A collapse leaves a model far worse than before training; slow rises are none."""
+
+import math
+
+import numpy as np
+import pytest
+
+from shoal.aggregation.weighting.collapse import is_leap, last_sound
+
+
+@pytest.mark.parametrize(
+    ("losses", "sound"),
+    [
+        ([0.7, 0.6, 0.55, 37], 2),
+        ([0.7, 0.55, 0.6, math.nan], 1),
+        ([0.7, 0.2, 0.9], 1),
+        ([0.7, 2, 20], 0),
+        ([0.7, 0.1, 0.6], None),
+        ([0.7, 0.3, 0.6, 1.2, 2.4], None),
+        ([0.7, 5], None),
+        ([0.7], None),
+    ],
+)
+def test_the_height_to_restore(losses, sound):
+    assert last_sound(losses[0], dict(enumerate(losses)), is_repeated=False) == sound
+
+
+def test_a_smaller_rise_counts_after_a_first_collapse():
+    assert last_sound(0.7, {4: 0.3, 5: 0.6}, is_repeated=True) == 4
+
+
+def test_a_leap_must_dwarf_earlier_steps_and_the_weights():
+    weights = np.ones(4)
+    assert is_leap(weights, 1e4, 1.0)
+    assert not any(is_leap(weights, *it) for it in ((100, 1.0), (1.0, 1e-6), (1e4, 0.0)))
