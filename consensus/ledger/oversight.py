@@ -85,7 +85,7 @@ class Oversight:
         return {n: each for n, each in self._with_collapse().items() if each.restores == number - 1}
 
     def _with_collapse(self) -> dict[bytes, Suspension]:
-        return self.suspended | ({NOBODY: self.collapse} if self.collapse else {})
+        return ({NOBODY: self.collapse} if self.collapse else {}) | self.suspended
 
     @property
     def undoes_collapse(self) -> bool:

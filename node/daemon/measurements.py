@@ -23,6 +23,7 @@ from shoal.gossip.terms import FULL_PERMILLE
 from shoal.node.daemon.node_state import NodeState
 from shoal.node.storage.certified_checkpoint import CertifiedCheckpoint
 from shoal.node.storage.checkpoints import model_file
+from shoal.recipe.recipe import FEDAVG
 from shoal.training.scores import ScreeningLoss
 
 # Updates are compared on this many random coordinates.
@@ -51,6 +52,8 @@ class Contributions:
         self.members = set[bytes]() if state.model.rule.is_masked else {*self.deltas}
         if self.sketches and any(self.shares.values()):
             self.members, self.is_first = {*self.sketches.cells}, found.terms.rounds == 1
+        # The checkpoint at which the slopes of sketches are measured.
+        self.probed = self.height
         trusted = self._base.terms(self._base.height).trusted
         self.trust = {n: trusted.get(n, FULL_PERMILLE) / FULL_PERMILLE for n in self.members}
 
@@ -117,7 +120,8 @@ class Measurements:
         """Return this node's loss of the checkpoint plus a step; raises TrainingFailed."""
         trainer = self._state.trainer
         assert trainer is not None, "only a node that trains queues a test"
-        place = self._state.settings.node.directory / "checkpoints" / str(cut.height)
+        height = cut.height if step is None else cut.probed
+        place = self._state.settings.node.directory / "checkpoints" / str(height)
         loss, seconds = await trainer.screening_loss(model_file(place), step, seed=cut.height)
         self.spent_s += seconds
         return loss
@@ -134,7 +138,10 @@ class Measurements:
         if ahead is None or (behind := await self.loss(cut, np.negative(step, out=step))) is None:
             return None
         rises = [(one or 0.0) - (other or 0.0) for one, other in zip(ahead, behind, strict=True)]
-        return np.array(rises, np.float32) / (2 * share or 1.0)
+        # The sketch is that of a part of the mean, which FedAvg multiplies by its outer rate.
+        recipe = self._state.genesis.recipe
+        eta = recipe.strategy_options.get("eta", 1.0) if recipe.strategy == FEDAVG else 1.0
+        return np.array(rises, np.float32) * eta / (2 * share or 1.0)
 
     async def slope_errors(
         self, cut: Contributions, members: Collection[bytes]

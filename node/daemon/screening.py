@@ -6,6 +6,7 @@ verdicts (consensus/ledger/oversight.py). Nothing here affects attestation. The 
 """
 
 import asyncio
+import math
 import random
 import time
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
@@ -262,6 +263,10 @@ class Screening:
                 self._resumes_at = cut.height + self._pause
                 return
             self._pause, effects, own = 0, {}, {}
+            untrained = self._state.facts.evaluations.get(0, math.inf)
+            if cut.sketches and loss.with_own_rates is not None and loss.ordinary > untrained:
+                # The loss of a ruined model is flat, so the slopes before the round show more.
+                cut.probed = cut.height - 1
             # With too few others to tell what is ordinary, this node's own update shows it.
             reference = cut.members & {self._state.node_id} if len(members) < JUDGES_MIN else ()
             for member in (*members, *reference):
@@ -446,8 +451,8 @@ class Screening:
                 # A run with an end can afford to repeat everything that the member took part in.
                 height = record.clean.get(member, clean) if state.run_tokens() else clean
                 self._vote(Change(ChangeKind.SUSPEND, member, term=record.term, height=height))
-        # Everybody can compute these findings, so an objection discloses nothing. The fault has not
-        # reached the model, so nothing has to be repeated.
+        # Everybody can compute these findings, so an objection discloses nothing, and needs no
+        # screening. The fault has not reached the model, so nothing has to be repeated then.
         for member, each in self._findings[CHECK].items():
             if each.strikes >= STRIKES and member != state.node_id:
                 self._vote(

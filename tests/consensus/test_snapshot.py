@@ -151,7 +151,8 @@ def test_a_full_ledger_fits_where_it_has_to() -> None:
     ledger.oversight = Oversight(
         clean=dict.fromkeys(names(MEMBERS_MAX + FORMER_MAX), 1),
         objections={(each, each): 1 for each in names(OBJECTIONS_MAX)},
-        suspended=dict.fromkeys(names(MEMBERS_MAX), Suspension(3, 1, 1)),
+        suspended=dict.fromkeys([*names(MEMBERS_MAX + 1)][1:], Suspension(3, 1, 1)),
+        collapse=Suspension(3, 1, 1),
         reports={(each, each): Report(1, 1) for each in names(REPORTS_MAX)},
     )
     snapshot = ledger.snapshot()

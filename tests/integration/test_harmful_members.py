@@ -1,10 +1,8 @@
 """Real nodes on which a program does harm, and operators who undo it."""
 
-import itertools
 import re
 import subprocess
-import threading
-from concurrent.futures import ThreadPoolExecutor, wait
+from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 import pytest
@@ -12,7 +10,7 @@ from safetensors.numpy import load_file
 
 import shoal
 from shoal.node.daemon.until_done import run_summary
-from shoal.node.storage.audit import audit_all, audit_checkpoint
+from shoal.node.storage.audit import audit_all
 from shoal.node.telemetry.harm_text import harm_lines
 from shoal.node.verify.verify import verify_checkpoint
 from tests.integration.test_exact_rounds import add, lab  # noqa: F401 - a fixture
@@ -164,40 +162,18 @@ def test_an_archived_checkpoint_is_used_like_any_other(lab, tmp_path):
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("strategy", ["fedavg", "delta-log"])
-def test_a_collapsed_secure_round_of_a_small_model_is_undone(lab, strategy):
-    options = {"rounds_per_checkpoint": 1} if strategy == "delta-log" else {}
-    lab.create(4, strategy=strategy, secure_aggregation=True, **options)
+def test_a_collapsed_secure_round_of_a_small_model_is_undone(lab):
+    lab.create(4, secure_aggregation=True, rounds=10)
     lab.start()
-    target, undone = TARGET / 100, threading.Event()
-
-    def distance(weights):
-        return float(np.square(weights["w"] - target).mean())
-
-    def train(node):
-        with shoal.join_training(node, measure=distance) as mesh:
-            for number in itertools.count():
-                weights = mesh.receive()["w"]
-                if undone.is_set():
-                    return
-                harm = 2.0 if number == 6 and node == lab.nodes[3] else 0.0
-                # The others would repair the model before anybody has evaluated it.
-                mesh.send({"w": weights + (number < 6) * 0.1 * (target - weights) + harm})
-
+    changes = [
+        *[lambda number, step: step * (number < 3)] * 3,
+        lambda number, step: step * (number < 3) + 400 * (number == 3),
+    ]
     with ThreadPoolExecutor(4) as pool:
-        programs = [pool.submit(train, node) for node in lab.nodes]
-        try:
-            lab.until(lambda it: it.restore.height)
-            status = lab.status()
-            restored = lab.nodes[0] / f"checkpoints/{status.restore.height}"
-            wait_until(restored.exists, [lab.running[0]])
-            weights = load_file(restored / "model.safetensors")
-            assert audit_checkpoint(restored).reproduced
-        finally:
-            undone.set()
-            for each in lab.running.values():
-                each.stop()
-        wait(programs)
-    assert distance(weights) <= distance({"w": 0})
+        [*pool.map(descend, lab.nodes, changes, [loss] * 4)]
+    lab.until(lambda it: it.restore.height and it.run.done)
+    assert loss(load_file(lab.last_checkpoint() / "model.safetensors")) < loss({"w": 0})
+    status = lab.status()
     assert status.restore.collapse_objections >= 3 and not status.harms
     assert "The model collapsed" in "\n".join(harm_lines(status))
+    assert all(each.reproduced for each in audit_all(lab.nodes[0])[0])

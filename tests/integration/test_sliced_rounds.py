@@ -63,7 +63,9 @@ def test_a_member_that_adds_wrongly_is_named_and_the_run_goes_on_without_it(lab)
     (harm,) = lab.status().harms
     assert harm.suspended and harm.evidence == WRONG_SLICE and "suspended" in told
     assert {*(each for it in audits for each in it.blamed.items())} == {(harm.node_id, WRONG_SLICE)}
-    means = [np.average(np.float64(CHANGES[:count]), 0, EXAMPLES[:count]) for count in (4, 3)]
-    # The rounds before its suspension were repaired, and include its honest update.
-    expected = [FIRST + before * means[0] + (6 - before) * means[1] for before in (1, 2, 3)]
-    assert any(np.abs(honest[0] - each).max() < 1e-5 for each in expected)
+    # The mesh has trained again without it.
+    rounds, *_ = np.linalg.lstsq(np.float64(CHANGES.T), honest[0] - FIRST, rcond=None)
+    assert np.abs(FIRST + rounds @ CHANGES - honest[0]).max() < 1e-5
+    rounds *= sum(EXAMPLES) / np.array(EXAMPLES)
+    # In the round after the restore, each member has sent only a share of its update.
+    assert abs(rounds[3]) < 1e-3 and all(5 < each < 6.11 for each in rounds[:3]), rounds

@@ -85,7 +85,7 @@ def test_a_negated_update_shows_in_its_sketch_although_it_asks_for_most_blur(sma
 
 @pytest.mark.parametrize("cause", ["restore", "discarded sum"])
 def test_a_repeated_round_does_not_reveal_the_update_of_a_missing_member(cause):
-    mesh = Mesh(size=4000, seed=3, weights=[5] * 4).begin()
+    mesh = Mesh(size=SIZE, seed=3, weights=[5] * 4).begin()
     for sender in mesh.senders.values():
         sender.varies_repeats = True
     updates = noise(mesh)

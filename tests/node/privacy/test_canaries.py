@@ -327,6 +327,8 @@ def test_only_what_is_declared_leaves_a_member(tmp_path, monkeypatch, child, tas
     entries = [n for n in Disclosed(seen.genesis.privacy).entries if "a check" not in n.name]
     # Only a job states rough sizes (tests/node/jobs/test_consent.py).
     entries = [n for n in entries if n.name != "rough dataset size"]
+    # Only harm leads to objections (tests/integration/test_harmful_members.py).
+    entries = [n for n in entries if n.name != "objections"]
     for entry in entries if is_complete else ():
         monkeypatch.setattr(disclosures, "DISCLOSURES", [n for n in DISCLOSURES if n is not entry])
         assert undeclared(seen), f'nothing shows that "{entry.name}" is disclosed'
