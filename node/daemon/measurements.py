@@ -141,7 +141,7 @@ class Measurements:
         # The sketch is that of a part of the mean, which FedAvg multiplies by its outer rate.
         recipe = self._state.genesis.recipe
         eta = recipe.strategy_options.get("eta", 1.0) if recipe.strategy == FEDAVG else 1.0
-        return np.array(rises, np.float32) * eta / (2 * share or 1.0)
+        return np.array([each * eta / (2 * share or 1.0) for each in rises], np.float32)
 
     async def slope_errors(
         self, cut: Contributions, members: Collection[bytes]
