@@ -201,7 +201,7 @@ class ExactMaskedSender(ExactSender):
         if isinstance(change, Restored):
             self._repeats = True
         elif isinstance(change, Closed) and change.members:
-            self._repeats = not any(self._tally.shares.values())
+            self._repeats &= not any(self._tally.shares.values())
         return super().on_change(change)
 
     def _varied(self, values: Array) -> Array:

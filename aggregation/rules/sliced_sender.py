@@ -55,8 +55,10 @@ class SlicedSender(ExactMaskedSender):
         self._answered: tuple[int, set[type]] = (-1, set())
 
     def on_change(self, change: Change) -> bool:
-        if isinstance(change, Closed) and change.members and (found := self._tally.sketches):
-            self._restraint = self._restraint.after(found.limits, self._me)
+        if isinstance(change, Closed) and change.members:
+            self._repeats = not any(self._tally.shares.values())
+            if found := self._tally.sketches:
+                self._restraint = self._restraint.after(found.limits, self._me)
         return super().on_change(change)
 
     def _open_round(self) -> Round | None:
