@@ -53,6 +53,11 @@ def whole(layout: Layout) -> Piece:
     return Piece(slice(0, len(sizes)), slice(0, layout.total), sizes)
 
 
+def is_dense(frame: Blob) -> bool:
+    """Whether a frame is tagged as a dense update."""
+    return frame[:1] == _TAG
+
+
 def dense_bytes(layout: Layout, bits: int) -> int:
     """The size of the largest frame."""
     return _HEAD.size + 4 * int(layout.tensor_chunks[-1]) + layout.total * bits // 8

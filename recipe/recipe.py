@@ -20,8 +20,9 @@ EXACT_STRATEGIES = (FEDAVG, "fedprox", "fedadam", "diloco", "trimmed-mean", "med
 # that are aligned with the labels' names, trained by an optimiser of its own, or trained alone.
 STOCK, FIXED, ALIGNED, SEPARATE, PROBE = HEADS = ("stock", "fixed", "aligned", "separate", "probe")
 # The version of the arithmetic of exact rounds in a new mesh. Since version 2, weights state their
-# basis, the trimmed mean always trims, and secure sums of small tensors have no error.
-ARITHMETIC = 2
+# basis, the trimmed mean always trims, and secure sums of small tensors have no error. Since
+# version 3, rounds without secure aggregation may be sliced, and whole secure sums have a range.
+ARITHMETIC = 3
 # Inclusive ranges. The genesis comes from another member, so every number is bounded.
 RANGES = {
     "arithmetic": (1, ARITHMETIC),

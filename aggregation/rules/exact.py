@@ -270,7 +270,7 @@ class ExactTally(Tally):
         if senders := {member for member, _ in outcome.settled.recent[-1]}:
             self._missed = self._expected() - senders
         self.shares, cut = outcome.shares or self.shares, {*outcome.settled.recent[-1]}
-        held = () if self.rule.is_masked else self._held.values()
+        held = (each for each in self._held.values() if isinstance(each[1], float))
         self.norms = {it.sender: length for it, length in held if it.key in cut}
         self._held = {id: it for id, it in self._held.items() if self.index.get(it[0].key) == it[0]}
         # A checkpoint that takes no step then needs neither a copy nor its hashes.

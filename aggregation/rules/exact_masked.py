@@ -32,11 +32,14 @@ from shoal.aggregation.sums.recovery import MaskedRounds, Round, RoundMessages, 
 from shoal.aggregation.weighting.basis import MIXED, outranked
 from shoal.compression.dense import Piece
 from shoal.compression.layout import CHUNK
+from shoal.compression.vectors import Array
 from shoal.gossip.anchor import Anchor
 from shoal.gossip.delta import Delta, DeltaHeader
 from shoal.gossip.errors import GossipError
 from shoal.gossip.relay.delta_index import DeltaIndex
 from shoal.gossip.terms import DeltaTerms
+
+REJECTED = "a round left the model unchanged, because its sum failed the check"
 
 
 class Mean(Protocol):
@@ -56,11 +59,17 @@ def bases_of(messages: Iterable[tuple[bytes, Any]]) -> dict[bytes, int]:
 class ExactMaskedRule(ExactRule):
     """Applies a strategy to the weighted mean, which is all that a sum reveals.
 
-    has_full: whether small tensors are summed without error (wide.py).
+    has_full: whether small tensors are summed without error (wide.py). has_range: whether a sum
+    is discarded if no honest updates can add up to it.
     """
 
     has_full: bool = True
+    has_range: bool = True
     is_masked = True
+
+    def summands_min(self, terms: DeltaTerms) -> int:
+        """How many updates a sum must include before it may be revealed."""
+        return summands_min(len(terms.members)) if self.is_masked else 1
 
     @cached_property
     def full(self) -> wide.Positions:
@@ -90,7 +99,7 @@ class ExactMaskedRule(ExactRule):
             raise GossipError("bad-round", "the round has a repeated or an outdated message")
         updates = [each.header for each in cut if is_update(each.frame)]
         is_mixed = outranked(bases_of((each.header.sender, self._message(each)) for each in cut))
-        return updates if len(updates) >= summands_min(len(terms.members)) and not is_mixed else ()
+        return updates if len(updates) >= self.summands_min(terms) and not is_mixed else ()
 
     def apply_cut(
         self, base: DeltaIndex, anchor: Anchor, cut: Deltas, terms: DeltaTerms, earlier: Earlier
@@ -101,9 +110,13 @@ class ExactMaskedRule(ExactRule):
         keys = RoundMessages.of(terms.height, [(it.header, self._message(it)) for it in cut]).keys
         sums, unopened = open_all(opening, keys)
         members = [member for each in sums for member in each.members]
-        mean = wide.Mean([each.quantized for each in sums], anchor.trainable, self.full)
         bases = bases_of(item for it in opening for item in it.updates.items())
-        problems = tuple(map(str, unopened))
+        problems, mean = tuple(map(str, unopened)), None
+        possible = (wide.is_possible(each.quantized, len(each.members)) for each in sums)
+        if not self.has_range or all(possible):
+            mean = wide.Mean([each.quantized for each in sums], anchor.trainable, self.full)
+        else:
+            problems += (REJECTED,)
         return self._applied(base, anchor, cut, terms, members, bases, mean, problems)
 
     def _applied(
@@ -135,7 +148,7 @@ class ExactMaskedRule(ExactRule):
         """Individual contributions to a sum are unknown."""
         return {member: Part(self.schema.layout.total, 0, 0.0) for member in sorted(outcome.shares)}
 
-    def step_of(self, base: DeltaIndex, deltas: Deltas) -> None:
+    def step_of(self, base: DeltaIndex, deltas: Deltas) -> Array | None:
         return None
 
     def tally(self, me: bytes, index: DeltaIndex, committed: Anchor) -> "ExactMaskedTally":
@@ -191,7 +204,7 @@ class ExactMaskedTally(ExactTally):
     def _roll(self, current: Collection[tuple[bytes, bool]]) -> RollCall:
         terms = self.terms
         sent, expected = frozenset(member for member, _ in current), self._expected()
-        least = summands_min(len(terms.members))
+        least = self.rule.summands_min(terms)
         # Keys count too: if an update that the round needs never comes, their senders are enough
         # to start it again after the deadline.
         is_enough = len(sent) >= least

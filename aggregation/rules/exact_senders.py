@@ -31,7 +31,7 @@ STEPS_MAX = (1 << 32) - 1
 REPEATED_SHARE_MIN = 1 / 8
 
 
-class _Sent(NamedTuple):
+class Sent(NamedTuple):
     """An update that is not part of the model yet. It has a header once it is published."""
 
     values: Array
@@ -52,7 +52,7 @@ class ExactSender:
         self._layout = tally.rule.schema.layout
         self.residual, self.local_update = Residual(self._zeros(), 1.0), np.empty(0, np.float32)
         self._steps, self._tokens, self._weight = 0, 0, Weight(0)
-        self._sent: _Sent | None = None
+        self._sent: Sent | None = None
 
     def _zeros(self) -> Array:
         return np.zeros(self._layout.total, np.float32)
@@ -100,7 +100,7 @@ class ExactSender:
             self._forget()
             raise
         draft = Draft(frame, terms.height, min(steps, STEPS_MAX), min(tokens, TOKENS_MAX))
-        self._sent = _Sent(values, draft._replace(frame=b""), weight)
+        self._sent = Sent(values, draft._replace(frame=b""), weight)
         self.residual.error, self._steps, self._tokens = self._zeros(), 0, 0
         return draft
 
@@ -128,7 +128,7 @@ class ExactSender:
                 self._sent = sent._replace(header=change) if is_new else sent
         return isinstance(change, Closed)
 
-    def _after(self, sent: _Sent, closed: Closed) -> _Sent | None:
+    def _after(self, sent: Sent, closed: Closed) -> Sent | None:
         """Return what is left of an update after a checkpoint."""
         settled = self._tally.settled
         if sent.header is not None and settled.is_settled(sent.header.key):
@@ -165,7 +165,7 @@ class ExactSender:
             header = newest.header
             draft = Draft(b"", header.height, header.steps, header.tokens)
             values = self._decode(newest.frame, self._tally.rule.bits)
-            self._sent = self._after(_Sent(values, draft, self._weight, header), Closed(None))
+            self._sent = self._after(Sent(values, draft, self._weight, header), Closed(None))
         if unsent is not None and unsent.height >= restored:
             self.residual.error = self._decode(unsent.frame, 32)
             self._steps, self._tokens = unsent.steps, unsent.tokens
@@ -223,7 +223,7 @@ class ExactMaskedSender(ExactSender):
         self._spoke_at = begun.height
         return replace(self._member.update(begun, quantized), basis=weight.basis).to_bytes()
 
-    def _after(self, sent: _Sent, closed: Closed) -> _Sent | None:
+    def _after(self, sent: Sent, closed: Closed) -> Sent | None:
         tally, age = self._tally, self._tally.terms.height - sent.draft.height
         if closed.members is None:
             # After a download, this node cannot know whether the sum was unmasked.

@@ -13,7 +13,7 @@ Invalid input raises GossipError or FrameError.
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -35,7 +35,7 @@ from shoal.gossip.terms import DeltaTerms, Restored
 
 Cut = Sequence[DeltaReference]
 Deltas = Sequence[Delta]
-# The deltas of the cuts that `Rule.looks_back_to` names, by height.
+# The deltas of the cuts that `Rule.cuts_needed` names, by height.
 Earlier = Mapping[int, Deltas]
 # A delta header needs at least one token. Key messages represent none and are never counted.
 KEYS_TOKENS = 1
@@ -83,6 +83,7 @@ class Outcome:
     """The state at the next height.
 
     step: the sum that the cut unmasked; problems: why other sums could not be unmasked;
+    is_void: whether the round of the cut before has failed, and is to be repeated;
     shrunk: what a new stage subtracted from the trainable values (shrinkage.py);
     shares: the members' weights, if it ends an exact round. If it checks a sliced sum, blamed: what
     its cut proves about members; silent: those whose answer it lacks; sketches: of a sum
@@ -97,6 +98,7 @@ class Outcome:
     out_of_range: bool
     step: Step | None = None
     problems: tuple[str, ...] = ()
+    is_void: bool = False
     shrunk: NDArray[np.int32] | None = None
     shares: Mapping[bytes, float] = field(default_factory=dict)
     blamed: Mapping[bytes, str] = field(default_factory=dict)
@@ -114,6 +116,13 @@ class Outcome:
         return cls(
             anchor, Manifest.of(anchor), terms, settled, anchor.out_of_range(), shrunk=shrunk
         )
+
+    def counting(self, base: DeltaIndex, terms: DeltaTerms) -> DeltaTerms:
+        """Return the terms that `Rule.terms_after` has computed, without a void round."""
+        if not self.is_void:
+            return terms
+        before = base.terms(base.height - 1)
+        return replace(terms, tokens=before.tokens, rounds=before.rounds)
 
     @property
     def root(self) -> bytes:
@@ -192,8 +201,12 @@ class Rule(ABC):
         return not (self.is_exact or self.is_masked)
 
     def looks_back_to(self, height: int) -> range:
-        """The earlier heights whose cuts are needed to compute the height after this one."""
+        """The earlier heights whose cuts may be needed to compute the height after this one."""
         return range(max(1, height - 1), height + 1) if self.is_masked else range(0)
+
+    def cuts_needed(self, settled: SettledState) -> range:
+        """The last of those heights, as far as they are needed after this state."""
+        return self.looks_back_to(settled.height)
 
     def require_valid(self, delta: Delta, base: DeltaIndex) -> DeltaTerms:
         """Check a delta's header and signature, and return the terms that apply to it."""

@@ -19,6 +19,8 @@ from shoal.aggregation.rules.exact_masked import ExactMaskedTally
 from shoal.aggregation.rules.exact_senders import ExactMaskedSender, ExactSender
 from shoal.aggregation.rules.masked import MaskedTally
 from shoal.aggregation.rules.rule import KEYS_TOKENS, Change, Draft, Expired, Summed, Tally
+from shoal.aggregation.rules.sliced_clear import ClearSlicedTally
+from shoal.aggregation.rules.sliced_clear_sender import ClearSlicedSender
 from shoal.aggregation.rules.sliced_sender import SlicedSender
 from shoal.aggregation.rules.sliced_tally import SlicedTally
 from shoal.aggregation.sums import step as sums
@@ -102,6 +104,8 @@ def sender_of(
 
     made: the number of this member's deltas so far; weight: returns its weight, once it trains.
     """
+    if isinstance(tally, ClearSlicedTally):
+        return ClearSlicedSender(tally, member, made, weight)
     if isinstance(tally, SlicedTally):
         return SlicedSender(tally, member, made, weight)
     if isinstance(tally, ExactMaskedTally):

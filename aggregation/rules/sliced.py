@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
-from shoal.aggregation.rules.exact_masked import ExactMaskedRule, bases_of
+from shoal.aggregation.rules.exact_masked import REJECTED, ExactMaskedRule, bases_of
 from shoal.aggregation.rules.mesh_parameters import MeshParameters
 from shoal.aggregation.rules.rule import Deltas, Earlier, Outcome
 from shoal.aggregation.rules.sliced_tally import SlicedTally
@@ -17,7 +17,6 @@ from shoal.aggregation.sliced.check import Committed
 from shoal.aggregation.sliced.messages import Head, Said, Whole
 from shoal.aggregation.sliced.round import SlicedRound, is_sliced
 from shoal.aggregation.sliced.scale import ASK_AGAIN, Mean
-from shoal.aggregation.sums.groups import summands_min
 from shoal.aggregation.sums.messages import Keys, WideUpdate, parse_wide_message
 from shoal.aggregation.sums.recovery import NotOpened, Round
 from shoal.aggregation.weighting.basis import outranked
@@ -32,7 +31,6 @@ from shoal.gossip.terms import DeltaTerms
 PARAMETERS_MIN = 1 << 17
 # A member sends up to six messages for one height, some of which may come too late for it.
 PENDING_MAX = 16
-REJECTED = "a round left the model unchanged, because its sum failed the check"
 EXCESSIVE = (
     "a round left the model unchanged, because one member's weight or update was far larger than "
     "the others'; that member is now scaled down to the limit"
@@ -69,7 +67,8 @@ class SlicedRule(ExactMaskedRule):
     def sliced(self, groups: list[Round], terms: DeltaTerms) -> SlicedRound | None:
         """Return the round of these groups, whose keys came with these terms, if it is sliced."""
         size = self.schema.layout.total
-        return SlicedRound(groups, terms.members, size) if is_sliced(groups) else None
+        found = SlicedRound(groups, terms.members, size, is_private=self.is_masked)
+        return found if is_sliced(groups) else None
 
     def committed(self, base: DeltaIndex, earlier: Earlier) -> Committed | None:
         """Return the sliced round whose updates the newest cut may hold."""
@@ -93,7 +92,7 @@ class SlicedRule(ExactMaskedRule):
         kind = Head if said.of(Head) else Whole
         updates: Mapping[bytes, Any] = said.of(kind)
         is_cancelled = any(each.shift == ASK_AGAIN for each in said.of(Keys).values())
-        if is_cancelled or len(updates) < summands_min(len(terms.members)):
+        if is_cancelled or len(updates) < self.summands_min(terms):
             return []
         return [] if outranked(bases_of(updates.items())) else said.headers(kind, updates)
 

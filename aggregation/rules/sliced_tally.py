@@ -69,6 +69,8 @@ class SlicedTally(ExactMaskedTally):
     """Collects keys, or the updates of the round `collecting`, or the check of the last one."""
 
     progress: Progress
+    # Whether the newest checkpoint holds readable updates (sliced_clear.py).
+    had_whole_updates = False
 
     def __init__(
         self,

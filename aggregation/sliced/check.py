@@ -148,7 +148,7 @@ class Check:
         honest = (
             len(it.senders) - len(it.group) + needed(len(it.group)) for it in committed.groups
         )
-        levels = [each.level for each in self._updates.values()]
+        levels = [each.level * self.round.is_private for each in self._updates.values()]
         self._blur = amplitude(levels, self.round.scale.norm_max, max(1, min(honest) - 1))
         self._pairs = len(self.senders) / len(committed.groups) - 1
         self._hashes: dict[Whole, list[bytes]] = {}
@@ -198,6 +198,9 @@ class Check:
         if blamed := {member: why for member, why in blamed.items() if member in self.senders}:
             return Verdict(Stage.STATEMENTS, blamed=blamed)
         if silent := self.senders.difference(stated):
+            if not self.round.is_private:
+                # Here the same updates can be added again.
+                return Verdict(Stage.STATEMENTS, silent=silent)
             return Verdict(Stage.STATEMENTS, lambda: self._if_rest_is_within(stated), silent)
         if (cell := self._difference(self._total, stated)) is None:
             return Verdict(Stage.STATEMENTS, lambda: self._total)

@@ -30,6 +30,11 @@ class Group(Round):
     """One group of a sliced round, of which these members' updates are in the sum."""
 
     sent: Collection[bytes] = ()
+    is_private: bool = True
+
+    @property
+    def counts(self) -> bool:
+        return super().counts if self.is_private else bool(self.senders)
 
     @cached_property
     def senders(self) -> tuple[int, ...]:
@@ -40,9 +45,18 @@ class SlicedRound:
     """The owners, slices and words that follow from a checkpoint of keys.
 
     members: those of that checkpoint. size: the number of trainable parameters.
+    is_private: false if the mesh has no secure aggregation, so that any sum may be opened.
     """
 
-    def __init__(self, groups: Iterable[Round], members: Collection[bytes], size: int) -> None:
+    def __init__(
+        self,
+        groups: Iterable[Round],
+        members: Collection[bytes],
+        size: int,
+        *,
+        is_private: bool = True,
+    ) -> None:
+        self.is_private = is_private
         self._groups, self.size = [each for each in groups if each.begins], size
         keys = {it.group[place]: it.keys_at(place) for it in self._groups for place in it.able}
         self.able = sorted(keys.keys() & {*members})
@@ -58,7 +72,8 @@ class SlicedRound:
     def groups(self, senders: Collection[bytes]) -> list[Group]:
         """Return the groups that have enough of these senders to be unmasked."""
         found = (
-            Group(it.mesh_id, it.height, it.group, it.keys, {}, senders) for it in self._groups
+            Group(it.mesh_id, it.height, it.group, it.keys, {}, senders, self.is_private)
+            for it in self._groups
         )
         return [each for each in found if each.counts]
 
@@ -100,7 +115,7 @@ class SlicedRound:
     def is_cancelled(self, said: Said) -> bool:
         """Whether a member needs wider words. No update can be left out just for its size."""
         asked = (it.shift for member, it in said.of(Keys).items() if member in self.able)
-        return self.scale.bits == 32 and ASK_AGAIN in asked
+        return (self.scale.bits == 32 or not self.is_private) and ASK_AGAIN in asked
 
     def heads(self, said: Said) -> dict[bytes, Head]:
         """The heads that fit this round."""

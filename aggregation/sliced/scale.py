@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 
 from shoal.aggregation.sliced.blur import BLOCK, BLOCK_FACTOR, ROOM_BITS, level_of
 from shoal.aggregation.sliced.sketch import Unsigned, signed
-from shoal.aggregation.sums.wide import ROUNDING_MAX, OutOfRange, largest_weights, units_of
+from shoal.aggregation.sums.wide import ROUNDING_MAX, OutOfRange, largest_weights, rounded, units_of
 from shoal.compression.dense import Piece, pieces
 from shoal.compression.layout import Layout
 from shoal.compression.select import NonFiniteError
@@ -132,10 +132,8 @@ class Words:
             raise OutOfRange("small")
         words = np.empty(len(self._update), scale.dtype)
         factors = self._weight / np.ldexp(self._units, scale.shift)
-        for piece in pieces(self._layout):
-            values = np.repeat(factors[piece.chunks], piece.sizes)
-            values *= self._update[piece.values]
-            signed(words)[piece.values] = np.rint(values, out=values)
+        for piece, values in rounded(self._update, factors, self._layout):
+            signed(words)[piece.values] = values
         return words
 
 

@@ -55,14 +55,14 @@ class Sketches:
         # The words are those of the start minus the trained weights.
         return self._scaled(unsketch(-self.cells[member], seed, self.layout.total))
 
-    def _shares(self) -> dict[bytes, float]:
+    def shares(self) -> dict[bytes, float]:
         """The members' shares of the weight, to within a factor of two."""
         total = sum(2 ** self.weight_bits[member] for member in self.cells)
         return {member: 2 ** self.weight_bits[member] / total for member in self.cells}
 
     def pulls(self, way: Array) -> dict[bytes, float]:
         """Return the inner product of a vector with each member's update."""
-        cells, shares = sketch(self._scaled(way.copy()), self.seed), self._shares()
+        cells, shares = sketch(self._scaled(way.copy()), self.seed), self.shares()
         return {n: -float(cells @ each) / ROWS / shares[n] for n, each in self.cells.items()}
 
     def blurred_norm(self, member: bytes) -> float:
@@ -83,7 +83,7 @@ class Sketches:
     def vectors(self) -> dict[bytes, NDArray[Any]]:
         """Return vectors with the lengths of the updates, and cosines that the blur has reduced."""
         # The last value makes up for the noise that two members have with opposite signs.
-        last, shares = math.sqrt(ROWS * self.pair_blur), self._shares()
+        last, shares = math.sqrt(ROWS * self.pair_blur), self.shares()
         found = {member: np.append(each, last) for member, each in self.cells.items()}
         return {
             member: each * (self.norm(member) / shares[member] / (np.linalg.norm(each) or 1.0))

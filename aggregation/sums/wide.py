@@ -10,8 +10,7 @@ same ones, and the mean is as precise as the tensor's largest weight. An update 
 cannot hold is refused.
 """
 
-import math
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 import numpy as np
 from numpy.typing import NDArray
@@ -20,6 +19,7 @@ from shoal.aggregation.sums import fixed_point
 from shoal.aggregation.sums.ring import QuantizedUpdate
 from shoal.aggregation.sums.step import by_tensor
 from shoal.compression.dense import WEIGHT_MAX, Piece, pieces
+from shoal.compression.layout import Layout
 from shoal.compression.select import NonFiniteError
 from shoal.compression.vectors import Array
 from shoal.gossip.anchor import Anchor
@@ -77,6 +77,16 @@ def _within(full: Positions, place: slice) -> slice:
     return slice(*np.searchsorted(full, (place.start, place.stop)))
 
 
+def rounded(
+    update: Array, factors: NDArray[np.float64], layout: Layout
+) -> Iterator[tuple[Piece, NDArray[np.float64]]]:
+    """Yield the words of each piece of an update. factors: weight / unit, for each chunk."""
+    for piece in pieces(layout):
+        values = np.repeat(factors[piece.chunks], piece.sizes)
+        values *= update[piece.values]
+        yield piece, np.rint(values, out=values)
+
+
 def quantize(update: Array, weight: int, model: Anchor, full: Positions) -> QuantizedUpdate:
     """Return an update times its weight; raises NonFiniteError or OutOfRange.
 
@@ -84,25 +94,34 @@ def quantize(update: Array, weight: int, model: Anchor, full: Positions) -> Quan
     """
     weight, scales = min(weight, WEIGHT_MAX), largest_weights(model)
     words, units = np.full(len(update) + 1, weight, np.int64), units_of(scales)
-    whole = lost = 0.0
-    for piece in pieces(model.schema.layout):
-        unit = np.repeat(units[piece.chunks], piece.sizes)
-        values = update[piece.values].astype(np.float64) * weight
-        whole += float(np.square(values).sum())
-        if not math.isfinite(whole):
-            raise NonFiniteError
-        values[full[_within(full, piece.values)] - piece.values.start] = 0
-        rounded = np.rint(values / unit)
-        if np.abs(rounded).max() > WORD_MAX:
+    if not np.isfinite(update).all():
+        raise NonFiniteError
+    lost = 0.0
+    for piece, values in rounded(update, weight / units, model.schema.layout):
+        inside = full[_within(full, piece.values)] - piece.values.start
+        values[inside] = 0
+        if np.abs(values).max() > WORD_MAX:
             raise OutOfRange("large")
-        if (is_unscaled := scales[piece.chunks] == 0).any():
-            errors = (rounded * unit - values)[np.repeat(is_unscaled, piece.sizes)]
-            lost += float(np.square(errors).sum())
-        words[piece.values] = rounded
-    if lost > ROUNDING_MAX**2 * whole:
+        is_unscaled = np.repeat(scales[piece.chunks] == 0, piece.sizes)
+        is_unscaled[inside] = False
+        meant = update[piece.values][is_unscaled].astype(np.float64) * weight
+        unit = np.repeat(units[piece.chunks], piece.sizes)[is_unscaled]
+        lost += float(np.square(values[is_unscaled] * unit - meant).sum())
+        words[piece.values] = values
+    if lost and lost > (ROUNDING_MAX * weight) ** 2 * np.square(update, dtype=np.float64).sum():
         raise OutOfRange("small")
     exact = fixed_point.encode(update[full].tolist(), weight)
     return QuantizedUpdate(words.view(np.uint64), np.empty(0, np.uint32), exact)
+
+
+def is_possible(total: QuantizedUpdate, members: int) -> bool:
+    """Whether this many results of `quantize` can add up to a sum.
+
+    A wrong mask makes its weight random, which passes with a probability of at most 2^-20.
+    """
+    words = total.levels.view(np.int64)
+    weight, largest = int(words[-1]), max(int(words.max()), -int(words.min()))
+    return 0 <= weight <= members * WEIGHT_MAX and largest <= members * WORD_MAX
 
 
 class Mean:

@@ -49,7 +49,8 @@ class Contributions:
         self.shares = tally.shares if isinstance(tally, ExactTally) else {}
         self.sketches = tally.sketches if isinstance(tally, SlicedTally) else None
         self.unstated = self.sketches.unstated if self.sketches else frozenset[bytes]()
-        self.members = set[bytes]() if state.model.rule.is_masked else {*self.deltas}
+        is_sliced = isinstance(tally, SlicedTally) and not tally.had_whole_updates
+        self.members = set[bytes]() if state.model.rule.is_masked or is_sliced else {*self.deltas}
         if self.sketches and any(self.shares.values()):
             self.members, self.is_first = {*self.sketches.cells}, found.terms.rounds == 1
         # The checkpoint at which the slopes of sketches are measured.
@@ -77,6 +78,10 @@ class Measurements:
         tally = self._state.model.tally
         if not isinstance(tally, ExactTally):
             return None
+        if isinstance(tally, SlicedTally) and not tally.rule.is_masked and (it := tally.sketches):
+            # A later round of whole updates is compared with these.
+            shares = it.shares()
+            return Lengths(tally.terms.height, {n: it.norm(n) / shares[n] for n in shares}, shares)
         return Lengths(tally.terms.height, tally.norms, tally.shares)
 
     async def _weights(self, height: int) -> Array | None:

@@ -75,7 +75,8 @@ class Screening:
             RESPONSE: asyncio.Queue(tests.RESPONSE_ROUNDS),
         }
         # The rounds since the start, a restore or the first update of a new member.
-        self._rounds: list[Round] = []
+        # Sketched rounds cannot be compared with whole ones, so each kind has its list.
+        self._rounds: dict[bool, list[Round]] = {}
         self._sketched: dict[int, Sketches] = {}
         self._rounds_left, self._restores = tests.RESPONSE_ROUNDS, 0
         self._senders: set[bytes] = set()
@@ -189,7 +190,7 @@ class Screening:
         """Queue the first rounds after the start, a restore or the arrival of a member."""
         if cut.members - self._senders:
             self._senders |= cut.members
-            self._rounds, self._sketched, self._rounds_left = [], {}, tests.RESPONSE_ROUNDS
+            self._rounds, self._sketched, self._rounds_left = {}, {}, tests.RESPONSE_ROUNDS
         if self._rounds_left:
             self._rounds_left -= 1
             self._queue(RESPONSE, cut)
@@ -352,7 +353,8 @@ class Screening:
 
     async def _by_response(self, cut: Contributions, members: Sequence[bytes]) -> None:
         del members  # A trend needs every round of a member.
-        rounds, sketched, me = self._rounds, self._sketched, self._state.node_id
+        rounds, me = self._rounds.setdefault(cut.sketches is None, []), self._state.node_id
+        sketched = self._sketched if cut.sketches else {}
         if (latest := await self._measure.directions(cut)) is None or len(
             latest.updates
         ) <= JUDGES_MIN:

@@ -421,7 +421,7 @@ class SharedModel:
         rule, deltas = self.rule, await self._load_all(cut)
         for delta in deltas:
             base.examine(delta.header)
-        earlier = await self._earlier(base.height)
+        earlier = await self._earlier(base.settled)
         # Computed first, because this needs the memory of several anchors.
         if isinstance(basis, DeltaTerms):
             terms = basis
@@ -456,9 +456,9 @@ class SharedModel:
             basis = restored_terms(self.rule, base, _from_disk(self._read_settled, source), basis)
         return restored_outcome(base, _from_disk(self._read_anchor, source), cut, basis)
 
-    async def _earlier(self, newest: int) -> Earlier:
+    async def _earlier(self, settled: SettledState) -> Earlier:
         """Return the earlier cuts that the rule needs; raises MissingDeltas or DeltaError."""
-        heights = self.rule.looks_back_to(newest)
+        heights = self.rule.cuts_needed(settled)
         self._cuts = {h: self._cuts.get(h) or await self._committed_cut(h) for h in heights}
         return self._cuts
 
@@ -475,7 +475,7 @@ class SharedModel:
 
     async def _earlier_if_here(self) -> Earlier | None:
         try:
-            return await self._earlier(self.height)
+            return await self._earlier(self.index.settled)
         except (GossipError, MissingDeltas) as error:
             log.info("rounds.unknown", height=self.height, why=str(error))
             return None
@@ -561,8 +561,7 @@ class SharedModel:
             log.warning("checkpoint.restored", height=restored.height, source=restored.source)
 
     async def _settle(self, delta_ids: Sequence[bytes]) -> None:
-        # Secure aggregation needs earlier cuts again.
-        retain = self._attests or self.rule.is_masked
+        retain = self._attests or bool(self.rule.cuts_needed(self.index.settled))
         await self.deltas.settle(delta_ids, self.height, retain=retain)
 
     async def after_commit(self) -> None:

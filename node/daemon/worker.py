@@ -180,11 +180,13 @@ class NodeWorker:
 
     async def _download_slice(self, wanted: Slice) -> Blob:
         peer, known = wanted.member, self._state.member.replica.ledger.members.get(wanted.member)
-        stub = self._links.stub(peer, known.address if known else "")
+        if known is None:
+            raise transfers.FetchFailed("its sender is no longer a member")
         reference = DeltaReference(peer, 1, wanted.sha256)
-        words = await transfers.fetch_delta(
-            stub, self._model.mesh_id, reference, limit_bytes=wanted.size
-        )
+        async with self._links.reach(peer, known.address) as stub:
+            words = await transfers.fetch_delta(
+                stub, self._model.mesh_id, reference, limit_bytes=wanted.size
+            )
         self._links.record(peer).received_bytes += len(words)
         self._state.meters.received_bytes["bulk"] += len(words)
         if not await _hashing(wanted.matches, words):

@@ -12,7 +12,8 @@ member, or when the leaf that it was made with is too old.
 import asyncio
 import random
 import secrets
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping
+from contextlib import asynccontextmanager
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
@@ -137,6 +138,8 @@ class Links:
         admitted.watchers.append(self.refresh)
         self._dialers: dict[tuple[str, bytes], asyncio.Task[None]] = {}
         self._hurry = asyncio.Event()
+        # Where the last call to a member without a link has succeeded.
+        self._routes: dict[tuple[bytes, str], str] = {}
         self.peers: dict[bytes, PeerRecord] = {}
         # Notified when a link comes or goes, a peer's route changes, or a peer says farewell.
         self.changed = Signal()
@@ -165,6 +168,18 @@ class Links:
         address: where to try if that is not known.
         """
         return self._channels.stub(peer, self._place(peer, address))
+
+    @asynccontextmanager
+    async def reach(self, peer: bytes, address: str) -> AsyncIterator["MeshAsyncStub"]:
+        """Yield a client for any member, also one that has neither a link nor an open port."""
+        if peer in self._links and self.record(peer).tunnel is not None:
+            yield self.stub(peer, address)
+            return
+        if (route := self._routes.pop((peer, address), None)) is None:
+            sight = await sight_of(address, peer, self.admitted.now(), LOOK_S, self.proxy)
+            route = address if sight is Sight.ANSWERS else await self.tunnels.open(peer) or address
+        yield self._channels.stub(peer, route)
+        self._routes[peer, address] = route
 
     def channel(self, peer: bytes, address: str = "") -> grpc.aio.Channel:
         """Return the same channel, for other services."""

@@ -156,7 +156,7 @@ def audit_checkpoint(directory: Path, previous: Path | None = None, strategy: st
                 f"{directory} starts a stage, so auditing it needs the initial model, but "
                 f"{initial / 'anchor.bin'} is missing; run the audit in a member's directory"
             )
-        earlier = dict(_earlier(before, record, rule))
+        earlier = dict(_earlier(before, record, rule, base))
         outcome = rule.apply_cut(base, anchor, cut, certified, earlier)
     except (GossipError, PeerError) as error:
         raise DamagedError(f"{directory} cannot be replayed: {error}") from None
@@ -168,7 +168,7 @@ def audit_checkpoint(directory: Path, previous: Path | None = None, strategy: st
         try:
             terms, restored = rule.terms_after(base, cut, roster), base.terms(base.height).restored
             terms = replace(terms, stage=certified.stage, restored=restored)
-            problems += _differences(record, outcome, terms)
+            problems += _differences(record, outcome, outcome.counting(base, terms))
         except GossipError as error:
             problems.append(Problem(error.reason, str(error)))
         limit = max_shrunk(roster.mesh, base.terms(base.height), len(members)) / WHOLE_SHARE
@@ -330,10 +330,12 @@ def _genesis_base(directory: Path, genesis: Genesis) -> tuple[Anchor, SettledSta
     return anchor, genesis.first_settled()
 
 
-def _earlier(place: Path, record: CheckpointRecord, rule: Rule) -> Iterator[tuple[int, Deltas]]:
+def _earlier(
+    place: Path, record: CheckpointRecord, rule: Rule, base: DeltaIndex
+) -> Iterator[tuple[int, Deltas]]:
     """The earlier cuts that the rule needs, by height. place: the directory of the record's
     parent."""
-    for height in reversed(rule.looks_back_to(record.height - 1)):
+    for height in reversed(rule.cuts_needed(base.settled)):
         log = place / "deltas.bin"
         if not log.exists():
             raise UserError(

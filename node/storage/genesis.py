@@ -18,7 +18,6 @@ import numpy as np
 from pydantic import BaseModel, BeforeValidator, Field
 
 from shoal.aggregation.rules.clear import ClearRule
-from shoal.aggregation.rules.exact import ExactRule
 from shoal.aggregation.rules.exact_masked import ExactMaskedRule
 from shoal.aggregation.rules.masked import MaskedRule
 from shoal.aggregation.rules.mesh_parameters import (
@@ -27,6 +26,7 @@ from shoal.aggregation.rules.mesh_parameters import (
 from shoal.aggregation.rules.rule import Roster, Rule
 from shoal.aggregation.rules.shrinkage import Initial, ReadInitial, no_initial_weights
 from shoal.aggregation.rules.sliced import PARAMETERS_MIN, SlicedRule
+from shoal.aggregation.rules.sliced_clear import ClearSlicedRule
 from shoal.aggregation.strategies.built_in import BUILT_IN
 from shoal.aggregation.strategies.strategy import Strategy, needs_only_sum
 from shoal.aggregation.weighting import sample
@@ -211,11 +211,14 @@ class Genesis:
     def _exact_rule(self, strategy: Strategy) -> Rule:
         schema, bits = self.schema.trainable, self.recipe.update_bits
         statistics = {each.name for each in schema.tensors if is_statistic(each.name)}
-        if not self.is_secure:
-            return ExactRule(schema, verify, strategy, bits, statistics)
-        has_full = self.recipe.arithmetic > 1
-        rule = SlicedRule if schema.layout.total >= PARAMETERS_MIN else ExactMaskedRule
-        return rule(schema, verify, strategy, bits, statistics, has_full)
+        given, version = (schema, verify, strategy, bits, statistics), self.recipe.arithmetic
+        is_large = schema.layout.total >= PARAMETERS_MIN
+        if self.is_secure:
+            rule = SlicedRule if is_large else ExactMaskedRule
+            return rule(*given, has_full=version > 1, has_range=version > 2)
+        sliced = ClearSlicedRule(*given, has_full=False)
+        may_slice = version > 2 and is_large and needs_only_sum(strategy)
+        return sliced if may_slice and sliced.frame_bytes_max() <= FRAME_BYTES_MAX else sliced.whole
 
     def _rule(self, read_initial: ReadInitial) -> Rule:
         schema, recipe = self.schema.trainable, self.recipe

@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import AsyncGenerator
 from contextlib import aclosing, suppress
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
@@ -11,6 +12,8 @@ from shoal.node.common.counters import Meters
 from shoal.node.common.errors import PeerError
 from shoal.node.network import nat_relay as relay_module
 from shoal.node.network.nat_relay import CONNECTIONS_OF_ONE_MAX, NatRelay, Read
+from shoal.node.network.peer_record import PeerRecord
+from shoal.node.network.transfers import fetch_description
 from shoal.node.network.tunnels import Tunnels, is_tunnel
 from tests.support.mesh import RunningNode, any_address, found_mesh, running, until, until_rebuilt
 
@@ -127,6 +130,30 @@ def test_another_member_carries_when_one_dies(tmp_path: Path) -> None:
             await dead.stop()
             await until(lambda: all_linked(nodes), nodes)
             await until_rebuilt(nodes, max(node.height for node in nodes) + 1)
+
+    asyncio.run(story())
+
+
+def test_a_member_without_an_open_port_or_a_link_can_be_reached(tmp_path: Path) -> None:
+    """As in a large mesh, where the owner of a slice need not be a neighbour."""
+    directories = found_mesh(tmp_path / "mesh", nodes=3)
+    for directory in directories[1:]:
+        close_off(directory)
+
+    async def story() -> None:
+        async with running(directories, rounds=0) as nodes:
+            take_time(nodes)
+            await until(lambda: all_linked(nodes), nodes)
+            await until_rebuilt(nodes, 1)
+            links, other = nodes[1].node.links, nodes[2]
+            address = other.settings.node.advertise
+            with patch.object(
+                links,
+                "record",
+                lambda peer, real=links.record: PeerRecord() if peer == other.id else real(peer),
+            ):
+                async with links.reach(other.id, address) as stub:
+                    assert (await fetch_description(stub, other.model.mesh_id, 0)).height
 
     asyncio.run(story())
 

@@ -15,6 +15,7 @@ import structlog
 from shoal.aggregation.rules.exact_senders import ExactMaskedSender, ExactSender
 from shoal.aggregation.rules.rule import Draft
 from shoal.aggregation.sums.messages import is_update
+from shoal.compression.dense import is_dense
 from shoal.compression.frame import FrameError
 from shoal.gossip.delta import HEADER_BYTES, DeltaHeader, DeltaReference
 from shoal.node.common.atomic_files import write_durably
@@ -50,7 +51,7 @@ class ExactRounds:
         assert isinstance(publisher.sender, ExactSender), "the mesh has exact rounds"
         self._sender, self._model, self._facts = publisher.sender, publisher.model, publisher.facts
         self._me, self._trainer, self._presence = publisher.identity.node_id, trainer, presence
-        if isinstance(self._sender, ExactMaskedSender):
+        if isinstance(self._sender, ExactMaskedSender) and self._model.rule.is_masked:
             # The result of a single round must be the mean itself.
             self._sender.varies_repeats = self._model.mesh().rounds != 1
         self._path = directory / UNSENT
@@ -123,6 +124,6 @@ class ExactRounds:
         """Whether this node's deltas with these numbers are known to hold no training."""
         for sequence in sequences:
             (delta,) = await self._model.deltas.load([DeltaReference(self._me, sequence, b"")])
-            if delta is None or not self._model.rule.is_masked or is_update(delta.frame):
+            if delta is None or is_dense(delta.frame) or is_update(delta.frame):
                 return False
         return True

@@ -22,6 +22,9 @@ LIES = {
     "noise and silence": None,
 }
 
+# This changes no sum, but nobody can add up its slices.
+WITHHOLDS = "withholds"
+
 
 def _changed(words, chance):
     """Return words with an error, which may be the hardest to find: two flipped top bits."""
@@ -43,6 +46,8 @@ def make_liar(sender, lie_now, chance):
 
     def lying_encode(values, weight):
         frame, round, own = encode(values, weight), tally.collecting, sender._own
+        if own is None:
+            return frame
         told.update(lie=(lie := lie_now()), words=np.zeros_like(own.words), weight=0)
         if lie.startswith("mask"):
             told["words"] = _changed(told["words"], chance)
@@ -51,6 +56,7 @@ def make_liar(sender, lie_now, chance):
         elif lie.startswith("weight"):
             told["weight"] = chance.choice((1 << 50, (1 << 64) - (1 << 30)))
         else:
+            tally.offered = {} if lie == WITHHOLDS else tally.offered
             return frame
         masked = (round.words(own.masked) + told["words"]).data.cast("B")
         weight = (own.head.weight + told["weight"]) % (1 << 64)

@@ -3,7 +3,8 @@
 Runs schedules of whole members, and prints those that fail and what happened in all of them.
 Half as many again have exact rounds, unless --exact gives their number.
 Another half have restores and suspensions, unless --restores gives their number.
-Another half have sliced rounds, some with liars, unless --sliced gives their number.
+Another half have sliced rounds, some with liars, unless --sliced gives their number, and as
+many have them without secure aggregation.
 --replay runs one, and shows its log and the traceback if it fails.
 """
 
@@ -16,7 +17,13 @@ from multiprocessing import get_context
 
 import torch
 
-from tests.simulation.members.plan import EXACT_SEEDS, RESTORE_SEEDS, SLICED_SEEDS, draw_plan
+from tests.simulation.members.plan import (
+    CLEAR_SLICED_SEEDS,
+    EXACT_SEEDS,
+    RESTORE_SEEDS,
+    SLICED_SEEDS,
+    draw_plan,
+)
 from tests.simulation.members.schedule import simulate
 
 
@@ -40,7 +47,8 @@ def main():
     restores = given.schedules // 2 if given.restores is None else given.restores
     seeds += [RESTORE_SEEDS + given.seed + each for each in range(restores)]
     sliced = given.schedules // 2 if given.sliced is None else given.sliced
-    seeds += [SLICED_SEEDS + given.seed + each for each in range(sliced)]
+    for first in SLICED_SEEDS, CLEAR_SLICED_SEEDS:
+        seeds += [first + given.seed + each for each in range(sliced)]
     with ProcessPoolExecutor(given.jobs, get_context("spawn"), torch.set_num_threads, (1,)) as pool:
         for seed, result in zip(seeds, pool.map(simulate, map(draw_plan, seeds)), strict=True):
             counts += result.counts

@@ -6,7 +6,7 @@ from collections import defaultdict
 import numpy as np
 
 from shoal.aggregation.sums.messages import is_update
-from shoal.compression.dense import DenseFrame
+from shoal.compression.dense import DenseFrame, is_dense
 from shoal.consensus.ledger.records import parse_record
 from shoal.node.storage.certified_checkpoint import CertifiedCheckpoint
 from tests.simulation.members.auditor import Auditor
@@ -31,6 +31,8 @@ class ExactAuditor(Auditor):
         self._dropped = defaultdict(set)
         # By member and training: the number of the restore from whose model it began.
         self.began_under = {}
+        # By member: whether its last update can be read back from its disk.
+        self.is_readable = {}
         # By process and height: when it first held an update, what it held when it entered the
         # height, and what it held when the round was due.
         self._first_held_at, self._carried, self._held_when_due = {}, {}, {}
@@ -85,7 +87,9 @@ class ExactAuditor(Auditor):
         left_out -= {(member, False) for member, is_masked in self._kinds(found.cut) if is_masked}
         is_fair = all(member in excused for member, _ in left_out)
         self.require(is_fair, "it attests a round without an update that it held")
-        if not self._mesh.plan.masked and members - included - missed:
+        if not self._is_summed(self._deltas[it.delta_id] for it in found.cut) and (
+            members - included - missed
+        ):
             waited_s = process.loop.time() - self._first_held_at.get(key, math.inf)
             is_late = waited_s >= (self._mesh.plan.deadline_s or 10) - 1e-6
             self.require(is_late, "it attests an incomplete round before the deadline")
@@ -96,12 +100,14 @@ class ExactAuditor(Auditor):
         A member that has downloaded a checkpoint does not know who was in the very last one.
         """
         rounds = [at for at in range(1, height + 1) if self._cuts[at]]
-        back = len(rounds) if self._mesh.counts["downloads"] else 1 + self._mesh.plan.masked
+        plan = self._mesh.plan
+        back = 1 + (plan.masked or 3 * plan.sliced)
+        back = len(rounds) if self._mesh.counts["downloads"] else back
         return {
             member
             for at in rounds[-back:]
             for member in self.outcomes[at - 1].terms.members
-            - {each.header.sender for each in self._cuts[at]}
+            - {it.header.sender for it in self._cuts[at] if plan.masked or it.frame[:1] != b"S"}
         }
 
     # --- the result of a round --------------------------------------------------------------------
@@ -111,20 +117,26 @@ class ExactAuditor(Auditor):
         self.require(is_first or not self._mesh.plan.masked, "two updates under one mask")
         self._said[member, height] = residual.copy()
 
+    def _is_summed(self, cut):
+        plan = self._mesh.plan
+        return plan.masked or (plan.sliced and not any(is_dense(each.frame) for each in cut))
+
     def _applied(self, height, base):
         plan, cut = self._mesh.plan, self._cuts[height]
         before, after = self.outcomes[height - 1], self.outcomes[height]
         members, may_differ = len(before.terms.members), False
-        if plan.masked:
+        if is_summed := self._is_summed(cut):
             updates = {each: self._said[each, height - 2] for each in after.shares}
             self._require_no_honest_blame(after)
-            if after.silent and plan.liars and any(after.shares.values()):
+            if after.silent and plan.masked and plan.liars and any(after.shares.values()):
                 # Beside a missing statement, a small error counts as a liar's own update.
                 may_differ = True
             if updates and not any(after.shares.values()):
                 self._rejected(updates)
                 updates = {}
             least = max(3, (size := len(base.terms(max(0, height - 3)).members)) - (size - 1) // 3)
+            least = least if plan.masked else 1
+            self._mesh.counts["repeated rounds"] += after.is_void
             sent = [each for each in self._cuts.get(height - 1, ()) if is_update(each.frame)]
             senders = {each.header.sender for each in sent}
             self.require(not updates or updates.keys() == senders, "a sum lacks a committed update")
@@ -136,7 +148,7 @@ class ExactAuditor(Auditor):
             self.require(len(updates) == len(cut), "a round has two updates of one member")
         expected = before.anchor.array.view(np.float32).astype(np.float64)
         if updates:
-            self._mesh.counts["exact sums" if plan.masked else "exact rounds"] += 1
+            self._mesh.counts["exact sums" if is_summed else "exact rounds"] += 1
             self.require(len(updates) >= least, "a round has too few updates")
             self._take_step(expected, updates)
         found = after.anchor.array.view(np.float32)
@@ -189,7 +201,7 @@ class ExactAuditor(Auditor):
     def interrupted(self, member):
         """A restart or a download may lose the masked update that is under way."""
         heights = [height for sender, height in self._said if sender == member]
-        if self._mesh.plan.masked and heights:
+        if heights and not self.is_readable[member]:
             self._owed[member] -= {*marks_of(self._said[member, max(heights)])}
 
     def account_for_deltas(self, process):

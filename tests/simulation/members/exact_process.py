@@ -9,6 +9,7 @@ from contextlib import suppress
 
 import numpy as np
 
+from shoal.compression.dense import is_dense
 from shoal.consensus.pbft.effects import CutDue, TimerFired
 from shoal.gossip.errors import DeltaError
 from shoal.gossip.liveness.messages import State
@@ -60,6 +61,7 @@ class ExactProcess(Process):
         def audited(terms):
             if draft := next_delta(terms):
                 auditor.said(self.me, draft.height, sender._sent.values)
+                auditor.is_readable[self.me] = is_dense(draft.frame)
             return draft
 
         sender.next_delta = audited
@@ -69,6 +71,8 @@ class ExactProcess(Process):
         await asyncio.gather(self._rounds(), self.publisher.send_unsent(self._may_send_unsent))
 
     def _lie(self):
+        if lie := self.mesh.plan.lie:
+            return "" if self.mesh.is_calm else lie
         return self.mesh.chance.choice([*LIES]) if self.mesh.happens(0.7) else ""
 
     def _may_send_unsent(self):

@@ -17,6 +17,7 @@ from unittest.mock import patch
 
 from structlog.testing import capture_logs
 
+from shoal.aggregation.rules import sliced_clear
 from shoal.aggregation.rules.clear import ClearRule
 from shoal.aggregation.rules.exact import ExactRule
 from shoal.aggregation.rules.exact_masked import ExactMaskedRule
@@ -119,6 +120,8 @@ class Mesh:
         # What the members log; a line of a step also has "at" and "by", the machine.
         self.lines = self._stack.enter_context(capture_logs())
         self._stack.enter_context(patch.object(exact_rounds, "write_durably", File.write_durably))
+        # Three members then send whole updates, and four sum in slices.
+        self._stack.enter_context(patch.object(sliced_clear, "WHOLE_MODELS_MAX", 2))
         self.start(self._keep_running())
         return self
 
@@ -134,7 +137,8 @@ class Mesh:
     def rule(self):
         if name := self.plan.strategy:
             rule = ExactMaskedRule if self.plan.masked else ExactRule
-            rule = SlicedRule if self.plan.sliced else rule
+            if self.plan.sliced:
+                rule = SlicedRule if self.plan.masked else sliced_clear.ClearSlicedRule
             return rule(exact_process.SCHEMA, verify_once, BUILT_IN[name](), self.plan.bits)
         return (MaskedRule if self.plan.masked else ClearRule)(SCHEMA, verify_once)
 

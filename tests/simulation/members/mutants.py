@@ -153,7 +153,7 @@ OF_EXACT_ROUNDS = (
     Mutant(
         "exact: resumes a sent residual",
         ROUNDS,
-        "not self._model.rule.is_masked or is_update(delta.frame)",
+        "is_dense(delta.frame) or is_update(delta.frame)",
         "False",
         EXACT | RESTARTS,
     ),

@@ -18,6 +18,8 @@ EXACT_SEEDS = 1_000_000
 RESTORE_SEEDS = 2_000_000
 # The seeds from this one on have sliced rounds, every second with liars, every fourth restores.
 SLICED_SEEDS = 3_000_000
+# The seeds from this one on have the same without secure aggregation.
+CLEAR_SLICED_SEEDS = 4_000_000
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -63,9 +65,14 @@ class Plan:
     min_updates: int = 0
     deadline_s: float = 0.0
     rounds: int = 0
-    # Whether secure exact rounds are sliced, and how many members lie in them (liars.py).
+    # Whether exact rounds are sliced, and how many members lie in them (liars.py): always in
+    # one way, if that is named.
     sliced: bool = False
     liars: int = 0
+    lie: str = ""
+    # The tag of a message, and "crashes" or "partitions". That happens to an honest member once
+    # another has stored the first such message, and in a later round to one that has stored it.
+    ambush: tuple[bytes, str] | None = None
     # The number of restores. The first one expels the member that would otherwise leave.
     restores: int = 0
     # Whether the last initial member is suspended, and whether it is then admitted again.
@@ -84,7 +91,7 @@ def draw_plan(seed):
         if seed % 2 and not plan.leaves:
             members = 7 if seed % 8 == 7 else 4
             plan = replace(plan, initial_members=members, liars=members // 3, odd="", chaos_s=15)
-        return replace(plan, sliced=True)
+        return replace(plan, sliced=True, masked=seed < CLEAR_SLICED_SEEDS)
     if seed >= RESTORE_SEEDS:
         plan = _with_restores(_draw_faults(seed, masked=bool(seed & 1)))
         return _with_exact_rounds(plan) if seed & 2 else plan

@@ -9,6 +9,7 @@ from unittest.mock import patch
 
 from shoal.consensus.ledger.changes import NOBODY, Change, ChangeKind
 from shoal.consensus.ledger.records import Join, Leave, operation_bytes
+from shoal.gossip.delta import Delta
 from shoal.node.membership.membership import approval
 from shoal.node.storage import delta_store
 from tests.simulation.guests import Inviter
@@ -69,6 +70,33 @@ class Schedule(Mesh):
         odd = self.initial_members[-1]
         if odd.process in self.processes() and self.happens(LOOK_S * 2 / plan.chaos_s):
             self._misbehave(odd)
+
+    async def _ambush(self, tag, fault):
+        stored, seen = self.auditor.stored, asyncio.Queue()
+
+        def watching(row):
+            stored(row)
+            delta = Delta.from_bytes(row.blob, frame_bytes_max=1 << 20)
+            if delta.frame[:1] == tag:
+                self.loop.call_soon(seen.put_nowait, delta.header)
+
+        self.auditor.stored, height = watching, -1
+        for is_author in False, True:
+            while True:
+                author = self.machines[(header := await seen.get()).sender]
+                if header.height > height and not (is_author and author.odd):
+                    break
+            others = (it for it in self.initial_members if it is not author and not it.odd)
+            victim = author if is_author else next(others)
+            if fault == "crashes":
+                self.crash(victim)
+            else:
+                self.counts[fault] += 1
+                self.network.cut_off([victim])
+            await asyncio.sleep(self.plan.away_s + 2 * LOOK_S)
+            self.network.heal()
+            await self._watch(lambda: len(self.processes()) == len(self.machines))
+            height = self.auditor.height
 
     def _misbehave(self, odd):
         match odd.odd:
@@ -212,6 +240,9 @@ class Schedule(Mesh):
             self.start(self._restore())
         if self.plan.suspends:
             self.start(self._suspend())
+        if self.plan.ambush:
+            async with asyncio.timeout(PATIENCE_S):
+                await self._ambush(*self.plan.ambush)
         while self._is_chaotic():
             self._disturb()
             await asyncio.sleep(LOOK_S)

@@ -6,7 +6,14 @@ from collections import Counter
 import pytest
 
 from tests.simulation.members.mesh import LOOK_S, Mesh
-from tests.simulation.members.plan import EXACT_SEEDS, PROPOSERS, SLICED_SEEDS, Plan, draw_plan
+from tests.simulation.members.plan import (
+    CLEAR_SLICED_SEEDS,
+    EXACT_SEEDS,
+    PROPOSERS,
+    SLICED_SEEDS,
+    Plan,
+    draw_plan,
+)
 from tests.simulation.members.schedule import simulate
 from tests.simulation.members.test_members import FAULTS
 
@@ -35,6 +42,20 @@ def test_schedules_are_safe_and_live_and_hard_enough():
     unfair = (f"proposer {each}" for each in PROPOSERS)
     for what in (*FAULTS, *unfair, "candidate.unfair", "exact rounds", "exact sums"):
         assert counts[what], what
+
+
+def test_sliced_schedules_without_secure_aggregation_are_safe_and_live():
+    plans = map(draw_plan, range(CLEAR_SLICED_SEEDS + 1, CLEAR_SLICED_SEEDS + 7))
+    counts = sum((simulate(plan, raises=True).counts for plan in plans), Counter())
+    for what in "crashes", "exact sums", "exact rounds", "repeated rounds", "blamed liars":
+        assert counts[what], what
+
+
+def test_a_repeated_round_does_not_shorten_a_run():
+    with exact_mesh(sliced=True, liars=1, lie="statement", rounds=3) as mesh:
+        run_until(mesh, lambda: rounds_of(mesh) == 3, 60)
+        mesh.run(10)
+        assert mesh.counts["exact rounds"] == mesh.counts["repeated rounds"] == 3
 
 
 def test_sliced_schedules_are_safe_and_live_despite_liars():

@@ -1,0 +1,229 @@
+"""Exact rounds of a large model without secure aggregation, for a strategy that needs only the sum.
+
+A few members send whole updates (exact.py). Where that would cost more than WHOLE_MODELS_MAX
+models, they sum in slices instead, with the same masks and check as a secure mesh (sliced.py).
+Nothing has to stay secret here, which makes three differences:
+
+- A sum needs only the mesh's `min_updates`.
+- A sum counts only if every sender has stated its sketch, which has no blur.
+- A round that does not begin, close or pass is repeated with whole updates, and is not counted.
+
+Each cut is of one kind or the other.
+"""
+
+from dataclasses import dataclass, replace
+from functools import cached_property
+from typing import Any
+
+from shoal.aggregation.rules.exact import ExactRule, ExactTally, trainers
+from shoal.aggregation.rules.mesh_parameters import MeshParameters
+from shoal.aggregation.rules.rule import Change, Cut, Deltas, Earlier, Outcome, Part, RollCall
+from shoal.aggregation.rules.sliced import SlicedRule
+from shoal.aggregation.rules.sliced_tally import SlicedTally
+from shoal.aggregation.sliced.check import Committed
+from shoal.aggregation.sliced.scale import Scale
+from shoal.aggregation.sums.messages import is_keys
+from shoal.aggregation.sums.recovery import Round
+from shoal.compression.dense import is_dense
+from shoal.compression.vectors import Array
+from shoal.gossip.anchor import Anchor
+from shoal.gossip.delta import Delta, DeltaHeader
+from shoal.gossip.errors import GossipError
+from shoal.gossip.relay.delta_index import DeltaIndex
+from shoal.gossip.relay.settled import SettledState
+from shoal.gossip.terms import DeltaTerms
+
+# Whole updates need one checkpoint instead of two, which is worth this many float32 models.
+WHOLE_MODELS_MAX = 4
+
+
+def _rounds_added(settled: SettledState, height: int) -> int:
+    return (settled.terms(height).rounds or 0) - (settled.terms(height - 1).rounds or 0)
+
+
+def _has_no_round(settled: SettledState, height: int) -> bool:
+    """Whether one of the last two cuts has messages, but no round. Only then can it begin one."""
+    has_messages = height > 0 and settled.recent[height - settled.height - 1]
+    return bool(has_messages) and _rounds_added(settled, height) <= 0
+
+
+@dataclass
+class ClearSlicedRule(SlicedRule):
+    """Hands the cuts of whole updates to `whole`."""
+
+    # Its masks only give the check a seed. Any round may make the updates readable.
+    is_masked = False
+
+    @cached_property
+    def whole(self) -> ExactRule:
+        """The rule for whole updates."""
+        return ExactRule(self.schema, self.verify, self.strategy, self.bits, self.statistics)
+
+    def are_few(self, terms: DeltaTerms) -> bool:
+        """Whether these members always send whole updates."""
+        return (len(terms.members) - 1) * self.bits <= 32 * WHOLE_MODELS_MAX
+
+    def looks_back_to(self, height: int) -> range:
+        return range(max(1, height - 1), height + 1)
+
+    def cuts_needed(self, settled: SettledState) -> range:
+        heights = self.looks_back_to(settled.height)
+        return range(
+            next((it for it in heights if _has_no_round(settled, it)), heights.stop), heights.stop
+        )
+
+    def cut_bytes(self, terms: DeltaTerms, count: int) -> float:
+        if self.are_few(terms):
+            return self.whole.cut_bytes(terms, count)
+        return super().cut_bytes(terms, count)
+
+    def _message(self, delta: Delta) -> Any:
+        return None if is_dense(delta.frame) else super()._message(delta)
+
+    def _decode(self, delta: Delta) -> Any:
+        if is_dense(delta.frame):
+            return self.whole._decode(delta)
+        return super()._decode(delta)
+
+    def _is_whole(self, cut: Deltas) -> bool:
+        if len(kinds := {is_dense(each.frame) for each in cut}) > 1:
+            raise GossipError("bad-round", "the round has both whole and sliced updates")
+        return any(kinds)
+
+    def _updates_of_round(
+        self, terms: DeltaTerms, cut: Deltas, mesh: MeshParameters
+    ) -> list[DeltaHeader]:
+        if self._is_whole(cut):
+            return [*self.whole._updates_of_round(terms, cut, mesh)]
+        updates = super()._updates_of_round(terms, cut, mesh)
+        return updates if len(updates) >= self.updates_min(mesh, terms) else []
+
+    def committed(self, base: DeltaIndex, earlier: Earlier) -> Committed | None:
+        cut = earlier.get(base.height)
+        if not cut or self._is_whole(cut) or _has_no_round(base.settled, base.height):
+            return None
+        return super().committed(base, earlier)
+
+    def apply_cut(
+        self, base: DeltaIndex, anchor: Anchor, cut: Deltas, terms: DeltaTerms, earlier: Earlier
+    ) -> Outcome:
+        if self._is_whole(cut):
+            return self.whole.apply_cut(base, anchor, cut, terms, earlier)
+        outcome = super().apply_cut(base, anchor, cut, terms, earlier)
+        if self.committed(base, earlier) is None or any(outcome.shares.values()):
+            return outcome
+        # The round is repeated, so nothing is lost, and silence is no reason for a suspension.
+        # Whole updates also show an excessive one as it is, so no member is scaled down.
+        outcome = replace(outcome, shares={}, problems=(), silent=frozenset(), sketches=None)
+        outcome = replace(outcome, is_void=True)
+        terms = outcome.counting(base, terms)
+        settled = base.settled.after((each.header.key for each in cut), terms)
+        return replace(outcome, terms=terms, settled=settled)
+
+    def parts(self, base: DeltaIndex, cut: Deltas, outcome: Outcome) -> dict[bytes, Part]:
+        if self._is_whole(cut):
+            return self.whole.parts(base, cut, outcome)
+        return super().parts(base, cut, outcome)
+
+    def step_of(self, base: DeltaIndex, deltas: Deltas) -> Array | None:
+        return self.whole.step_of(base, deltas) if self._is_whole(deltas) else None
+
+    def tally(self, me: bytes, index: DeltaIndex, committed: Anchor) -> "ClearSlicedTally":
+        return ClearSlicedTally(self, me, index, committed)
+
+
+class ClearSlicedTally(SlicedTally):
+    """Leaves the heights of whole updates to a tally of its own."""
+
+    rule: ClearSlicedRule
+    is_whole = False
+
+    def __init__(
+        self, rule: ClearSlicedRule, me: bytes, index: DeltaIndex, committed: Anchor
+    ) -> None:
+        self._whole = ExactTally(rule.whole, index, committed)
+        # Those whose update the last round has waited for in vain, even if they have added a slice.
+        self._late = frozenset[bytes]()
+        super().__init__(rule, rule, me, index, committed)
+
+    def _move_to(self, committed: Anchor, earlier: Earlier | None) -> None:
+        if earlier is None:
+            self.is_whole = self.rule.are_few(self.index.settled.recent_terms[-1])
+        super()._move_to(committed, earlier)
+
+    def _rounds(self, earlier: Earlier) -> tuple[list[Round], list[Round]]:
+        opening, begun = super()._rounds(earlier)
+        is_opening = self._committed is not None and self._committed.groups
+        self.is_whole = not is_opening and self._needs_whole(opening, begun)
+        return opening, [] if self.is_whole else begun
+
+    def _needs_whole(self, last: list[Round], begun: list[Round]) -> bool:
+        settled = self.index.settled
+        height, terms = settled.height, settled.recent_terms[-1]
+        if (are_few := self.rule.are_few(terms)) or terms.restored.height == height:
+            return are_few
+        if self.was_cancelled:
+            # Wider words may be enough.
+            cancelled = self.rule.sliced(last, terms)
+            return cancelled is None or cancelled.scale == Scale()
+        is_stuck = _has_no_round(settled, height) and not any(each.begins for each in begun)
+        return is_stuck or _rounds_added(settled, height) < 0
+
+    def begin(self, committed: Anchor, pending: Deltas, earlier: Earlier | None) -> list[Change]:
+        changes = super().begin(
+            committed, [it for it in pending if not is_dense(it.frame)], earlier
+        )
+        self._whole.begin(committed, [it for it in pending if is_dense(it.frame)], earlier)
+        return changes
+
+    def add(self, opened: tuple[DeltaHeader, Any]) -> list[Change]:
+        if isinstance(opened[1], float):
+            return self._whole.add(opened)
+        return super().add(opened)
+
+    def commit(
+        self,
+        base: DeltaIndex,
+        outcome: Outcome,
+        unknown: Deltas,
+        expired: Deltas,
+        earlier: Earlier | None,
+    ) -> list[Change]:
+        expected = trainers(self.terms) if self.is_whole else self._expected()
+        # The inner tally follows, so that it never shows a round at a height of another kind.
+        changes = super().commit(base, outcome, unknown, expired, earlier)
+        self._whole.commit(base, outcome, unknown, expired, earlier)
+        self.norms = self._whole.norms
+        self.had_whole_updates = bool(outcome.shares) and outcome.sketches is None
+        if _rounds_added(outcome.settled, outcome.terms.height) > 0:
+            sent = self._committed.updates if self._committed else outcome.shares
+            cut = (earlier or {}).get(outcome.terms.height, ())
+            restarted = (each.header.sender for each in cut if is_keys(each.frame))
+            self._late = expected.difference(sent, restarted)
+        return changes
+
+    def roll_call(self, mesh: MeshParameters) -> RollCall:
+        if self.is_whole:
+            roll = self._whole.roll_call(mesh)
+            return roll if self._late <= roll.missed else self._with_late(roll)
+        roll, least = super().roll_call(mesh), self.rule.updates_min(mesh, self.terms)
+        if roll.step:
+            return roll._replace(minimum=least)
+        roll = roll._replace(minimum=least, is_enough=len(roll.sent) >= least)
+        return roll if roll.is_last else self._with_late(roll)
+
+    def _with_late(self, roll: RollCall) -> RollCall:
+        return roll._replace(missed=roll.missed | self._late)
+
+    def updates(self) -> list[DeltaHeader]:
+        return [*self._whole.updates()] if self.is_whole else super().updates()
+
+    def cut(self, limit: int) -> Cut:
+        if self.is_whole:
+            return self._whole.cut(limit)
+        return super().cut(limit)
+
+    def covers(self, cut: Cut, held: Cut) -> bool:
+        if self.is_whole:
+            return self._whole.covers(cut, held)
+        return super().covers(cut, held)

@@ -1,0 +1,60 @@
+"""A member's part in rounds that may be whole or sliced (sliced_clear.py)."""
+
+from collections.abc import Callable
+
+from shoal.aggregation.rules.exact_senders import ExactSender, Sent
+from shoal.aggregation.rules.rule import Closed, Draft
+from shoal.aggregation.rules.sliced_clear import ClearSlicedTally
+from shoal.aggregation.rules.sliced_sender import SlicedSender
+from shoal.aggregation.sliced.scale import TooNarrow
+from shoal.aggregation.sums.member import Masker
+from shoal.aggregation.sums.wide import OutOfRange
+from shoal.aggregation.weighting.basis import Weight
+from shoal.compression.dense import is_dense
+from shoal.compression.vectors import Array
+from shoal.gossip.delta import Delta
+from shoal.gossip.terms import DeltaTerms
+
+
+class ClearSlicedSender(SlicedSender):
+    """Acts as an ExactSender at the heights of whole updates, with the same residual."""
+
+    _tally: ClearSlicedTally
+
+    def __init__(
+        self, tally: ClearSlicedTally, member: Masker, made: int, weight: Callable[[], Weight]
+    ) -> None:
+        super().__init__(tally, member, made, weight)
+        self._sent_whole, terms = True, tally.terms
+        self.keys_made = 0 if tally.rule.are_few(terms) else max(0, made - (terms.rounds or 0))
+
+    def can_send(self, terms: DeltaTerms) -> bool:
+        return (ExactSender if self._tally.is_whole else SlicedSender).can_send(self, terms)
+
+    def next_delta(self, terms: DeltaTerms) -> Draft | None:
+        return (ExactSender if self._tally.is_whole else SlicedSender).next_delta(self, terms)
+
+    def _encode(self, values: Array, weight: Weight) -> bytes:
+        self._sent_whole = self._tally.is_whole
+        if self._sent_whole:
+            self._own = None
+            return ExactSender._encode(self, values, weight)
+        try:
+            return super()._encode(values, weight)
+        except OutOfRange:
+            # If wider words do not help, the round is repeated with whole updates.
+            raise TooNarrow from None
+
+    def _after(self, sent: Sent, closed: Closed) -> Sent | None:
+        return (ExactSender if self._sent_whole else SlicedSender)._after(self, sent, closed)
+
+    def _owes_keys(self) -> bool:
+        return not self._tally.is_whole and super()._owes_keys()
+
+    def keys(self, *, trains: bool) -> Draft | None:
+        # A late whole update must expire before it is sent again. No round should wait for that.
+        is_late = self._sent_whole and self._sent is not None and not self._sent.is_lost
+        return super().keys(trains=trains and not is_late)
+
+    def resume(self, newest: Delta | None, unsent: Draft | None) -> None:
+        ExactSender.resume(self, newest if newest and is_dense(newest.frame) else None, unsent)
