@@ -21,7 +21,7 @@ from shoal.aggregation.rules.outer_step import STRATEGY_FAILED
 from shoal.aggregation.rules.restoring import restored_outcome, restored_terms, source_of
 from shoal.aggregation.rules.rule import Change, Cut, Earlier, Outcome, Roster, Rule
 from shoal.aggregation.rules.sliced_tally import SlicedTally
-from shoal.compression.blob import Blob
+from shoal.compression.blob import Blob, LazyBytes
 from shoal.compression.codec import SparseDelta
 from shoal.compression.frame import FrameError
 from shoal.consensus.ledger.records import Checkpoint, parse_operation
@@ -311,7 +311,8 @@ class SharedModel:
     async def blob(self, reference: DeltaReference) -> Blob | None:
         """Return a stored delta, or the slice of this node's update whose hash is in its place."""
         if isinstance(self.tally, SlicedTally) and reference.delta_id in self.tally.offered:
-            return bytes(self.tally.offered[reference.delta_id])
+            words = self.tally.offered[reference.delta_id]
+            return LazyBytes(lambda at, count: bytes(words[at : at + count]), 0, len(words))
         return (await self.deltas.blobs([reference]))[0]
 
     def _emit_changes(self, changes: Sequence[Change]) -> None:

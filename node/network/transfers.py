@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
+from io import BytesIO
 from typing import TYPE_CHECKING, Any, cast
 
 import grpc
@@ -137,17 +138,18 @@ async def _collect(
     kept_bytes: int = 0,
 ) -> bytes:
     """Return a stream's data. More than `kept_bytes` go to `write` instead, on a thread."""
-    parts: list[bytes] = []
-    total = 0
+    # Unlike joining the pieces, this never holds the data twice.
+    kept, total = BytesIO(), 0
     async for data in _pieces(stream, limit_bytes, stall_s):
         total += len(data)
-        parts.append(data)
-        if write is not None and total > kept_bytes:
-            await asyncio.to_thread(write, b"".join(parts))
-            parts.clear()
+        if write is None or total <= kept_bytes:
+            kept.write(data)
+        else:
+            await asyncio.to_thread(write, kept.getvalue() + data)
+            kept = BytesIO()
         if on_data is not None:
             on_data(total)
-    return b"".join(parts)
+    return kept.getvalue()
 
 
 async def fetch_delta(
