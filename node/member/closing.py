@@ -139,7 +139,9 @@ class Closing:
             return 0.0
         if not (roll.is_enough and (roll.sent or roll.needs_all)) or self._is_over():
             return math.inf
-        now, mesh, offline = self._run.now, self._model.mesh(), self._offline()
+        now, mesh = self._run.now, self._model.mesh()
+        # A node whose training has stopped still adds up its slice.
+        offline = self._liveness.dead if roll.needs_all else self._offline()
         self._enough_at = min(self._enough_at, now)
         if missing := awaited(roll, mesh, offline):
             round_s = self._training.last_round_s or self._enough_at - self._began_at
