@@ -53,7 +53,7 @@ from shoal.node.storage.genesis import Genesis, load_document
 # With a stated minimum, how long the remaining sites may still answer.
 WAIT_S = 30.0
 WAIT_S_MAX = 1e6
-STARTUP_S, RETRY_S = 5.0, 0.2
+STARTUP_S, NAMES_S, RETRY_S = 5.0, 20.0, 0.2
 
 T = TypeVar("T")
 
@@ -138,7 +138,7 @@ def asking(
         )
     with site.store() as store:
         _require_new(store, site, name)
-    members = _members(site)
+    members = _members(site, sites)
     if site.identity.node_id not in {each.node_id for each in members}:
         raise UserError("this node is not a member of its mesh yet")
     named = {site.identity.node_id, *(_member_named(members, each).node_id for each in sites)}
@@ -156,11 +156,22 @@ def members_of(site: Site) -> dict[str, str]:
 
 def ids_named(site: Site, names: Sequence[str]) -> set[str]:
     """Return the ids of members that are given by name or by the start of their id."""
-    members = _members(site)
+    members = _members(site, names)
     return {_member_named(members, each).node_id.hex() for each in names}
 
 
-def _members(site: Site) -> Sequence[MemberSite]:
+def _members(site: Site, wanted: Sequence[str] = ()) -> Sequence[MemberSite]:
+    """Return the members, after a short wait if one of `wanted` may be a name not yet heard."""
+    deadline = time.monotonic() + NAMES_S
+    while True:
+        members = _listed(site)
+        is_known = all(_matches(members, n) for n in wanted) or all(each.name for each in members)
+        if is_known or time.monotonic() > deadline:
+            return members
+        time.sleep(RETRY_S)
+
+
+def _listed(site: Site) -> Sequence[MemberSite]:
     # A script may propose a job right after it has started the node.
     deadline = time.monotonic() + STARTUP_S
     while time.monotonic() < deadline:
@@ -180,10 +191,14 @@ def _require_new(store: Store, site: Site, name: str) -> None:
     store.require_capacity(site.id)
 
 
-def _member_named(members: Sequence[MemberSite], text: str) -> MemberSite:
+def _matches(members: Sequence[MemberSite], text: str) -> list[MemberSite]:
     by_id = [it for it in members if len(text) >= 4 and it.node_id.hex().startswith(text.lower())]
     # A member chooses its own name, which could imitate an id.
-    found = by_id or [each for each in members if each.name == text]
+    return by_id or [each for each in members if each.name == text]
+
+
+def _member_named(members: Sequence[MemberSite], text: str) -> MemberSite:
+    found = _matches(members, text)
     if len(found) != 1:
         raise UserError(
             f'"{text}" matches {"several members" if found else "no member"}; give the name of a '

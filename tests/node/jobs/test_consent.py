@@ -13,6 +13,7 @@ from shoal.node.jobs import consent, propose
 from shoal.node.jobs.draft import DRAFT, draft_of, facts_of
 from shoal.node.jobs.records import Stop
 from shoal.node.jobs.site import DataCheck
+from shoal.node.network.job_service import MemberSite
 from shoal.node.storage.genesis import document_bytes, load_document
 from shoal.training.privacy.settings import Privacy
 from tests.node.jobs.made_up import IDS, WEIGHTS, lone_site, proposal, record
@@ -174,7 +175,7 @@ def test_a_proposal_waits_for_a_node_that_is_starting_but_not_for_ever(jobs, mon
     answers = Mock(side_effect=[UnreachableError("starting"), ["a member"]])
     with monkeypatch.context() as patched:
         patched.setattr(propose, "ask_daemon", answers)
-        assert propose._members(jobs.site) == ["a member"]
+        assert propose._listed(jobs.site) == ["a member"]
     monkeypatch.setattr(propose, "STARTUP_S", 0.1)
     with pytest.raises(UnreachableError, match="start it with `shoal run"):
         jobs.stats(dataset="table")
@@ -216,3 +217,12 @@ def test_a_secure_run_follows_the_sizes_to_a_factor_of_two(
     job = receive(jobs, kind="training", size=100)
     checked = DataCheck(jobs.site.dataset("table"), size=size)
     assert consent.acceptance(jobs.site, job, checked).size == stated
+
+
+def test_a_site_can_be_named_before_its_node_has_answered(jobs, monkeypatch):
+    unheard, heard = ([MemberSite(b"\1" * 32, name)] for name in ("", "south"))
+    monkeypatch.setattr(propose, "ask_daemon", Mock(side_effect=[unheard, heard, heard]))
+    assert propose.ids_named(jobs.site, ["south"]) == {"01" * 32}
+    # Once all names are known, a wrong one is refused without asking again.
+    with pytest.raises(UserError, match="matches no member"):
+        propose.ids_named(jobs.site, ["north"])
