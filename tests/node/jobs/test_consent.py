@@ -224,5 +224,5 @@ def test_a_site_can_be_named_before_its_node_has_answered(jobs, monkeypatch):
     monkeypatch.setattr(propose, "ask_daemon", Mock(side_effect=[unheard, heard, heard]))
     assert propose.ids_named(jobs.site, ["south"]) == {"01" * 32}
     # Once all names are known, a wrong one is refused without asking again.
-    with pytest.raises(UserError, match="matches no member"):
+    with pytest.raises(shoal.UserError, match="matches no member"):
         propose.ids_named(jobs.site, ["north"])
