@@ -135,5 +135,5 @@ class _Supplier:
 async def probe(board: Board, peer: bytes, timeout_s: float) -> str:
     """Return a member's name, or "" if it does not answer."""
     with suppress(UnreachableError):
-        return (await board.client(peer.hex()).push(timeout_s=timeout_s)).name[:64]
+        return (await board.client(peer.hex()).push(timeout_s=timeout_s, waits=True)).name[:64]
     return ""

@@ -184,13 +184,15 @@ class JobClient:
     def __init__(self, channel: grpc.aio.Channel) -> None:
         self._stub = jobs_stub(channel)
 
-    async def push(self, records: Sequence[Signed] = (), timeout_s: float = CALL_S) -> Pushed:
-        """Send records."""
+    async def push(
+        self, records: Sequence[Signed] = (), timeout_s: float = CALL_S, *, waits: bool = False
+    ) -> Pushed:
+        """Send records. With `waits`, a channel that is about to reconnect is no error."""
         request = PushRequest()
         for text, signature in records:
             request.records.add(text=text, signature=signature)
         with _as_unreachable():
-            reply = sound(await self._stub.Push(request, timeout=timeout_s))
+            reply = sound(await self._stub.Push(request, timeout=timeout_s, wait_for_ready=waits))
         return Pushed(reply.digest, reply.deferred, reply.name)
 
     async def sites(self) -> list[MemberSite]:

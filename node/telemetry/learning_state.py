@@ -181,7 +181,7 @@ def metrics_state(reply: StatusReply) -> str:
     if held_out:
         parts.append(_own_validation(held_out, training.metrics_height))
     if training.by_program and not any(each.held_out_loss for each in reply.checkpoints):
-        parts.append("no validation loss, because the program has no `measure` function")
+        parts.append("no validation loss so far, which needs the program's `measure` function")
     return ", ".join(parts)
 
 

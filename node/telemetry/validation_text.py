@@ -139,7 +139,7 @@ def advice_to_continue(reply: StatusReply, directory: object = "DIR") -> str:
         return ""
     more = min(EPOCHS_MAX, math.ceil(2 * epochs))
     if is_job_address(reply.address):
-        return f"{why} A job cannot be extended, so propose another one with `--epochs {more}`."
+        return f"{why} Continue with `--from`, or propose another one with `--epochs {more}`."
     return (
         f"{why} To continue to {more} epochs in total, restart every member with "
         f"`shoal run {directory} --epochs {more} --until-done`."
