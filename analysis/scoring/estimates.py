@@ -74,8 +74,9 @@ def _metric(name: str, sums: Sequence[float], records: int) -> Metric | None:
         value = math.fsum(sign * values[model] for model, sign in signs.items())
         if not records or units < RECORDS_MIN:
             return Estimate(value)
-        if name in _SHARES and len(signs) == 1:
-            return _wilson(value, variance(signs) * (units - 1) / units, units)
+        if name in _SHARES:
+            interval = _wilson if len(signs) == 1 else _bonett_price
+            return interval(value, variance(signs) * (units - 1) / units, units)
         margin = _student(units - 1) * math.sqrt(variance(signs))
         if len(signs) > 1:
             return Estimate(value, value - margin, value + margin)
@@ -103,6 +104,18 @@ def _wilson(share: float, variance: float, units: int) -> Estimate:
     centre, margin = share + extra / 2, _Z * math.sqrt((spread + extra / 4) / size)
     low, high = ((centre + sign * margin) / (1 + extra) for sign in (-1, 1))
     return Estimate(share, max(0.0, low), min(1.0, high))
+
+
+def _bonett_price(difference: float, variance: float, units: int) -> Estimate:
+    """The interval of a difference of paired shares (Bonett and Price, 2012).
+
+    It adds one record in favour of each model, since a few disagreements understate the variance.
+    """
+    size = units + 2
+    centre = units * difference / size
+    square = (units * (units * variance + difference * difference) + 2) / size
+    margin = _Z * math.sqrt((square - centre * centre) / size)
+    return Estimate(difference, max(-1.0, centre - margin), min(1.0, centre + margin))
 
 
 def _student(degrees: int) -> float:

@@ -164,16 +164,14 @@ def _model(site: Site, job: Job, genesis: Genesis) -> Iterator[Line]:
     elif mesh.rounds:
         end = f"for {_counted(mesh.rounds, 'round')}"
     elif mesh.ends:
-        is_stated = mesh.epochs > 0 and not workload.needs_program
-        end = f"for {_counted(mesh.epochs, 'epoch') if is_stated else 'a fixed number of examples'}"
+        epochs = _counted(mesh.epochs, "epoch") if mesh.epochs else "the default number of epochs"
+        end = f"for {'a fixed number of examples' if workload.needs_program else epochs}"
     settings = f"; {assignments(job.terms.train)}" * bool(job.terms.train)
     rate = f"learning rate {mesh.learning_rate:g}"
     yield "training", f"strategy {genesis.recipe.strategy}, {rate}, {end}{settings}"
     unprotected = "none: the other sites of the job see this site's updates"
-    yield (
-        "privacy",
-        privacy_text(genesis.privacy, genesis.origin) if genesis.privacy else unprotected,
-    )
+    text = privacy_text(genesis.privacy, genesis.origin) if genesis.privacy else unprotected
+    yield "privacy", f"{text} (secure aggregation)" if genesis.is_secure else text
     disclosed = Disclosed(genesis.privacy, share_metrics=site.settings.policy.share_metrics)
     yield from ((TO_SITES, f"{it.name}: {it.details.replace('`', '')}") for it in disclosed.entries)
     yield from (("all members see", each) for each in JOB_DISCLOSURES)

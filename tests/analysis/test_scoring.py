@@ -32,6 +32,15 @@ def metric(name, values, weights=1.0):
     return scores_of(totals_of({name: terms(values, weights)}, len(values))).metrics[0]
 
 
+def bonett_price(correct):
+    """The published formula, from the counts of the two kinds of disagreement."""
+    old, new = correct.T
+    won, lost = ((each.sum() + 1) / (len(old) + 2) for each in (new > old, new < old))
+    return stats.norm.interval(
+        0.95, won - lost, np.sqrt((won + lost - (won - lost) ** 2) / (len(old) + 2))
+    )
+
+
 def ends(estimate):
     return pytest.approx((estimate.low, estimate.high), rel=1e-3)
 
@@ -54,6 +63,14 @@ def test_an_accuracy_has_the_interval_of_wilson(correct):
     expected = proportion_confint(correct, 40, method="wilson")
     assert (found.values[0].low, found.values[0].high) == pytest.approx(expected, abs=1e-9)
     assert found.verdicts == (UNCLEAR,)
+
+
+@pytest.mark.parametrize("lost", range(9))
+def test_few_disagreements_get_the_verdict_of_mcnemars_exact_test(lost):
+    found = metric("accuracy", correct := np.arange(51)[:, None] < [49, 49 - lost])
+    is_clear = lost > 0 and stats.binomtest(0, lost).pvalue < 0.05
+    assert found.verdicts == (WORSE if is_clear else UNCLEAR,)
+    assert bonett_price(correct) == ends(found.differences[0])
 
 
 def test_the_rows_of_a_record_count_as_one_observation():
@@ -135,8 +152,7 @@ def test_pooled_scores_are_those_of_all_rows_and_a_loss_is_named(tmp_path):
     sites = Sites(tmp_path, {}, {}, {}, {"share_metrics": False}, {"max_epsilon": 8.0})
     result = sites.evaluate("abcde", by_site=True)
     correct = np.concatenate([sites.correct[each] for each in "abc"]).astype(float)
-    expected = stats.ttest_rel(*correct.T[::-1]).confidence_interval()
-    assert tuple(expected) == ends(result.pooled.metrics[0].differences[0])
+    assert bonett_price(correct) == ends(result.pooled.metrics[0].differences[0])
     assert result.pooled_sites == (*result.by_site,) == ("a", "b", "c")
     assert [site for site, *_ in result.regressions() if site] == ["a"]
     assert any(
