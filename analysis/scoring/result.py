@@ -1,6 +1,5 @@
 """The result of an evaluation job, which all of its sites compute and sign."""
 
-from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 from shoal.analysis.json_form import JsonForm
@@ -64,10 +63,3 @@ class Evaluation(JsonForm):
     labels: tuple[str, ...] = ()
     notes: tuple[str, ...] = ()
     format: int = 1
-
-    def regressions(self) -> Iterator[tuple[str, ModelId, Metric]]:
-        """Yield where a model is clearly worse than the first in the main metric; "" is pooled."""
-        for site, scores in {**self.by_site, "": self.pooled}.items():
-            for metric in scores.metrics[:1] if scores else ():
-                pairs = zip(self.models[1:], metric.verdicts, strict=True)
-                yield from ((site, model, metric) for model, verdict in pairs if verdict == WORSE)

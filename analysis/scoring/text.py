@@ -33,16 +33,19 @@ def scores_lines(title: str, scores: Scores, models: Sequence[str]) -> list[str]
     return [title + f", on {scores.records:,} records" * bool(scores.records) + ":", *table]
 
 
-def warnings_of(where: str, scores: Scores, models: Sequence[str]) -> Iterator[str]:
-    """Yield a sentence for each model whose main metric is clearly worse than the first's."""
+def warnings_of(
+    where: str, scores: Scores, models: Sequence[str], only: int | None = None
+) -> Iterator[str]:
+    """Yield a sentence for each model whose main metric is clearly worse than the first's.
+
+    `only` is the index of the one model to speak of.
+    """
     for metric in scores.metrics[:1]:
-        for model, value, verdict in zip(
-            models[1:], metric.values[1:], metric.verdicts, strict=True
-        ):
-            if verdict == WORSE:
+        for index, verdict in enumerate(metric.verdicts, 1):
+            if verdict == WORSE and only in (None, index):
                 yield (
-                    f"Warning: {model} is worse than {models[0]} {where}: {metric.name} "
-                    f"{value.value:.3f} instead of {metric.values[0].value:.3f}."
+                    f"Warning: {models[index]} is worse than {models[0]} {where}: {metric.name} "
+                    f"{metric.values[index].value:.3f} instead of {metric.values[0].value:.3f}."
                 )
 
 
@@ -52,13 +55,14 @@ def names_of(result: Evaluation) -> list[str]:
     return [it.name + f":{it.height}" * (names.count(it.name) > 1) for it in result.models]
 
 
-def regression_lines(result: Evaluation) -> list[str]:
+def regression_lines(result: Evaluation, only: int | None = None) -> list[str]:
     """Return a sentence for each place where a model is worse than the first."""
     places = {f"at {site}": scores for site, scores in result.by_site.items()}
     if result.pooled and (len(result.pooled_sites) > 1 or not places):
         is_one = len(result.pooled_sites) == 1
         places[f"at {result.pooled_sites[0]}" if is_one else "over all sites"] = result.pooled
-    return [line for each in places.items() for line in warnings_of(*each, names_of(result))]
+    names = names_of(result)
+    return [line for each in places.items() for line in warnings_of(*each, names, only)]
 
 
 def evaluation_lines(result: Evaluation) -> list[str]:

@@ -17,7 +17,7 @@ from shoal.node.jobs.consent import policy_for, request_of, review, spent_on
 from shoal.node.jobs.datasets import Dataset, read_datasets
 from shoal.node.jobs.disclosed_sums import overlapping
 from shoal.node.jobs.draft import read_draft
-from shoal.node.jobs.evaluation.terms import evaluation_lines, training_lines
+from shoal.node.jobs.evaluation.terms import evaluation_lines, only_consents, training_lines
 from shoal.node.jobs.job import ACCEPTED, DECLINED, UNDECIDED, Job
 from shoal.node.jobs.parties import inviters_of, parties_of, statement
 from shoal.node.jobs.places import full_name
@@ -184,7 +184,8 @@ def _model(site: Site, job: Job, genesis: Genesis) -> Iterator[Line]:
 
 def _data(site: Site, job: Job, spent: float) -> Iterator[Line]:
     name, checked = job.terms.dataset, site.data_check(job)
-    if checked and not checked.dataset.source:
+    reads_none = not checked.dataset.source if checked else only_consents(site, job.terms)
+    if reads_none:
         yield "data", "none at this site"
         return
     has_run = site.id in job.ends

@@ -1,5 +1,7 @@
 """An evaluation's intervals against independent computations, and what its sums may reveal."""
 
+import re
+
 import numpy as np
 import pytest
 import statsmodels.api as sm
@@ -14,7 +16,7 @@ from shoal.analysis.scoring.fits import pairs_of_rows
 from shoal.analysis.scoring.protocol import Scorer, evaluate
 from shoal.analysis.scoring.request import Findings, Scoring
 from shoal.analysis.scoring.result import UNCLEAR, WORSE, ModelId
-from shoal.analysis.scoring.text import evaluation_lines
+from shoal.analysis.scoring.text import evaluation_lines, regression_lines
 from shoal.analysis.scoring.union import names_in, table_length, table_of
 from shoal.node.jobs.evaluation.scored_records import ScoredRecords
 from shoal.node.settings.node_settings import PolicySettings
@@ -154,7 +156,8 @@ def test_pooled_scores_are_those_of_all_rows_and_a_loss_is_named(tmp_path):
     correct = np.concatenate([sites.correct[each] for each in "abc"]).astype(float)
     assert bonett_price(correct) == ends(result.pooled.metrics[0].differences[0])
     assert result.pooled_sites == (*result.by_site,) == ("a", "b", "c")
-    assert [site for site, *_ in result.regressions() if site] == ["a"]
+    assert re.findall(r"old at (\w)", " ".join(regression_lines(result, only=1))) == ["a"]
+    assert not regression_lines(result, only=0)
     assert any(
         it.startswith("Warning: new is worse than old at a") for it in evaluation_lines(result)
     )

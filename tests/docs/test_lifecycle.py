@@ -12,6 +12,7 @@ import pytest
 
 import shoal
 from shoal.node.jobs.propose import members_of
+from shoal.node.jobs.releases.facts import not_compared, step_lines
 from shoal.node.settings.node_settings import load_settings
 from tests.docs.blocks import read_blocks
 from tests.docs.reader import Reader
@@ -116,5 +117,14 @@ def test_a_consortium_takes_a_model_through_its_life(operators: Operators) -> No
     # Every site has now trained one of the two models, so only its validation rows are left.
     assert by_site["node0"]["records"] == alone["own"]["scores"]["records"]
     assert all(5 <= each["records"] <= 30 for each in by_site.values())
+    history = shoal.Releases(operators.home / SITES[0]).show("triage")["history"]
+    assert [each["not_compared"] for each in history] == [[], [], []]
+    assert "job external on tickets at node3; 108 records" in " ".join(step_lines(history[0]))
+    jobs, compared = first.site.jobs_by_id(), history[1]["evaluations"]
+    (unseen,) = not_compared(jobs, history[1]["job_id"], [])
+    assert unseen.endswith("job second-comparison has no result here")
+    del compared[0]["result"]["by_site"]["node2"]
+    (unseen,) = not_compared(jobs, history[1]["job_id"], compared)
+    assert unseen.endswith("has no scores of node2")
     card = (first.directory("second") / "model_card/README.md").read_text()
     assert "of job first" in card and "of job first" in " ".join(second["description"])

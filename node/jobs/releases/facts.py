@@ -1,14 +1,24 @@
 """Releases as plain facts, for `--json`, the Python API and the dashboard, and as text."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from shoal.analysis.scoring.result import Evaluation
+from shoal.analysis.scoring.text import regression_lines
 from shoal.node.common.errors import one_line
+from shoal.node.jobs.evaluation.follow_ups import follow_ups, proposed_for
+from shoal.node.jobs.evaluation.lineage import JobsById
 from shoal.node.jobs.releases.copies import place_of, releases_in
 from shoal.node.jobs.releases.release import OPEN, Release
 from shoal.node.jobs.site import Site
-from shoal.node.verify.release import Step, evaluations_in, for_followers, shortfall, step_facts
+from shoal.node.verify.release import (
+    Step,
+    electorates,
+    evaluations_in,
+    for_followers,
+    shortfall,
+    step_facts,
+)
 
 Facts = dict[str, Any]
 
@@ -29,7 +39,7 @@ def release_facts(site: Site, release: Release) -> Facts:
     history, place = release.history, place_of(site, release.name)
     awaiting, offered = release.awaiting(), for_followers(history)
 
-    evaluations = evaluations_in(place, site.mesh)
+    evaluations, jobs = evaluations_in(place, site.mesh), site.jobs_by_id()
 
     def facts(step: Step) -> Facts:
         refusals, voters = release.refusals(step), release.voters(step)
@@ -38,6 +48,7 @@ def release_facts(site: Site, release: Release) -> Facts:
             "undecided": sorted(voters[it] for it in voters.keys() - {*step.signatures, *refusals}),
             "awaits_you": step in awaiting and site.id not in refusals,
             "evaluations": [each for each in evaluations if step.model["root"] in each["roots"]],
+            "not_compared": [*not_compared(jobs, step.model["job"], evaluations)],
             "is_here": (place / step.folder).is_dir(),
         }
 
@@ -51,10 +62,48 @@ def release_facts(site: Site, release: Release) -> Facts:
         "followers_get": offered[-1].version if offered else None,
         "history": [*map(facts, history)],
         "proposals": [
-            facts(each) | {"state": release.state(each), "needs": shortfall(history, each)}
+            facts(each)
+            | {
+                "state": release.state(each),
+                "needs": shortfall(history, each),
+                "quorums": open_quorums(release, each),
+            }
             for each in recent
         ],
     }
+
+
+def open_quorums(release: Release, step: Step) -> list[Facts]:
+    """Return how many signatures each group of sites still owes, and who can give them."""
+    decided = {*step.signatures, *release.refusals(step)}
+    return [
+        {"needs": step.lacks(group), "of": sorted(group[it] for it in group.keys() - decided)}
+        for group in electorates(release.history, step)
+        if step.lacks(group)
+    ]
+
+
+def not_compared(jobs: JobsById, job_id: str, evaluations: Sequence[Facts]) -> Iterator[str]:
+    """Say where a continued model has not been compared with its parent, so a loss may hide."""
+    if (job := jobs.get(job_id)) is None:
+        return
+    results = {each["job_id"]: Evaluation.from_json(each["result"]) for each in evaluations}
+    for planned in (each for each in follow_ups(jobs, job) if not each.is_alone):
+        later, what = proposed_for(jobs, job, planned), f"with its parent on {planned.dataset}"
+        if later is None:
+            yield f"{what}: no comparison has been proposed"
+        elif later.id in results:
+            result = results[later.id]
+            absent = [each for each in result.sites if each not in result.by_site]
+            if absent := [
+                *absent,
+                *map(later.site_name, planned.sites - later.participants.keys()),
+            ]:
+                yield f"{what}: job {later.name} has no scores of {', '.join(sorted(absent))}"
+        elif undecided := not later.start and not later.stop and later.undecided(()):
+            yield f"{what}: job {later.name} waits for {later.site_names(undecided)} to decide"
+        else:
+            yield f"{what}: job {later.name} has no result here"
 
 
 def summary(release: Mapping[str, Any]) -> str:
@@ -62,9 +111,8 @@ def summary(release: Mapping[str, Any]) -> str:
     parts = [f"version {release['version']}" if release["version"] else "no version yet"]
     for each in release["proposals"]:
         if each["state"] == OPEN:
-            parts.append(
-                f"{_what(each)} needs {each['needs']} more of {', '.join(each['undecided'])}"
-            )
+            owed = (f"{it['needs']} more of {', '.join(it['of'])}" for it in each["quorums"])
+            parts.append(f"{_what(each)} needs {' and '.join(dict.fromkeys(owed))}")
     for last in release["history"][-1:]:
         if last["followers_wait_for"]:
             parts.append(f"followers get it once {', '.join(last['followers_wait_for'])} accepts")
@@ -78,17 +126,19 @@ def _what(step: Mapping[str, Any]) -> str:
     return f"{action}version {step['version']}"
 
 
-def _scores(evaluation: Mapping[str, Any], root: str) -> str:
-    """Return a model's pooled main metric in an evaluation, and where it was worse."""
+def _scores(evaluation: Mapping[str, Any], root: str) -> Iterator[tuple[str, str]]:
+    """Yield a model's pooled main metric in an evaluation, and where it was worse."""
     result, at = Evaluation.from_json(evaluation["result"]), evaluation["roots"].index(root)
-    parts = [f"job {evaluation['job']} on {result.dataset} at {', '.join(result.sites)}"]
+    scorers = ", ".join(result.pooled_sites) or "no site that shares its scores"
+    parts = [f"job {evaluation['job']} on {result.dataset} at {scorers}"]
+    if result.pooled and result.pooled.records:
+        parts.append(f"{result.pooled.records:,} records")
     for metric in result.pooled.metrics[:1] if result.pooled else ():
         own = metric.values[at]
         interval = "" if own.low is None else f" (95% CI {own.low:.4g} to {own.high:.4g})"
         parts.append(f"{metric.name} {own.value:.4g}{interval}")
-    if worse := [site or "pooled" for site, it, _ in result.regressions() if it.root == root]:
-        parts.append(f"worse than {result.models[0].name}: {', '.join(worse)}")
-    return "; ".join(parts)
+    yield "evaluated", "; ".join(parts)
+    yield from (("warning", it.removeprefix("Warning: ")) for it in regression_lines(result, at))
 
 
 def step_lines(step: Mapping[str, Any]) -> Iterator[str]:
@@ -113,7 +163,8 @@ def step_statements(step: Mapping[str, Any]) -> tuple[str, list[tuple[str, str]]
         ("signed", ", ".join(f"{it['name']} ({it['node_id'][:8]})" for it in step["signed"])),
         *(("declined", f"{it['name']}: {it['reason']}") for it in step.get("declined", ())),
         ("followers", followers),
-        *(("evaluated", _scores(it, step["root"])) for it in step["evaluations"]),
+        *(line for it in step["evaluations"] for line in _scores(it, step["root"])),
+        *(("warning", f"not compared {it}") for it in step.get("not_compared", ())),
     ]
     title = f"proposal {step['id'][:8]}" if "state" in step else f"step {step['number']}"
     state = f" ({step['state']})" if "state" in step else ""

@@ -115,11 +115,11 @@ function aliveTile({ members, state }) {
 }
 
 function drawJobGlance(mesh) {
-  const { jobs } = stored;
+  const { jobs, releases } = stored;
   const inState = (state) => jobs?.filter((job) => job.state === state).length;
-  const asked = jobs?.filter((job) => job.awaits_decision).length;
+  const asked = [...jobs ?? [], ...releases ?? []].filter((each) => each.awaits_decision).length;
   const jobTiles = [
-    ["Awaiting your decision", asked, `of ${inState("proposed")} proposed`, asked && "warn"],
+    ["Awaiting your decision", asked, "jobs and releases", asked && "warn"],
     ["Jobs running", inState("running"), `${inState("waiting") ? `${inState("waiting")} waiting, ` : ""}${inState("queued")} queued`],
   ];
   drawTiles(byId("tiles"), [...(jobs ? jobTiles : []), aliveTile(mesh)]);

@@ -8,6 +8,7 @@ import pytest
 
 from shoal.node.jobs.exchange import add_received
 from shoal.node.jobs.records import Refuse, Sign, StepTerms
+from shoal.node.jobs.releases.facts import open_quorums
 from shoal.node.jobs.releases.release import DECLINED, SUPERSEDED, WITHDRAWN, Release
 from shoal.node.jobs.store import transaction
 from shoal.node.verify.formats import Refused
@@ -131,6 +132,14 @@ def test_the_sites_of_the_current_version_can_hand_a_name_over(name):
     assert name.versions() == [1]
     name.sign(second, 0, 1)
     assert name.versions() == [1, 2]
+
+
+def test_each_quorum_names_the_sites_that_can_complete_it(name):
+    second = name.sign(name.step(model(2, sites=[3, 4])), 0, 4)
+    assert open_quorums(name.at(), second) == [
+        {"needs": 1, "of": [NAMES[3]]},
+        {"needs": 2, "of": sorted(NAMES[1:4])},
+    ]
 
 
 def test_a_proposal_can_be_declined_or_withdrawn(name):
