@@ -122,9 +122,9 @@ def _export_whole(
     directory: Path, whole: Path, base: Path | None, trust: str | None, *, as_json: bool
 ) -> None:
     with progress_bar("loading"):
-        from shoal.node.daemon.model_card import CARD, for_merged_model
+        from shoal.node.daemon.model_card import for_merged_model
         from shoal.node.storage.base_model import own_base
-        from shoal.node.storage.checkpoint_dirs import reading
+        from shoal.node.storage.checkpoint_dirs import CARD, reading
         from shoal.serving.export.whole_model import write_whole
 
         mesh_id = trusted(trust)

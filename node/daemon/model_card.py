@@ -8,7 +8,6 @@ mesh has not certified. Cards get published, so a card is built from the declare
 import json
 import re
 from collections.abc import Iterator, Sequence
-from pathlib import Path
 from typing import Any
 
 import structlog
@@ -21,6 +20,7 @@ from shoal.node.daemon.node_state import NodeState
 from shoal.node.daemon.status import status_reply
 from shoal.node.jobs.site import Attendance
 from shoal.node.settings.disclosures import Disclosed
+from shoal.node.storage.checkpoint_dirs import CARD
 from shoal.node.storage.genesis import Genesis
 from shoal.node.telemetry.harm_text import (
     checkpoint_name,
@@ -41,7 +41,6 @@ from shoal.node.verify.origin import origin_lines
 
 log = structlog.get_logger()
 
-CARD = Path("model_card", "README.md")
 UPDATE_S = 10.0
 LABELS_SHOWN = 200
 TEXT_MAX = 120

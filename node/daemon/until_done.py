@@ -7,9 +7,8 @@ from pathlib import Path
 from shoal.node.common.errors import UserError
 from shoal.node.common.signals import Watch, scaled
 from shoal.node.common.terminal import printable
-from shoal.node.daemon.model_card import CARD
 from shoal.node.daemon.node_state import NodeState
-from shoal.node.storage.checkpoint_dirs import BEST
+from shoal.node.storage.checkpoint_dirs import BEST, CARD
 from shoal.node.telemetry.harm_text import harm_lines
 from shoal.node.telemetry.learning_state import loss_warning, no_gain, skipped_text
 from shoal.node.telemetry.run_context import VALIDATION

@@ -21,7 +21,7 @@ from shoal.node.jobs.board import Board
 from shoal.node.jobs.files import follow_summands
 from shoal.node.jobs.job import Job
 from shoal.node.jobs.parties import parties_of
-from shoal.node.jobs.processes import exit_text, first_of
+from shoal.node.jobs.processes import exit_text, first_of, next_line
 from shoal.node.jobs.records import REASON_MAX, End
 from shoal.node.jobs.site import DataCheck
 from shoal.node.jobs.summands import SEED_FILE
@@ -98,7 +98,7 @@ async def _drive(
             if process.returncode is not None:
                 continue
             process.stdin.write(json.dumps(order).encode() + b"\n")
-            while line := await process.stdout.readline():
+            while line := await next_line(process, parts.at_work):
                 if (message := json.loads(line)).pop("is_check", False):
                     continue
                 if "root" in message:
@@ -120,7 +120,7 @@ class _Parts:
     def __init__(self, board: Board, job: Job, sites: Sequence[str]) -> None:
         self._board, self._job, self._sites = board, job, sites
         self._counts = {each: 0 for each in sites if each != board.site.id}
-        self._changed = Signal()
+        self._changed, self._position = Signal(), Position()
 
     async def follow(self) -> None:
         """Fetch them, with one call to each site. Never returns."""
@@ -136,10 +136,17 @@ class _Parts:
         self._counts[site] = count
         self._changed.notify()
 
+    def at_work(self) -> None:
+        """Report a step, so that long scoring or training alone is not taken for a stall."""
+        sums, steps = self._position.own
+        self._position = self._position._replace(own=(sums, steps + 1))
+        self._board.report(self._job, Condition.WORKING, position=self._position)
+
     async def wait(self, number: int) -> None:
         """Return when all parts of a sum are stored."""
         board, job, watch = self._board, self._job, Watch(self._changed)
-        board.report(job, Condition.IDLE, position=Position(number, own=(number + 1, 0)))
+        self._position = Position(number, own=(number + 1, 0))
+        board.report(job, Condition.IDLE, position=self._position)
         patience_ends = time.monotonic() + PATIENCE_S
         while late := [site for site, count in self._counts.items() if count <= number]:
             if time.monotonic() >= patience_ends:

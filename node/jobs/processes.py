@@ -11,9 +11,13 @@ from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+import psutil
+
 from shoal.node.common.cancellation import cancel_and_wait
 
 STOP_S = 20.0
+# A process is at work if it uses this share of a core between two looks.
+LOOK_S, BUSY_SHARE = 3.0, 0.02
 
 
 @asynccontextmanager
@@ -41,6 +45,28 @@ async def running(
             # This also ends a site's user program.
             with suppress(ProcessLookupError, PermissionError):
                 os.killpg(process.pid, signal.SIGKILL)
+
+
+async def next_line(process: Process, at_work: Callable[[], object]) -> bytes:
+    """Return a line of output, and meanwhile call `at_work` whenever the process has computed."""
+    assert process.stdout is not None
+    before = None
+    while True:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(LOOK_S):
+                return await process.stdout.readline()
+        used = await asyncio.to_thread(_cpu_s, process.pid)
+        # The total falls when a child ends.
+        if before is not None and abs(used - before) > BUSY_SHARE * LOOK_S:
+            at_work()
+        before = used
+
+
+def _cpu_s(pid: int) -> float:
+    with suppress(psutil.Error):
+        root = psutil.Process(pid)
+        return sum(sum(each.cpu_times()[:2]) for each in (root, *root.children(recursive=True)))
+    return 0.0
 
 
 def exit_text(code: int) -> str:

@@ -22,6 +22,7 @@ from shoal.node.storage.enclosing_node import GENESIS, enclosing_node
 BEST, UNPACKED = "best", "unpacked"
 _FOLDERS = ("checkpoints", "archive", UNPACKED)
 CERTIFICATE = "certificate.bin"
+CARD = Path("model_card", "README.md")
 # Each of these marks a directory as a checkpoint.
 _PROOF_FILES = (CERTIFICATE, "operation.bin", "manifest.bin")
 

@@ -126,5 +126,7 @@ def test_a_consortium_takes_a_model_through_its_life(operators: Operators) -> No
     del compared[0]["result"]["by_site"]["node2"]
     (unseen,) = not_compared(jobs, history[1]["job_id"], compared)
     assert unseen.endswith("has no scores of node2")
+    (kept,) = (operators.home / SITES[0]).glob("models/triage/v2-*/model_card/README.md")
+    assert "of job first" in kept.read_text()
     card = (first.directory("second") / "model_card/README.md").read_text()
     assert "of job first" in card and "of job first" in " ".join(second["description"])

@@ -12,11 +12,10 @@ from shoal.cli.main import main
 from shoal.node.common.errors import PeerError
 from shoal.node.common.free_ports import free_ports
 from shoal.node.daemon import score_sum
-from shoal.node.daemon.model_card import CARD
 from shoal.node.daemon.trainer import Evaluated
 from shoal.node.storage.audit import audit_checkpoint
 from shoal.node.storage.certified_checkpoint import read_anchor
-from shoal.node.storage.checkpoint_dirs import best_height
+from shoal.node.storage.checkpoint_dirs import CARD, best_height
 from shoal.node.storage.genesis import load_genesis, parse_document
 from shoal.node.telemetry.validation_text import validation_state
 from shoal.node.verify.verify import verify_checkpoint

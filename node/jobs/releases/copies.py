@@ -16,7 +16,7 @@ from shoal.node.jobs.releases.release import Release
 from shoal.node.jobs.site import Site
 from shoal.node.jobs.store import Store
 from shoal.node.settings.node_settings import CONFIG_NAME, write_settings
-from shoal.node.storage.checkpoint_dirs import chosen_checkpoint, complete_checkpoint, kept
+from shoal.node.storage.checkpoint_dirs import CARD, chosen_checkpoint, complete_checkpoint, kept
 from shoal.node.storage.proofs import prove
 from shoal.node.storage.releases import MODELS, discard, file_facts, install, released_files, share
 from shoal.node.storage.results import open_fit
@@ -103,6 +103,9 @@ def copy_version(site: Site, job: Job, step: Step) -> None:
                 )
             finally:
                 shutil.rmtree(draft, ignore_errors=True)
+        # For exports. It is not in the listing, so followers do not get it.
+        if (place / CARD).is_file() and not (directory / step.folder / CARD).exists():
+            share(place / CARD, directory / step.folder / CARD)
         # The base model and the task's code are this site's own choice.
         settings = check.settings if (check := site.data_check(job)) else {}
         own = {name: settings[name] for name in ("train.base", "train.task") if settings.get(name)}

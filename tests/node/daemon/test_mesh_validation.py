@@ -14,9 +14,8 @@ from shoal.node.common.errors import PeerError
 from shoal.node.daemon import mesh_validation
 from shoal.node.daemon.member_scores import MemberScores, ScoreKey
 from shoal.node.daemon.mesh_validation import recent_drop, shown_checkpoint
-from shoal.node.daemon.model_card import CARD
 from shoal.node.jobs.draft import job_address
-from shoal.node.storage.checkpoint_dirs import best_height
+from shoal.node.storage.checkpoint_dirs import CARD, best_height
 from shoal.node.telemetry.status_client import STATUSES, StatusReply
 from shoal.node.telemetry.validation_text import advice_to_continue, of_best, validation_scope
 from shoal.training.models.config import BUILTIN_TASK

@@ -20,7 +20,6 @@ from shoal.gossip.delta import DeltaHeader
 from shoal.node.common.free_ports import free_ports
 from shoal.node.daemon import trainer_process
 from shoal.node.daemon.daemon import worker_configuration
-from shoal.node.daemon.model_card import CARD
 from shoal.node.daemon.trainer import Evaluated, TrainerProcess, TrainingFailed
 from shoal.node.membership.follow import begin_following
 from shoal.node.network.channels import open_channel
@@ -28,6 +27,7 @@ from shoal.node.network.checked_stubs import strict_stub
 from shoal.node.settings import disclosures
 from shoal.node.settings.disclosures import DISCLOSURES, Disclosed, disclosure_table
 from shoal.node.settings.node_settings import load_settings
+from shoal.node.storage.checkpoint_dirs import CARD
 from shoal.node.storage.genesis import Genesis, load_genesis
 from shoal.node.telemetry.status_client import StatusReply, ask_status
 from shoal.proto.mesh_pb2 import FetchRequest
