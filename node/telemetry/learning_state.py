@@ -60,8 +60,11 @@ def learning_state(reply: StatusReply) -> str:
     if training.state != "training":
         return f"{run.tokens / run.length:.0%} of the run is complete"
     parts = [f"round {training.round + 1} of about {max(run.rounds, training.round + 1)}"]
-    if (total := reply.mesh_parameters.rounds) and training.strategy not in ("", DELTA_LOG):
-        parts = [f"round {min(training.mesh_rounds + 1, total)} of {total}"]
+    # In secure exact rounds, `training.round` also counts the messages with keys and checks.
+    if training.strategy not in ("", DELTA_LOG):
+        parts = [f"round {training.mesh_rounds + 1} ({run.tokens / run.length:.0%} done)"]
+        if total := reply.mesh_parameters.rounds:
+            parts = [f"round {min(training.mesh_rounds + 1, total)} of {total}"]
     if training.waiting_for:
         parts.append(f"waiting for {training.waiting_for}")
     elif run.checkpoint_seconds:

@@ -39,6 +39,8 @@ def test_it_says_how_far_it_is_and_how_long_it_still_takes() -> None:
         3,
     )
     assert learning_state(reply) == "round 2 of 3"
+    reply.mesh_parameters.rounds, reply.run.tokens, reply.run.length = 0, 30, 40
+    assert learning_state(reply) == "round 2 (75% done)"
 
 
 def test_the_end_is_no_fault_even_when_everybody_has_gone_home() -> None:
