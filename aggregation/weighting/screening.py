@@ -306,7 +306,7 @@ def by_limits(excesses: Mapping[bytes, float], *, is_first: bool) -> Results:
 
 
 def doubted(results: Results, members: Collection[bytes]) -> Results:
-    """Allow one strike against members that stated no sketch, since a liar can shift it to them."""
+    """Allow one strike against members that stated no sketch, since others can shift it to them."""
     return {
         member: each._replace(strikes=min(1, each.strikes)) if member in members else each
         for member, each in results.items()

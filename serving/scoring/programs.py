@@ -1,4 +1,4 @@
-"""Have a site's own program measure models, and train one alone. This process plays its node."""
+"""Have a site's user program measure models, and train one alone. This process plays its node."""
 
 import shlex
 import shutil

@@ -58,7 +58,7 @@ def _disclosed(policy: PolicySettings, *, is_labels: bool, by_site: bool) -> Ite
         how = "for this site by name, unless policy.secure_aggregation is set"
     else:
         how = (
-            "in a masked sum, from which few sites or a second job can reveal this site's part, "
+            "in a secure sum, from which few sites or a second job can reveal this site's part, "
             "unless policy.secure_aggregation is set"
         )
     yield TO_SITES, how
