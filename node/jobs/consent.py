@@ -259,9 +259,13 @@ def check_evaluation(site: Site, terms: Propose, options: Mapping[str, object]) 
     """Like `check_data`. No data is read, because the models arrive only after the start."""
     dataset = require_permitted(site, terms, None)
     settings = {name: value for name, value in options.items() if value is not None}
-    for number, model in enumerate(scoring_of(terms).models if dataset.source else ()):
+    models = scoring_of(terms).models if dataset.source else ()
+    for number, model in enumerate(models):
         if model.base:
-            base = settings.get("train.base") or _base_for(site, model.base, model.job)
+            # A site that joined a continuation has allowed the base model for that job only.
+            alike = (model, *(each for each in models if each.base == model.base))
+            allowed = filter(None, (_base_for(site, each.base, each.job) for each in alike))
+            base = settings.get("train.base") or next(allowed, "")
             # A site that only has to consent need not get a base model for that.
             if not base and site.id not in terms.needed:
                 hint = f"{PREFIX}{model.base}" if "/" in model.base else ""

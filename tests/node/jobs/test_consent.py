@@ -8,6 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 import shoal
+from shoal.analysis.scoring.result import ModelId
 from shoal.node.common.errors import UnreachableError
 from shoal.node.jobs import consent, propose
 from shoal.node.jobs.draft import DRAFT, draft_of, facts_of
@@ -226,3 +227,12 @@ def test_a_site_can_be_named_before_its_node_has_answered(jobs, monkeypatch):
     # Once all names are known, a wrong one is refused without asking again.
     with pytest.raises(shoal.UserError, match="matches no member"):
         propose.ids_named(jobs.site, ["north"])
+
+
+def test_a_new_site_scores_the_parent_on_the_base_model_of_its_own_job(jobs, monkeypatch):
+    models = [ModelId(job, job, "", 1, base) for job, base in ("1a", "2a", "3b")]
+    monkeypatch.setattr(consent, "scoring_of", lambda terms: Mock(models=models))
+    monkeypatch.setattr(consent, "require_permitted", lambda *_: jobs.site.dataset("table"))
+    monkeypatch.setattr(consent, "_base_for", lambda site, name, job: "/models/a" * (job == "2"))
+    found = consent.check_evaluation(jobs.site, Mock(needed=[jobs.site.id]), {})
+    assert found.settings == {"base.0": "/models/a", "base.1": "/models/a", "base.2": ""}
