@@ -113,12 +113,12 @@ class DeltaHeader:
         """SHA-256 of the header, which identifies the delta including its frame."""
         return hashlib.sha256(self.to_bytes()).digest()
 
-    @property
+    @cached_property
     def key(self) -> DeltaKey:
         """(sender, sequence)."""
         return self.sender, self.sequence
 
-    @property
+    @cached_property
     def reference(self) -> DeltaReference:
         """(sender, sequence, id)."""
         return DeltaReference(self.sender, self.sequence, self.id)

@@ -20,7 +20,7 @@ from shoal.training.errors import TrainingError
 _M_TRIM_THRESHOLD, _TRIM_BYTES = -1, (1 << 31) - 1
 _M_MMAP_THRESHOLD, _MMAP_BYTES, _LARGE_BYTES = -3, 32 << 20, 4 << 20
 _M_ARENA_MAX = -8
-_KEPT_BYTES = 8 << 20
+_KEPT_BYTES = 32 << 20
 # The numbers of Linux's sched_setattr, which older C libraries do not wrap, and its argument: size,
 # policy, flags, niceness, priority, runtime, deadline and period.
 _SCHED_SETATTR, _SCHED_ATTR = {"x86_64": 314, "aarch64": 274}, struct.Struct("=IIQiIQQQ")

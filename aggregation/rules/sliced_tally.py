@@ -135,6 +135,15 @@ class SlicedTally(ExactMaskedTally):
                 self.fetched[wanted.sha256] = words
             self._refresh()
 
+    def slices_of(self, header: DeltaHeader) -> dict[bytes, tuple[bytes, memoryview]]:
+        """Return the hash and the words of each owner's slice, if this is the member's own head."""
+        said, round, offered = self.progress.said, self.collecting, self.offered
+        head = said.of(Head).get(self._me)
+        if round is None or head is None or said.headers(Head, [self._me]) != [header]:
+            return {}
+        owned = zip(round.owners, head.hashes, strict=False)
+        return {owner: (each, offered[each]) for owner, each in owned if each in offered}
+
     def end_step(self, roll: RollCall) -> None:
         """Stop waiting for the members that this roll call lacks."""
         if (roll.height, roll.step) == (self.terms.height, self.progress.roll.step):
@@ -175,7 +184,8 @@ class SlicedTally(ExactMaskedTally):
         return {(it.sender, False): it for it in keys} | {(it.sender, True): it for it in updates}
 
     def _refresh(self) -> None:
-        current = [each for each in self._pending() if each[0].height == self.terms.height]
+        height = self.terms.height
+        current = [each for each in self._pending() if each[0].height == height]
         said = Said(current)
         roll, keys = self._roll(self._first(said)), said.headers(Keys, said.of(Keys))
         progress = Progress(roll, said, keys)

@@ -3,6 +3,7 @@
 A member is suspended only on evidence that a different population would not produce:
 
     by_loss        harm to a built-in task's loss with the judge's own rates (training/own_rates.py)
+    by_mean_loss   the same over several tests, if sketches make each of them noisy
     by_response    for user code, updates that climb a loss, whichever loss that is
     by_size        in exact rounds, an update that is larger than any before by orders of magnitude
     by_check       in a sliced secure round, a wrong slice, mask or statement, or an excess
@@ -120,6 +121,50 @@ def by_loss(
     return results
 
 
+# For each member, its effects in its latest tests. Their losses are relative to the checkpoint's.
+Recent = Mapping[bytes, Sequence[Effect]]
+
+
+def with_effects(recent: Recent, loss: float, effects: Mapping[bytes, Effect]) -> Recent:
+    """Return the latest effects after a further test."""
+    return {**recent} | {
+        member: [*recent.get(member, ()), each._replace(loss=each.loss - loss)][-STRIKES:]
+        for member, each in effects.items()
+    }
+
+
+def by_mean_loss(
+    loss: float, recent: Recent, tested: Iterable[bytes], members: int, height: int
+) -> Results:
+    """Judge the mean effects as `by_loss` does, if a member did harm in each of its latest tests.
+
+    Noise hides slight harm in a single test, and keeps clearing its strikes.
+    """
+    means = {
+        member: Effect(
+            loss + fmean(each.loss for each in recent[member]),
+            fmean(each.norm for each in recent[member]),
+            max(each.error for each in recent[member]) / math.sqrt(len(recent[member])),
+        )
+        for member in tested
+    }
+    return {
+        member: Result(
+            HARMFUL,
+            f"in each of the last {STRIKES} tests up to checkpoint {height}, a quarter of its "
+            f"update raised this node's validation loss, on average by "
+            f"{loss - means[member].loss:.3g}",
+        )
+        for member, result in by_loss(loss, means, members, height).items()
+        if result.strikes and sum(each.loss < 0 for each in recent[member]) == STRIKES
+    }
+
+
+def strongest(one: Results, other: Results) -> Results:
+    """Return each member's result with the most strikes."""
+    return other | {member: max(each, other.get(member, each)) for member, each in one.items()}
+
+
 def by_full_trust(loss: float, losses: Mapping[bytes, float], height: int) -> Results:
     """Judge the muted members by the losses that a checkpoint would have if each counted fully."""
     return {
@@ -184,12 +229,14 @@ def by_size(
 class Round(NamedTuple):
     """Some coordinates of the weights before a round, and of the members' updates in it.
 
-    If the updates are sketches, `pulls` has their components along the way that the model has gone.
+    If the updates are sketches, `pulls` has their components along the way that the model has gone,
+    and `error` is the standard error of a cosine.
     """
 
     weights: NDArray[Any]
     updates: Mapping[bytes, NDArray[Any]]
     pulls: Mapping[bytes, float] | None = None
+    error: float = 0.0
 
 
 def _unit(vector: NDArray[Any]) -> NDArray[Any]:
@@ -225,6 +272,19 @@ def _of_others(values: Mapping[bytes, float], member: bytes) -> float:
     return fmean(each for name, each in values.items() if name != member)
 
 
+def opponents(rounds: Sequence[Round]) -> set[bytes]:
+    """Return the members that opposed the others at first. `by_response` can find only these."""
+    seen, opposed = set[bytes](), set[bytes]()
+    for each in rounds[1:]:
+        if new := each.updates.keys() - seen:
+            units = {member: _unit(it) for member, it in each.updates.items()}
+            total, least = sum(units.values()), STANDARD_ERRORS * each.error
+            least *= math.sqrt(len(units) - 1)
+            opposed |= {n for n in new if units[n] @ (total - units[n]) < -least}
+            seen |= new
+    return opposed
+
+
 def by_response(rounds: Sequence[Round], height: int) -> Results:
     """Judge the members by how their updates have changed while the model moved.
 
@@ -234,8 +294,8 @@ def by_response(rounds: Sequence[Round], height: int) -> Results:
     others'. So can a loss that is not convex, so it must have opposed them while they descend.
     """
     # In the first round, optimisers are still filling their state.
-    rounds = rounds[1:]
-    if len(rounds) < TREND_ROUNDS:
+    opposed, rounds = opponents(rounds), rounds[1:]
+    if len(rounds) < TREND_ROUNDS or not opposed:
         return {}
     way = _unit(rounds[-1].weights - rounds[0].weights)
     positions = [float(way @ each.weights) for each in rounds]
@@ -251,7 +311,7 @@ def by_response(rounds: Sequence[Round], height: int) -> Results:
         seen = [at for at, each in enumerate(rounds) if member in each.updates]
         if len(seen) < TREND_ROUNDS:
             continue
-        places, first = [positions[at] for at in seen], rounds[seen[0]].updates
+        places = [positions[at] for at in seen]
         own = [cosines[at][member] for at in seen]
         others = [_of_others(cosines[at], member) for at in seen]
         pulls = [cosines[at][member] * norms[at][member] for at in seen]
@@ -261,7 +321,7 @@ def by_response(rounds: Sequence[Round], height: int) -> Results:
             min(trends[member], _trend(places, own), -_trend(places, others)) > TREND_MIN
             and _trend(places, [*np.divide(pulls, scales)]) > -TREND_MIN
             and pulls[-1] - pulls[0] > RESPONSE_SHARE * norms[seen[0]][member]
-            and sum(_unit(first[member]) @ _unit(first[n]) for n in first if n != member) < 0
+            and member in opposed
         ):
             suspects.append(member)
     if not suspects or ordinary(trends.values(), len(trends)) > -TREND_MIN:

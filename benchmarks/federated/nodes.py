@@ -160,7 +160,8 @@ def _train(mesh: Mesh, experiment: Experiment, row: Row, data: str, options: lis
         options.append(f"--set=policy.budget_directory={mesh.folder / 'budgets'}")
     # A mesh needs its labels named if not all data is there yet, or if the data is private.
     has_classes = learner.labels and not isinstance(learner, Regression)
-    needs_labels = has_classes and (row.start != TOGETHER or is_private)
+    is_secure = any("privacy.secure_aggregation" in each for each in options)
+    needs_labels = has_classes and (row.start != TOGETHER or is_private or is_secure)
     labels = ["--labels", ",".join(learner.labels)] if needs_labels else []
     mesh.command(
         "init", first.parent, "--nodes", MEMBERS if row.start == TOGETHER else 1,

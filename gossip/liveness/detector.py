@@ -87,6 +87,12 @@ class Detector:
             state.health.worse()
         else:
             state.health.rest(state.awake - before)
+        if isinstance(event, Heard):
+            # The most frequent event, which changes no verdict and brings no deadline forward.
+            if event.peer in state.linked:
+                state.cases[event.peer].traffic_at = state.awake
+            state.clock.expect(self.due_at - now)
+            return []
         match event:
             case Members():
                 self._set_members(event)
@@ -104,8 +110,6 @@ class Detector:
                 state.cases[peer].traffic_at = state.awake
                 self._dissemination.receive(message.rumours)
                 self._probes.receive(peer, message)
-            case Heard(peer) if peer in state.linked:
-                state.cases[peer].traffic_at = state.awake
             case Tick():
                 self._dissemination.tick()
                 self._probes.tick()

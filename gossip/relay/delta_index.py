@@ -136,8 +136,8 @@ class DeltaIndex:
         """Whether to fetch a delta with this key: from a member, not held, not settled."""
         return (
             key not in self._pending
-            and any(key[0] in terms.members for terms in self.settled.recent_terms)
             and not self.settled.is_settled(key)
+            and any(key[0] in terms.members for terms in self.settled.recent_terms)
         )
 
     def pending(self) -> tuple[DeltaHeader, ...]:

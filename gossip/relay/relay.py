@@ -56,6 +56,9 @@ REFUSED_MAX = 4096
 ANNOUNCED_MAX = 1024
 # How long a lazy relay of a small mesh leaves it to a delta's sender to announce it.
 LAZY_S = 2.0
+# With more peers than this, that time and the interval of its summaries grow in proportion. Rounds
+# take longer there, and each peer would only repeat what the others say.
+LAZY_PEERS = 4
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -262,7 +265,7 @@ class Relay:
         if self._settings.is_lazy and header.sender == self._me:
             return [*(Announce(name, (header.reference,)) for name in self.peers), *effects]
         if self._settings.is_lazy and self._paced.peers is None:
-            self._held_back.append((now + LAZY_S, header))
+            self._held_back.append((now + LAZY_S * self._laziness, header))
             return effects
         self._news.append(header.reference)
         if self._paced.peers is None:
@@ -444,8 +447,12 @@ class Relay:
         while self._refused and next(iter(self._refused.values())) <= now:
             del self._refused[next(iter(self._refused))]
 
+    @property
+    def _laziness(self) -> float:
+        return max(1.0, len(self._peers) / LAZY_PEERS) if self._settings.is_lazy else 1.0
+
     def _next_summary(self, now: float) -> float:
         # A summary grows with the mesh, so in a large one the neighbours share the interval.
-        shares = len(self._paced.peers or ()) or 1
+        shares = len(self._paced.peers or ()) or self._laziness
         interval_s = max(self._settings.summary_interval_s, self._paced.pause_s / 2)
         return now + interval_s * shares * self._rng.uniform(0.8, 1.2)

@@ -83,6 +83,8 @@ from shoal.training.workloads import suggest_for_program
 
 log = structlog.get_logger()
 
+# New objects between two garbage collections. Those of a message are freed without one.
+COLLECTED_AFTER = 20_000
 BUDGET_IN_NODE = (
     "the home directory is not writable, so other nodes will not know the privacy budget that this "
     "one spends; set policy.budget_directory to a directory that they share"
@@ -245,6 +247,7 @@ async def run_node(
                 log.warning("identity.no-backup", why=warning)
         # Exclude loaded modules from collection: scanning them would block the loop.
         gc.freeze()
+        gc.set_threshold(COLLECTED_AFTER)
         release_memory()
         trainer = None
         configuration: Mapping[str, Any] = {}

@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 
 from shoal.aggregation.rules.exact import ExactTally
 from shoal.aggregation.rules.sliced_tally import SlicedTally
+from shoal.aggregation.sliced.sketch import CELLS
 from shoal.aggregation.sliced.sketches import Sketches
 from shoal.aggregation.weighting.screening import REMOVED_SHARE, Lengths, Round
 from shoal.compression.vectors import Array, norm
@@ -102,7 +103,7 @@ class Measurements:
             self._coordinates = np.random.default_rng().choice(len(weights), count, replace=False)
         weights, updates = weights[self._coordinates], {}
         if cut.sketches:
-            return Round(weights, cut.sketches.vectors())
+            return Round(weights, cut.sketches.vectors(), error=1 / sqrt(CELLS))
         for member, deltas in cut.deltas.items():
             if (step := await cut.step(member)) is None:
                 return None

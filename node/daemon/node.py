@@ -24,7 +24,7 @@ from shoal.compression.blob import Blob
 from shoal.consensus.ledger.changes import Change
 from shoal.consensus.ledger.epochs import join_links
 from shoal.consensus.replica import Replica
-from shoal.gossip.delta import BLOB_OVERHEAD_BYTES, DeltaHeader, DeltaReference
+from shoal.gossip.delta import DeltaHeader, DeltaReference
 from shoal.gossip.relay.relay_events import Held, LinkDown, LinkUp
 from shoal.gossip.terms import Stage
 from shoal.node.common.addresses import split_peer
@@ -44,6 +44,7 @@ from shoal.node.daemon.neighbour_watch import watch_neighbours
 from shoal.node.daemon.node_state import CHECKPOINTS_SHOWN, NodeState
 from shoal.node.daemon.peer_selection import PeerSelection, contacts, ledger_version
 from shoal.node.daemon.publisher import Publisher
+from shoal.node.daemon.pushing import push
 from shoal.node.daemon.questions import ANSWERS, Questions
 from shoal.node.daemon.restores import Restores
 from shoal.node.daemon.round_facts import RoundFacts
@@ -68,9 +69,7 @@ from shoal.node.member.events import Effect, Event
 from shoal.node.member.member import Member
 from shoal.node.membership.membership import Membership, approval
 from shoal.node.membership.submit_operation import Submissions, download_refusal
-from shoal.node.network.link_messages import DeltasSent, SentDelta
 from shoal.node.network.links import Links
-from shoal.node.network.small_deltas import PUSHED_BYTES_MAX
 from shoal.node.network.transfer_messages import Contact, Recalled
 from shoal.node.replication.archive import open_holdings
 from shoal.node.replication.next_checkpoint import CheckpointWriter
@@ -173,12 +172,8 @@ class Node:
         )
 
     def _on_pending(self, header: DeltaHeader) -> None:
-        # Everybody waits for each message of an exact round, so a small one is sent unasked.
-        is_awaited = self._model.rule.is_exact and header.sender == self._identity.node_id
-        is_small = BLOB_OVERHEAD_BYTES + header.frame_bytes <= PUSHED_BYTES_MAX
-        if is_awaited and is_small and (delta := self._model.deltas.cached(header.reference)):
-            sent = DeltasSent((SentDelta(header.reference, delta.to_bytes(), is_large=False),))
-            self.state.links.send_all(self.state.links.connected, sent)
+        if header.sender == self._identity.node_id:
+            push(header, self._model, self.state.links)
         self.driver.feed(Held(header))
 
     def _vote(self, change: Change) -> None:

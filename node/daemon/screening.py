@@ -78,6 +78,8 @@ class Screening:
         # Sketched rounds cannot be compared with whole ones, so each kind has its list.
         self._rounds: dict[bool, list[Round]] = {}
         self._sketched: dict[int, Sketches] = {}
+        # The effects of sketched updates on the loss with this node's own rates.
+        self._recent: tests.Recent = {}
         self._rounds_left, self._restores = tests.RESPONSE_ROUNDS, 0
         self._senders: set[bytes] = set()
         # What this node has last measured of the members that differ.
@@ -169,6 +171,7 @@ class Screening:
         self.holds_training()
         if found.terms.restored.number != self._restores:
             self._findings |= {test: {} for test in DIFFERING}
+            self._recent = {}
             self._restores, self._senders, self._reports = found.terms.restored.number, set(), {}
         cut = Contributions(state, found)
         if len(cut.members - {state.node_id}) < (JUDGES_MIN if self._suspends else 1):
@@ -282,6 +285,9 @@ class Screening:
             self._record(LOSS, members, results, cut.height)
             if loss.with_own_rates is not None:
                 harms = tests.confirmed(self._judged(cut, HARM, loss.with_own_rates, own), results)
+                harms = tests.strongest(harms, self._lasting(cut, loss, own))
+                if cut.sketches:
+                    self._recent = tests.with_effects(self._recent, loss.with_own_rates, own)
             elif self._collapses.sound_height() is not None:
                 harms = tests.after_collapse(results)
             if harms or loss.with_own_rates is not None:
@@ -295,6 +301,17 @@ class Screening:
             self._testing, self._searched = 0, cut.height
             self._state.evaluated.notify()
 
+    def _lasting(
+        self, cut: Contributions, loss: ScreeningLoss, effects: Mapping[bytes, Effect]
+    ) -> Results:
+        """Judge sketched effects together with those of the tests before."""
+        if not cut.sketches or (value := loss.with_own_rates) is None:
+            return {}
+        recent = tests.with_effects(self._recent, value, effects)
+        results = tests.by_mean_loss(value, recent, effects, len(cut.members), cut.height)
+        results.pop(self._state.node_id, None)
+        return results
+
     async def _add_errors(
         self, cut: Contributions, loss: ScreeningLoss, *both: dict[bytes, Effect]
     ) -> bool:
@@ -304,7 +321,8 @@ class Screening:
             for value, effects in zip(loss, both, strict=True)
             if value is not None
         )
-        if not any(it.strikes for each in results for it in each.values()):
+        may_count = any(it.strikes for each in results for it in each.values())
+        if not (may_count or self._lasting(cut, loss, both[1])):
             return True
         errors = await self._measure.slope_errors(cut, both[0].keys())
         for member, pair in (errors or {}).items():
@@ -353,8 +371,16 @@ class Screening:
 
     async def _by_response(self, cut: Contributions, members: Sequence[bytes]) -> None:
         del members  # A trend needs every round of a member.
-        rounds, me = self._rounds.setdefault(cut.sketches is None, []), self._state.node_id
-        sketched = self._sketched if cut.sketches else {}
+        rounds = self._rounds.setdefault(cut.sketches is None, [])
+        unseen = cut.members.difference(*(each.updates for each in rounds[1:]))
+        if len(rounds) < tests.DIRECTION_ROUNDS or unseen or tests.opponents(rounds):
+            await self._add_round(cut, rounds)
+        if (self._pause or self._state.genesis.budget) and len(rounds) >= tests.DIRECTION_ROUNDS:
+            for member in self._differing() - self._reports.keys():
+                self._report(member, Report(cut.height, COST_UNKNOWN))
+
+    async def _add_round(self, cut: Contributions, rounds: list[Round]) -> None:
+        sketched, me = self._sketched if cut.sketches else {}, self._state.node_id
         if (latest := await self._measure.directions(cut)) is None or len(
             latest.updates
         ) <= JUDGES_MIN:
@@ -363,7 +389,7 @@ class Screening:
         others = [*latest.updates.keys() - {me}]
         if cut.sketches and len(rounds) > 1:
             sketched[cut.height] = cut.sketches
-        if len(sketched) >= tests.TREND_ROUNDS:
+        if len(sketched) >= tests.TREND_ROUNDS and tests.opponents(rounds):
             # Each round has its own sketch, so the cost of this grows with their number.
             if not (pulls := self._is_affordable and await self._measure.pulls(sketched)):
                 return
@@ -376,9 +402,6 @@ class Screening:
         if len(rounds) <= tests.DIRECTION_ROUNDS and me in latest.updates:
             results = tests.by_direction(latest.updates, me, cut.height)
             self._record(DIRECTION, others, results, cut.height)
-        if (self._pause or self._state.genesis.budget) and len(rounds) >= tests.DIRECTION_ROUNDS:
-            for member in self._differing() - self._reports.keys():
-                self._report(member, Report(cut.height, COST_UNKNOWN))
 
     def _report(self, member: bytes, report: Report) -> None:
         record = self._state.member.replica.ledger.oversight
@@ -445,6 +468,7 @@ class Screening:
         # A member that the validators have admitted again starts without strikes.
         if admitted := {*self._suspended} - record.suspended.keys():
             self._largest = {n: it for n, it in self._largest.items() if n not in admitted}
+            self._recent = {n: it for n, it in self._recent.items() if n not in admitted}
             for test, found in self._findings.items():
                 self._findings[test] = {n: it for n, it in found.items() if n not in admitted}
         self._suspended = {*record.suspended}

@@ -218,6 +218,10 @@ class SharedModel:
             self.rule.frame_bytes_max(self.terms.kept_per_chunk) <= self._inline_bytes
         )
 
+    def _is_note(self, header: DeltaHeader) -> bool:
+        """Whether this is one of the many messages of a sliced round that hold no words."""
+        return isinstance(self.tally, SlicedTally) and header.frame_bytes <= INLINE_BYTES
+
     async def _compute_inline(self, work: Callable[[], T]) -> T:
         """Like `compute`, but without the thread if that is idle."""
         return work() if self._queued is None else await self.compute(work)
@@ -276,9 +280,9 @@ class SharedModel:
         # Small deltas arrive in batches, and decoding one evicts everything else from the CPU
         # cache. So each yields between stages: all are checked, then added, then reported.
         is_staged = is_small and sparse is None
-        # Most messages of a sliced round hold no words, and a node can download them again.
+        # A node can download the messages of a sliced round again.
         is_sliced = isinstance(self.tally, SlicedTally)
-        is_note = is_sliced and header.frame_bytes <= INLINE_BYTES
+        is_note = self._is_note(header)
         if is_staged:
             decode = await compute(lambda: self.rule.check(delta, self.index))
             await asyncio.sleep(0)
@@ -332,7 +336,8 @@ class SharedModel:
                 f"the delta refers to checkpoint {delta.header.height}, which this node has not "
                 "reached",
             )
-        await self.compute(lambda: delta.require_signature(verify))
+        compute = self._compute_inline if self._is_note(delta.header) else self.compute
+        await compute(lambda: delta.require_signature(verify))
         header, waiting = delta.header, self._waiting.values()
         if self.deltas.files is None:
             if sum(len(other.frame) for other in waiting) + len(delta.frame) <= WAITING_BYTES_MAX:

@@ -20,6 +20,7 @@ from shoal.gossip.relay.relay_events import Arriving
 from shoal.node.common.errors import DamagedError, PeerError
 from shoal.node.daemon.cut_timing import CutTimes
 from shoal.node.daemon.node_state import NodeState
+from shoal.node.daemon.pushing import slice_reference
 from shoal.node.daemon.shared_model import SharedModel
 from shoal.node.identity.identity import short
 from shoal.node.member import calls
@@ -182,13 +183,14 @@ class NodeWorker:
         peer, known = wanted.member, self._state.member.replica.ledger.members.get(wanted.member)
         if known is None:
             raise transfers.FetchFailed("its sender is no longer a member")
-        reference = DeltaReference(peer, 1, wanted.sha256)
-        async with self._links.reach(peer, known.address) as stub:
-            words = await transfers.fetch_delta(
-                stub, self._model.mesh_id, reference, limit_bytes=wanted.size
-            )
-        self._links.record(peer).received_bytes += len(words)
-        self._state.meters.received_bytes["bulk"] += len(words)
+        reference, link = slice_reference(peer, wanted.sha256), self._links.small_deltas(peer)
+        if not (words := link.pushed(reference) if link else None):
+            async with self._links.reach(peer, known.address) as stub:
+                words = await transfers.fetch_delta(
+                    stub, self._model.mesh_id, reference, limit_bytes=wanted.size
+                )
+            self._links.record(peer).received_bytes += len(words)
+            self._state.meters.received_bytes["bulk"] += len(words)
         if not await _hashing(wanted.matches, words):
             raise PeerError("wrong-slice", "the slice differs from the one that its member signed")
         return words

@@ -33,6 +33,8 @@ BATCH_FRAMES_MAX = 64
 # The deltas in a request or reply on a link, and the size of one.
 SMALL_DELTAS_MAX = 64
 SMALL_DELTA_BYTES_MAX = 128 << 10
+# The size of a delta or a slice that is sent unasked, with its announcement.
+PUSHED_BYTES_MAX = 256 << 10
 # The most that a reply adds to each delta: its reference and the field headers.
 SENT_OVERHEAD_BYTES = 96
 
@@ -198,7 +200,7 @@ def _parse_consensus(messages: tuple[bytes, ...]) -> ConsensusMessages:
 
 def _parse_sent(sent: mesh_pb2.SentDelta) -> SentDelta:
     # Each access to a field copies it.
-    require(len(blob := sent.blob) <= SMALL_DELTA_BYTES_MAX, "a delta is too large for a link")
+    require(len(blob := sent.blob) <= PUSHED_BYTES_MAX, "a delta is too large for a link")
     return SentDelta(parse_reference(sent.reference, id_required=False), blob, sent.is_large)
 
 

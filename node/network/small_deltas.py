@@ -34,8 +34,6 @@ WAITING_MAX = 1024
 REPLY_TIMEOUT_S = 60.0
 # Deltas that the peer has sent unasked, and that nobody has taken yet.
 PUSHED_MAX = 4
-# Such a delta fits into one frame with its announcement (send_queue.py).
-PUSHED_BYTES_MAX = 96 << 10
 
 
 class SmallDeltas:
@@ -72,7 +70,7 @@ class SmallDeltas:
         return reply.blob or None
 
     def pushed(self, reference: Reference) -> bytes | None:
-        """Take a delta's blob, unchecked, if the peer has sent it with its announcement."""
+        """Take a delta or a slice, unchecked, if the peer has sent it with an announcement."""
         for each in self._pushed:
             if each.reference == reference:
                 self._pushed.remove(each)
