@@ -19,11 +19,15 @@ from shoal.aggregation.weighting.screening import (
     by_direction,
     by_full_trust,
     by_loss,
+    by_mean_loss,
     by_response,
     by_size,
     confirmed,
     cost,
     found,
+    opponents,
+    strongest,
+    with_effects,
     with_results,
 )
 
@@ -182,3 +186,49 @@ def test_strikes_add_up_until_a_harmless_result_clears_them():
 def test_a_muted_member_is_judged_by_the_harm_that_it_would_do():
     results = by_full_trust(2.0, {b"harms": 2.1, b"negligible": 2.005, b"helps": 1.9}, 3)
     assert {member: each.strikes for member, each in results.items()} == {b"harms": HARMFUL}
+
+
+@pytest.mark.parametrize(("error", "expected"), [(0.0, {A}), (0.001, {A}), (0.1, set())])
+def test_opposition_counts_only_beyond_the_error_of_a_sketch(error, expected):
+    updates = np.eye(4, 5)
+    updates[:, 4] = -0.2, 0.4, 0.4, 0.4
+    first, second = (Round(np.zeros(5), named(it), error=error) for it in (np.eye(4, 5), updates))
+    assert opponents([first, second, first]) == expected
+
+
+def lasting(*tests, error=0.007):
+    """The members that `by_mean_loss` finds after tests of a loss of 1 with these harms."""
+    recent = {}
+    for harms in tests:
+        effects = {n: Effect(1 - each, 1.0, error) for n, each in named(harms).items()}
+        recent = with_effects(recent, 1.0, effects)
+    return {n: it.strikes for n, it in by_mean_loss(1.0, recent, effects, 5, 9).items()}
+
+
+# Like those of a member that negates its updates in rounds of five steps.
+NOISY = [
+    (0.030, -0.025, 0.002, -0.010),
+    (0.024, 0.020, -0.024, 0.010),
+    (0.029, -0.015, 0.015, -0.007),
+    (0.027, 0.002, -0.004, -0.020),
+]
+
+
+def test_harm_that_noise_hides_in_each_test_shows_in_their_mean():
+    for harms in NOISY:
+        effects = {n: Effect(1 - each, 1.0, 0.007) for n, each in named(harms).items()}
+        assert not any(each.strikes for each in by_loss(1.0, effects, 5, 9).values())
+    assert lasting(*NOISY) == lasting((-1.0, 0, 0, 0), *NOISY) == {A: HARMFUL}
+    assert not lasting(*NOISY[1:])
+    assert not lasting(*NOISY, error=0.02)
+
+
+def test_neither_one_bad_round_nor_shared_harm_counts_as_lasting():
+    assert not lasting(*[(-0.001, 0, 0, 0)] * 3, (1.0, 0, 0, 0))
+    assert not lasting(*[(0.06, 0.02, 0.0, 0.0)] * 4)
+
+
+def test_the_stronger_of_two_results_counts():
+    slight, grave = Result(1, "slight"), Result(STRIKES, "grave")
+    both = strongest({A: slight, B: grave}, {A: grave, C: slight})
+    assert both == {A: grave, B: grave, C: slight}

@@ -10,10 +10,13 @@ from shoal.node.common.errors import PeerError
 from shoal.node.network.link import PINGS_MAX, Link
 from shoal.node.network.link_messages import (
     FRAMES,
+    PUSHED_BYTES_MAX,
     SMALL_DELTA_BYTES_MAX,
     Announced,
+    DeltasSent,
     Frame,
     Ping,
+    SentDelta,
     make_frame,
     pack,
     parse_frame,
@@ -81,6 +84,19 @@ def test_downloads_that_start_together_share_a_frame():
             blobs = await asyncio.gather(*map(one.fetch, range(1, 101)))
             assert blobs == [STORED[number] for number in range(1, 101)]
             assert (len(one.written), len(other.written)) == (1, 1)
+
+    asyncio.run(story())
+
+
+def test_a_pushed_delta_is_taken_once_and_has_a_limit():
+    async def story():
+        async with linked() as (one, other):
+            name, blob = (MEMBER, 1, bytes(32)), bytes(PUSHED_BYTES_MAX)
+            other.link.queue.put(DeltasSent([SentDelta(name, blob, is_large=False)]))
+            await settle()
+            assert [one.link.deltas.pushed(name) for _ in range(2)] == [blob, None]
+            with pytest.raises(PeerError, match="too large"):
+                parse_frame(make_frame(DeltasSent([SentDelta(name, blob + b"x", is_large=False)])))
 
     asyncio.run(story())
 
