@@ -187,14 +187,14 @@ def audit(
     applies every delta, reports each member's contribution, and compares the resulting Merkle root
     with the certified one.
 
-    The exit code is 0 if the checkpoints are reproduced, 4 if one is not, and 2 if the required
-    data is no longer stored.
+    The exit code is 4 if a checkpoint is not reproduced, 2 if the data of none is stored, and
+    otherwise 0. For a node directory, the last line names the checkpoints that were not audited.
 
     Example: shoal audit runs/mesh/node0
     """
     _refuse_mesh_directory(directory)
     with progress_bar("loading"):
-        from shoal.node.storage.audit import audit_all
+        from shoal.node.storage.audit import audit_all, coverage
 
         if strategy is None and (directory / "identity.key").is_file():
             from shoal.node.settings.node_settings import load_settings
@@ -208,6 +208,8 @@ def audit(
         print("\n\n".join("\n".join(each.lines()) for each in audits))
         for height, why in skipped.items():
             print(f"\ncheckpoint {height} was not audited: {why}")
+        if (directory / "checkpoints").is_dir():
+            print(f"\n{coverage(audits, skipped)}")
     if wrong := [each for each in audits if not each.reproduced]:
         first = wrong[0].problems[0]
         raise DamagedError(

@@ -222,15 +222,19 @@ def _training_facts(reply: StatusReply) -> Text:
     end = f" of {training.max_rounds}" if training.max_rounds else ""
     device = printable(training.device) or "no device"
     failed = training.state.startswith("failed")
+    # An exact round can take several deltas, and a program's data is unknown to its node.
+    is_exact = training.strategy not in ("", DELTA_LOG)
+    number = training.mesh_rounds if is_exact and not end else training.round
+    dataset = "" if training.by_program else f"{training.shard_tokens:,} in the dataset, "
     text = Text()
     text.append(printable(training.state) or "unknown", style="bold red" if failed else "")
     text.append(
-        f", round {training.round}{end}{_progress(reply)}, "
+        f", round {number}{end}{_progress(reply)}, "
         f"loss {loss(training.loss)}"
         f", {training.tokens_per_second:,.0f} {unit}/s on {device}"
         f" ({training.computing_share:.1%} of the time computing)\n"
         f"{training.parameters:,} parameters, {training.tokens:,} {unit} processed, "
-        f"{training.shard_tokens:,} in the dataset, residual norm {training.residual_norm:.3g}"
+        f"{dataset}residual norm {training.residual_norm:.3g}"
     )
     skipped = [skipped_text(training.continued_without)] if training.continued_without else []
     for fallback in (*training.fallbacks, *skipped):
@@ -253,7 +257,7 @@ def _privacy_facts(reply: StatusReply) -> str:
 def _progress(reply: StatusReply) -> str:
     steps = reply.training.local_steps
     if reply.training.state != "training" or reply.training.waiting_for:
-        return f" ({steps} steps each)"
+        return "" if reply.training.by_program else f" ({steps} steps each)"
     return f", now step {reply.training.round_steps + 1} of {steps}"
 
 

@@ -148,8 +148,10 @@ class Mean:
         """Return the length of the mean divided by that of the words, from a sample of them."""
         places = np.arange(0, layout.total, layout.total // SAMPLED | 1)
         words = self._words[places].astype(np.float64)
+        # The sample can miss every word of a sparse sum, and a unit of 0 would blind the screening.
+        words += not words.any()
         factors = self.factors[np.searchsorted(layout.chunk_offsets, places, "right") - 1]
-        return float(np.linalg.norm(words * factors) / (np.linalg.norm(words) or 1.0))
+        return float(np.linalg.norm(words * factors) / np.linalg.norm(words))
 
     def of(self, piece: Piece) -> NDArray[np.float64]:
         """Return the mean of a piece."""

@@ -8,8 +8,9 @@ A member is suspended only on evidence that a different population would not pro
     by_size        in exact rounds, an update that is larger than any before by orders of magnitude
     by_check       in a sliced secure round, a wrong slice, mask or statement, or an excess
 
-Harm to an ordinary loss, such as that of user code, and `by_direction` only show that it differs.
-A mesh with `evict_harmful` expels for such harm all the same, and for that of `by_full_trust`.
+Harm to an ordinary loss, such as that of user code, only shows that it differs. So do
+`by_direction` and, for sketches, `by_first_slopes`. A mesh with `evict_harmful` expels for such
+harm all the same, and for that of `by_full_trust`.
 
 Each test returns a result for the members that it does not clear. It compares a member with the
 others, of which fewer than a third may be harmful too (docs/design/aggregation.md).
@@ -133,6 +134,16 @@ def with_effects(recent: Recent, loss: float, effects: Mapping[bytes, Effect]) -
     }
 
 
+def mean_effect(loss: float, effects: Sequence[Effect], removed: float = REMOVED_SHARE) -> Effect:
+    """Return the mean of recent effects on this loss, if this share of each update is removed."""
+    factor = removed / REMOVED_SHARE
+    return Effect(
+        loss + factor * fmean(each.loss for each in effects),
+        factor * fmean(each.norm for each in effects),
+        factor * max(each.error for each in effects) / math.sqrt(len(effects)),
+    )
+
+
 def by_mean_loss(
     loss: float, recent: Recent, tested: Iterable[bytes], members: int, height: int
 ) -> Results:
@@ -140,14 +151,7 @@ def by_mean_loss(
 
     Noise hides slight harm in a single test, and keeps clearing its strikes.
     """
-    means = {
-        member: Effect(
-            loss + fmean(each.loss for each in recent[member]),
-            fmean(each.norm for each in recent[member]),
-            max(each.error for each in recent[member]) / math.sqrt(len(recent[member])),
-        )
-        for member in tested
-    }
+    means = {member: mean_effect(loss, recent[member]) for member in tested}
     return {
         member: Result(
             HARMFUL,
@@ -157,6 +161,23 @@ def by_mean_loss(
         )
         for member, result in by_loss(loss, means, members, height).items()
         if result.strikes and sum(each.loss < 0 for each in recent[member]) == STRIKES
+    }
+
+
+def by_first_slopes(
+    loss: float, recent: Recent, tested: Iterable[bytes], members: int, height: int
+) -> Results:
+    """Find the members whose first updates raise the loss, while most others' lower it.
+
+    This stands in for `by_direction`, since the blur of sketches can hide their cosines.
+    """
+    means = {member: mean_effect(loss, recent[member], 1.0) for member in tested}
+    if median(each.loss for each in means.values()) <= loss:
+        return {}
+    evidence = f"up to checkpoint {height}, its updates raised this node's validation loss"
+    return {
+        member: Result(HARMFUL * (result.strikes >= HARMFUL), evidence)
+        for member, result in by_loss(loss, means, members, height).items()
     }
 
 

@@ -55,7 +55,7 @@ PAUSE_MAX = 64
 COST_CHANGE = 0.2
 # The tests that can suspend a member, and those that only show that it differs.
 HARM, SIZE, RESPONSE, CHECK = CONCLUSIVE = "harm", "size", "response", "check"
-LOSS, DIRECTION = DIFFERING = "loss", "direction"
+LOSS, DIRECTION, SLOPE = DIFFERING = "loss", "direction", "slope"
 # The tests that count toward an expulsion.
 MUTED = "muted"
 EXPELLING = HARM, LOSS, MUTED
@@ -78,8 +78,9 @@ class Screening:
         # Sketched rounds cannot be compared with whole ones, so each kind has its list.
         self._rounds: dict[bool, list[Round]] = {}
         self._sketched: dict[int, Sketches] = {}
-        # The effects of sketched updates on the loss with this node's own rates.
+        # The effects of sketched updates on the loss, with this node's own rates if it has them.
         self._recent: tests.Recent = {}
+        self._slopes_left = tests.DIRECTION_ROUNDS
         self._rounds_left, self._restores = tests.RESPONSE_ROUNDS, 0
         self._senders: set[bytes] = set()
         # What this node has last measured of the members that differ.
@@ -194,6 +195,7 @@ class Screening:
         if cut.members - self._senders:
             self._senders |= cut.members
             self._rounds, self._sketched, self._rounds_left = {}, {}, tests.RESPONSE_ROUNDS
+            self._slopes_left = tests.DIRECTION_ROUNDS
         if self._rounds_left:
             self._rounds_left -= 1
             self._queue(RESPONSE, cut)
@@ -290,6 +292,11 @@ class Screening:
                     self._recent = tests.with_effects(self._recent, loss.with_own_rates, own)
             elif self._collapses.sound_height() is not None:
                 harms = tests.after_collapse(results)
+            if cut.sketches and loss.with_own_rates is None:
+                if self._slopes_left:
+                    self._record(SLOPE, members, self._first(cut, loss, effects), cut.height)
+                    self._slopes_left -= 1
+                self._recent = tests.with_effects(self._recent, loss.ordinary, effects)
             if harms or loss.with_own_rates is not None:
                 self._record(HARM, members, tests.doubted(harms, cut.unstated), cut.height)
             if self._expels:
@@ -312,6 +319,19 @@ class Screening:
         results.pop(self._state.node_id, None)
         return results
 
+    def _first(
+        self, cut: Contributions, loss: ScreeningLoss, effects: Mapping[bytes, Effect]
+    ) -> Results:
+        """Judge the first sketched effects on an ordinary loss."""
+        if not self._slopes_left or loss.with_own_rates is not None:
+            return {}
+        recent = tests.with_effects(self._recent, loss.ordinary, effects)
+        results = tests.by_first_slopes(
+            loss.ordinary, recent, effects, len(cut.members), cut.height
+        )
+        results.pop(self._state.node_id, None)
+        return results
+
     async def _add_errors(
         self, cut: Contributions, loss: ScreeningLoss, *both: dict[bytes, Effect]
     ) -> bool:
@@ -321,7 +341,8 @@ class Screening:
             for value, effects in zip(loss, both, strict=True)
             if value is not None
         )
-        may_count = any(it.strikes for each in results for it in each.values())
+        first = self._first(cut, loss, both[0])
+        may_count = any(it.strikes for each in (*results, first) for it in each.values())
         if not (may_count or self._lasting(cut, loss, both[1])):
             return True
         errors = await self._measure.slope_errors(cut, both[0].keys())
@@ -360,7 +381,10 @@ class Screening:
     ) -> int:
         """Return what a member costs, from the lowest loss on the way against its pull."""
         if cut.sketches:
-            # A slope does not show how far that way goes.
+            # A slope does not show how far that way goes, and a single one is noisy.
+            if loss.with_own_rates is None:
+                farthest = tests.REMOVED_MULTIPLES[-1]
+                lowest = tests.mean_effect(loss.ordinary, self._recent[member], farthest).loss
             return COST_UNKNOWN if tests.cost(loss.ordinary, lowest) else 0
         for multiple in tests.REMOVED_MULTIPLES:
             without = await self._measure.loss_without(cut, member, multiple, loss)

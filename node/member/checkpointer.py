@@ -189,6 +189,9 @@ class Checkpointer:
         yield from self._run.until(lambda: self._model.height >= record.height - 1, self._obtain_s)
         if self._model.height != record.height - 1:
             return False
+        if record.cut and source_of(self._model.terms, roster) is not None:
+            # It was proposed before the restore was decided.
+            return False
         try:
             outcome = yield from self._obtain_outcome(cut_of(record), roster, record.proposer)
         except (MissingDeltas, GossipError, FrameError) as error:

@@ -1,10 +1,9 @@
 """A validator's vote to return to a checkpoint: `shoal restore`, `retrain`, `expel --restore`."""
 
 import asyncio
-from collections.abc import Iterable
-from itertools import groupby
 from pathlib import Path
 
+from shoal.aggregation.sums.groups import MEMBERS_MIN
 from shoal.consensus.ledger.changes import NOBODY, Change, ChangeKind
 from shoal.node.common.errors import UserError
 from shoal.node.membership.governance import (
@@ -15,7 +14,7 @@ from shoal.node.membership.governance import (
     require_validators,
 )
 from shoal.node.storage.checkpoint_dirs import complete_checkpoint
-from shoal.node.storage.checkpoint_heights import checkpoint_directories
+from shoal.node.storage.checkpoint_heights import checkpoint_directories, ranges
 from shoal.node.storage.genesis import load_document
 from shoal.node.telemetry.harm_text import checkpoint_name
 from shoal.node.telemetry.status_client import StatusReply, newest_height
@@ -32,10 +31,11 @@ def restore(directory: Path, height: int) -> str:
 
 def retrain(directory: Path, member: str) -> str:
     """Vote to suspend a member and to drop its updates; raises UserError."""
-    if load_document(directory / "genesis")[0].privacy is not None:
+    genesis = load_document(directory / "genesis")[0]
+    if genesis.budget or (genesis.is_secure and not genesis.recipe.is_exact):
         raise UserError(
-            "a mesh with privacy cannot suspend a member; to train again without it, run: shoal "
-            f"expel {directory} MEMBER --restore"
+            "a mesh with differential privacy or secure delta-log cannot set a member aside; to "
+            f"expel it for good and drop its updates, run: shoal expel {directory} MEMBER --restore"
         )
 
     async def work() -> str:
@@ -47,6 +47,11 @@ def retrain(directory: Path, member: str) -> str:
         chosen = member_named(ids.pop() if is_name else member, status)
         if any(each.node_id == chosen.hex() and each.is_undone for each in status.harms):
             return f"already decided: the mesh trains without {member}"
+        others = status.consensus.members - sum(each.suspended for each in status.harms) - 1
+        if genesis.is_secure and others < MEMBERS_MIN:
+            raise UserError(
+                f"secure aggregation needs {MEMBERS_MIN} members, but only {others} would be left"
+            )
         clean = dict(status.restore.clean_heights).get(chosen.hex())
         if clean is None:
             raise UserError(f"the model has no update of {member}")
@@ -100,20 +105,13 @@ async def _vote(
     return f"{text}, and trains again from there"
 
 
-def _ranges(numbers: Iterable[int]) -> str:
-    """Return text such as "0, 10, 12 to 43"."""
-    groups = groupby(enumerate(sorted(numbers)), lambda each: each[1] - each[0])
-    runs = ([number for _, number in group] for _, group in groups)
-    return ", ".join(f"{run[0]} to {run[-1]}" if len(run) > 1 else str(run[0]) for run in runs)
-
-
 def _require_stored(directory: Path, height: int, status: StatusReply) -> None:
     stored = checkpoint_directories(directory)
     if not height or height in stored:
         return
     if height not in status.archived_heights and not (directory / "archive" / str(height)).is_dir():
         archived = (it.name for it in (directory / "archive").glob("*") if it.name.isdecimal())
-        heights = _ranges({0, *stored, *map(int, archived)})
+        heights = ranges({0, *stored, *map(int, archived)})
         raise UserError(
             f"this node no longer has checkpoint {height}; it has {heights}, and 0 is the initial "
             "model"

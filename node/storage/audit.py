@@ -9,7 +9,7 @@ Not recomputed: the members' next weights, which need the member list of that ti
 
 import math
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import asdict, dataclass, field, fields, replace
 from pathlib import Path
 from typing import Any
@@ -33,7 +33,7 @@ from shoal.node.common.progress import report_progress
 from shoal.node.identity.identity import verify
 from shoal.node.settings.parameters_in_force import follow
 from shoal.node.storage.certified_checkpoint import DIGEST_BYTES, cut_of, terms_of
-from shoal.node.storage.checkpoint_heights import checkpoint_directories
+from shoal.node.storage.checkpoint_heights import checkpoint_directories, ranges
 from shoal.node.storage.checkpoints import read_blobs, read_checkpoint, read_list
 from shoal.node.storage.cut_deltas import read_delta_log
 from shoal.node.storage.genesis import Genesis, anchor_from_bytes, parse_document
@@ -104,14 +104,21 @@ class Audit:
             f"{'member':<16} {'deltas':>6} {'kept':>12} {'tokens':>12} {'L2 norm':>12} {'share':>7}"
         )
         stage = f"a new stage moved the weights {self.shrinkage:.0%} of the way to the initial ones"
+        # A mesh that stores only the sum of a round knows nothing about its parts.
+        is_known = any(share.tokens or share.norm for share in self.shares)
+        unknown = f"{'unknown':>12} {'unknown':>12} {'unknown':>7}"
         return [
             f"checkpoint {self.height} of mesh {self.mesh_id}: {verdict}",
             f"certified root {self.certified_root}",
             f"replayed root  {self.root}  from {deltas} deltas, {tokens:,} tokens",
             head,
             *(
-                f"{share.member[:16]:<16} {share.deltas:>6} {share.kept:>12,} {share.tokens:>12,} "
-                f"{share.norm:>12.6g} {share.percent:>6.1f}%"
+                f"{share.member[:16]:<16} {share.deltas:>6} {share.kept:>12,} "
+                + (
+                    f"{share.tokens:>12,} {share.norm:>12.6g} {share.percent:>6.1f}%"
+                    if is_known
+                    else unknown
+                )
                 for share in self.shares
             ),
             *([stage] if self.shrinkage else []),
@@ -252,6 +259,14 @@ def audit_all(
         why = next(iter(skipped.values()), "it contains no checkpoint yet")
         raise UserError(f"nothing in {directory} can be audited: {why}")
     return audits, skipped
+
+
+def coverage(audits: Sequence[Audit], skipped: Collection[int]) -> str:
+    """Return which of the checkpoints up to a node's newest were audited, and which were not."""
+    heights = {each.height for each in audits}
+    if missing := {*range(1, max(*heights, *skipped, 0) + 1)} - heights:
+        return f"audited: checkpoints {ranges(heights)}; NOT audited: {ranges(missing)}"
+    return "audited: every checkpoint of this node, from the initial model on"
 
 
 def _record(directory: Path) -> CheckpointRecord:

@@ -1,6 +1,8 @@
 """List the complete checkpoints of a node. checkpoint_dirs.py chooses among them."""
 
+from collections.abc import Iterable
 from contextlib import suppress
+from itertools import groupby
 from pathlib import Path
 
 # The weights file of a model that `shoal compress` has quantised.
@@ -34,3 +36,10 @@ def last_written_s(node: Path) -> float:
 def has_weights(directory: Path) -> bool:
     """Whether a directory contains a model."""
     return any((directory / name).is_file() for name in _WEIGHTS)
+
+
+def ranges(heights: Iterable[int]) -> str:
+    """Return text such as "0, 10, 12 to 43"."""
+    groups = groupby(enumerate(sorted(heights)), lambda each: each[1] - each[0])
+    runs = ([height for _, height in group] for _, group in groups)
+    return ", ".join(f"{run[0]} to {run[-1]}" if len(run) > 1 else str(run[0]) for run in runs)

@@ -276,12 +276,23 @@ class Record:
         return frozenset(int.from_bytes(self.parameters[end - 2 : end], "big") for end in ends)
 
     @property
+    def _optional(self) -> bytes:
+        """The exact rounds (8 bytes) and the restore (24), as far as they exist."""
+        tensors = int.from_bytes(self.parameters[28:30], "big")
+        # A stage of 34 bytes may precede them, and the digest of the settled state follows.
+        rest = self.parameters[34 + 42 * self.members + 8 * tensors : -32]
+        return rest[34:] if len(rest) >= 34 else rest
+
+    @property
+    def rounds(self) -> int:
+        """The number of exact rounds so far, or else the latest round among the deltas."""
+        rest = self._optional
+        return int.from_bytes(rest[:8], "big") if len(rest) % 24 else self.round
+
+    @property
     def restored(self) -> tuple[int, int] | None:
         """The height that the mesh's newest restore returned to, and that restore's own height."""
-        tensors = int.from_bytes(self.parameters[28:30], "big")
-        # The digest of the settled state follows the optional fields.
-        rest = self.parameters[34 + 42 * self.members + 8 * tensors : -32]
-        if len(rest) % 34 not in (24, 32):
+        if len(rest := self._optional) not in (24, 32):
             return None
         return int.from_bytes(rest[-16:-8], "big"), int.from_bytes(rest[-8:], "big")
 

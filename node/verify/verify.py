@@ -148,7 +148,7 @@ class Proof:
             f"mesh       {self.mesh_id.hex()} ({trust})",
             *(self.job.lines() if self.job else ()),
             *(f"origin     {line}" for line in origin_lines(self.origin)),
-            f"height     {self.record.height}, round {self.record.round}",
+            f"height     {self.record.height}, round {self.record.rounds}",
             f"epoch      {self.epoch.number}: {n} validators, {since}",
             f"in force   {self._parameters()}",
             f"root       {self.record.anchor_root.hex()}",

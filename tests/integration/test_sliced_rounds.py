@@ -21,6 +21,7 @@ from shoal.node.storage.genesis import load_genesis
 from shoal.node.verify.verify import verify_checkpoint
 from shoal.training.client.arrays import Diverged
 from tests.integration.test_exact_rounds import lab  # noqa: F401
+from tests.integration.test_harmful_members import shoal_command
 from tests.node.test_nat_relay import close_off
 from tests.support.consortium import Consortium, say
 from tests.support.forks.python import PYTHON
@@ -166,3 +167,36 @@ def test_a_member_that_adds_wrongly_is_named_and_the_run_goes_on_without_it(lab)
     rounds *= sum(EXAMPLES[:4]) / np.array(EXAMPLES[:4])
     # In the round after the restore, each member has sent only a share of its update.
     assert abs(rounds[3]) < 1e-3 and all(5 < each < 6.11 for each in rounds[:3]), rounds
+
+
+def test_a_member_that_cancels_the_others_progress_is_named_and_can_be_set_aside(lab):  # noqa: F811
+    # A few values dominate each update, so the blur hides the cosines of the sketches.
+    target = np.zeros_like(FIRST)
+    target[:: len(FIRST) // 256] = 1 / 8
+
+    def loss(weights):
+        return float(np.square(weights["w"] - target).sum())
+
+    def descend(node, factor):
+        with shoal.join_training(node, measure=loss) as mesh:
+            while True:
+                weights = mesh.receive()["w"]
+                if mesh.done:
+                    return loss({"w": weights})
+                mesh.send({"w": weights + 0.02 * factor * (target - weights)}, examples=100)
+
+    lab.create(5, {"w": 0 * FIRST}, rounds=8, secure_aggregation=True)
+    lab.start()
+    with ThreadPoolExecutor(5) as pool:
+        losses = [*pool.map(descend, lab.nodes, [1, 1, 1, 1, -3.5])]
+    assert losses == pytest.approx([4 * 0.998**16] * 5, 1e-3)
+    lab.until(lambda it: it.run.done and it.differences)
+    assert [each.node_id for each in lab.status().differences] == [lab.status(4).node_id]
+    assert ", round 8" in verify_checkpoint(lab.last_checkpoint()).lines()[2]
+    for node in lab.nodes[:4]:
+        assert shoal_command("retrain", node, "--without", "node4").returncode == 0
+    for index in range(4):
+        lab.until(lambda it: it.restore.height and not it.run.done, index)
+    with ThreadPoolExecutor(4) as pool:
+        # In the round after the restore, each member sends only a share of its update.
+        assert all(4 * 0.98**17 < it < 4 * 0.98**14 for it in pool.map(descend, lab.nodes, [1] * 4))

@@ -17,6 +17,7 @@ from shoal.aggregation.weighting.screening import (
     Result,
     Round,
     by_direction,
+    by_first_slopes,
     by_full_trust,
     by_loss,
     by_mean_loss,
@@ -232,3 +233,21 @@ def test_the_stronger_of_two_results_counts():
     slight, grave = Result(1, "slight"), Result(STRIKES, "grave")
     both = strongest({A: slight, B: grave}, {A: grave, C: slight})
     assert both == {A: grave, B: grave, C: slight}
+
+
+@pytest.mark.parametrize(
+    ("harms", "error", "expected"),
+    [
+        ((0.016, -0.004, -0.003, -0.013), 0.002, {A}),
+        ((0.016, -0.004, -0.003, -0.013), 0.005, set()),
+        ((0.004, -0.004, -0.003, -0.013), 0.0, set()),
+        ((0.016, 0.002, 0.001, -0.001), 0.0, set()),
+    ],
+    ids=["opposes", "noise", "negligible", "nobody helps"],
+)
+def test_first_slopes_name_a_member_that_raises_a_loss_that_the_others_lower(
+    harms, error, expected
+):
+    effects = {n: Effect(1 - each, 1.0, error) for n, each in named(harms).items()}
+    results = by_first_slopes(1.0, with_effects({}, 1.0, effects), effects, 5, 3)
+    assert {member for member, each in results.items() if each.strikes} == expected

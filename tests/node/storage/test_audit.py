@@ -339,7 +339,8 @@ def test_heights_that_cannot_be_audited_are_named_and_the_others_audited(
     audits, skipped = audit_all(node)
     assert 1 in skipped and "downloaded this checkpoint" in skipped[1]
     assert audits[0].height == 2 and audits[0].reproduced
-    assert "checkpoint 1 was not audited" in shoal("audit", node).out
+    out = shoal("audit", node).out
+    assert "checkpoint 1 was not audited" in out and out.endswith("NOT audited: 1\n")
     shutil.rmtree(node / "checkpoints" / "1")
     for path in (node / "checkpoints").iterdir():
         if path.name != "2":

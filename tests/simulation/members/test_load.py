@@ -32,7 +32,7 @@ def test_an_overloaded_mesh_recovers():
     """Without a limit on indirect probes and news, these keep both cores busy for ever."""
     plan = {"shared_cores": 2, "rounds_per_checkpoint": 2}
     with shared_results(), LoadedMesh(14, seed=1, **plan) as mesh:
-        mesh.run(1)
+        mesh.run(21)  # The first round costs less than later ones.
         before = mesh.watch(30)
         assert before.checkpoints and not before.deaths
         mesh.set_speed(0.25)
