@@ -17,7 +17,7 @@ class Key:
 
     secret: bytes
 
-    def of(self, *labels: object) -> "Key":
+    def of(self, *labels: object) -> Key:
         """Return an independent key."""
         return Key(hashlib.sha256(self.secret + repr(labels).encode()).digest())
 

@@ -51,7 +51,7 @@ class Expression(JsonForm):
     """An operator with its operands. `text` is a name, a literal, or the label of a group."""
 
     operator: str
-    operands: tuple["Expression", ...] = ()
+    operands: tuple[Expression, ...] = ()
     text: str = ""
 
     def __post_init__(self) -> None:
@@ -83,7 +83,7 @@ class Expression(JsonForm):
         return f"{left}^{right}" if operator == POWER else f"{left} {operator} {right}"
 
     @property
-    def definition(self) -> "Expression":
+    def definition(self) -> Expression:
         """The expression behind the name of a derived variable."""
         return self.operands[0].definition if self.operator == NAMED else self
 
@@ -92,7 +92,7 @@ class Expression(JsonForm):
         """The columns that it reads."""
         return [*dict.fromkeys(each.text for each in self.parts() if each.operator == COLUMN)]
 
-    def parts(self) -> Iterator["Expression"]:
+    def parts(self) -> Iterator[Expression]:
         """Yield itself and everything within it."""
         yield self
         for each in self.operands:

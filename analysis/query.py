@@ -19,8 +19,6 @@ from shoal.tables.table import Integers
 LENGTH_MAX = 1 << 22
 SITES_MAX = 1024
 T = TypeVar("T")
-U = TypeVar("U")
-V = TypeVar("V")
 
 
 @dataclass(frozen=True, eq=False)
@@ -75,13 +73,13 @@ def ask(question: Callable[..., Integers], length: int, /, **arguments: Any) -> 
     return (yield Query((Question(question, int(length), arguments),)))
 
 
-def known(value: T) -> Steps[T]:
+def known[T](value: T) -> Steps[T]:
     """Return a value without asking anything."""
     yield from ()
     return value
 
 
-def together(branches: Iterable[Steps[T]]) -> Steps[list[T]]:
+def together[T](branches: Iterable[Steps[T]]) -> Steps[list[T]]:
     """Run independent generators side by side, so that they share their sums."""
     running = [*branches]
     results: dict[int, T] = {}
@@ -100,14 +98,14 @@ def together(branches: Iterable[Steps[T]]) -> Steps[list[T]]:
         replies = dict(zip(queries, np.split(sums, ends[:-1]), strict=True))
 
 
-def both(first: Steps[T], second: Steps[U]) -> Steps[tuple[T, U]]:
+def both[T, U](first: Steps[T], second: Steps[U]) -> Steps[tuple[T, U]]:
     """Run two generators with different types of results side by side."""
     branches: list[Steps[Any]] = [first, second]
     one, other = yield from together(branches)
     return one, other
 
 
-def three(first: Steps[T], second: Steps[U], third: Steps[V]) -> Steps[tuple[T, U, V]]:
+def three[T, U, V](first: Steps[T], second: Steps[U], third: Steps[V]) -> Steps[tuple[T, U, V]]:
     """Like `both`, for three generators."""
     one, (other, last) = yield from both(first, both(second, third))
     return one, other, last
@@ -123,7 +121,7 @@ def one_hot(index: int, length: int, value: int = 1) -> Integers:
     return np.where(np.arange(length) == index, value, 0).astype(np.int64)
 
 
-def drive(steps: Steps[T], total: Callable[[Query], Integers]) -> T:
+def drive[T](steps: Steps[T], total: Callable[[Query], Integers]) -> T:
     """Run a generator to its end, with a function that returns the sum for each query."""
     try:
         query = next(steps)

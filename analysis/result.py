@@ -52,7 +52,7 @@ class Result(JsonForm):
         }
         return {name: rows for name, rows in found.items() if rows}
 
-    def frames(self) -> "dict[str, pandas.DataFrame]":
+    def frames(self) -> dict[str, pandas.DataFrame]:
         """Return `tables` as data frames."""
         frame = library("pandas", "stats", "a data frame").DataFrame
         return {name: frame(rows) for name, rows in self.tables().items()}

@@ -59,7 +59,7 @@ class Nothing:
         self.mesh_id = mesh_id
 
     @property
-    def holdings(self) -> "Nothing":
+    def holdings(self) -> Nothing:
         return self
 
     async def delta_blob(self, member: bytes, sequence: int, delta_id: bytes) -> bytes | None:

@@ -27,7 +27,7 @@ import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 import grpc
 import psutil
@@ -51,7 +51,7 @@ from tests.support.mesh import found_mesh
 from tests.support.processes import Process, run_node, status, wait_until
 
 # A node's ID, its address, and whether to present a member's certificate there.
-Target: TypeAlias = tuple[bytes, str, bool]
+type Target = tuple[bytes, str, bool]
 QUESTION = encode(Status(0, 0, 0, True, 0, 0, 0, b"", (), 255))
 PARALLEL = 16
 WARM_UP_S = 5.0

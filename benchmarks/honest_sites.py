@@ -52,7 +52,7 @@ class Simulation:
         # The judges that have found a member, by the test.
         self._found: dict[tuple[str, bytes], set[bytes]] = defaultdict(set)
 
-    def train(self, *, by_updates: bool = False, by_loss: bool = False) -> "Simulation":
+    def train(self, *, by_updates: bool = False, by_loss: bool = False) -> Simulation:
         """Run some rounds, with these tests."""
         for height in range(1, ROUNDS + 1):
             updates = {

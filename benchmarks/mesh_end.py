@@ -28,7 +28,7 @@ class MeshEnd:
     def __init__(
         self,
         nodes: Sequence[Path],
-        processes: "Sequence[subprocess.Popen[bytes]]",
+        processes: Sequence[subprocess.Popen[bytes]],
         inside: Callable[[int, Sequence[str]], list[str]],
     ) -> None:
         """`inside` wraps a command so that it runs in the namespace of a given node."""

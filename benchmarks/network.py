@@ -169,7 +169,7 @@ def _limit(device: str, rate_mbit: float, burst_bytes_min: int) -> list[str]:
     return ["tc", "qdisc", "add", "dev", device, "root", "tbf", *bucket, "latency", _TBF_LATENCY]
 
 
-def _hold_namespace() -> "subprocess.Popen[bytes]":
+def _hold_namespace() -> subprocess.Popen[bytes]:
     """Start an idle process that keeps a new network namespace alive."""
     holder = subprocess.Popen(["unshare", "--net", "--", "sleep", "infinity"])
     deadline = time.monotonic() + _READY_SECONDS

@@ -125,7 +125,7 @@ def _certified(directory: Path, steps: int) -> list[Path]:
     ]
 
 
-def _start_nodes(directory: Path, star: Star) -> "list[subprocess.Popen[bytes]]":
+def _start_nodes(directory: Path, star: Star) -> list[subprocess.Popen[bytes]]:
     import shoal
 
     settings = json.loads((directory / "work.json").read_text())
@@ -147,7 +147,7 @@ def _start_nodes(directory: Path, star: Star) -> "list[subprocess.Popen[bytes]]"
     ]
 
 
-def _wait(is_done: Callable[[], bool], processes: "Sequence[subprocess.Popen[bytes]]") -> None:
+def _wait(is_done: Callable[[], bool], processes: Sequence[subprocess.Popen[bytes]]) -> None:
     deadline = time.monotonic() + LONGEST_S
     while not is_done():
         failed = [each.args for each in processes if each.poll() not in (None, 0)]

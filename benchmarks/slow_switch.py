@@ -29,7 +29,7 @@ class Line:
 
     delay: float
     bytes_per_second: float
-    frames: "deque[tuple[float, bytes]]" = field(default_factory=deque)
+    frames: deque[tuple[float, bytes]] = field(default_factory=deque)
     dropped: int = 0
     _free_at: float = 0.0
 

@@ -69,7 +69,7 @@ class Job:
 class Running:
     """A started system."""
 
-    processes: "list[subprocess.Popen[bytes]]"
+    processes: list[subprocess.Popen[bytes]]
     # weights[mark][index]: the file with worker `index`'s own model, once it is there.
     weights: dict[int, list[Path]]
     # Polled to find out whether all communication has finished.
@@ -109,7 +109,7 @@ def start(job: Job, star: Star) -> Running:
 
 def launch(
     star: Star, index: int, command: Sequence[str], log: Path, **environment: str
-) -> "subprocess.Popen[bytes]":
+) -> subprocess.Popen[bytes]:
     """Start a single-threaded process in a member's namespace, with its output in `log`."""
     log.parent.mkdir(parents=True, exist_ok=True)
     path = os.pathsep.join([str(ROOT / "src"), str(ROOT)])
@@ -137,7 +137,7 @@ def began_at(job: Job) -> float:
     return min(path.stat().st_mtime for path in job.out.glob(f"worker*/{BEGAN}"))
 
 
-def _until_all_end(job: Job, processes: "list[subprocess.Popen[bytes]]") -> Running:
+def _until_all_end(job: Job, processes: list[subprocess.Popen[bytes]]) -> Running:
     """Workers that keep their own weights and end by themselves."""
     return Running(
         processes=processes,
@@ -178,7 +178,7 @@ def _start_flower(job: Job, star: Star, local_steps: int) -> Running:
 
 def start_flower(
     app: Path, config: Mapping[str, object], star: Star, workers: int, out: Path
-) -> "list[subprocess.Popen[bytes]]":
+) -> list[subprocess.Popen[bytes]]:
     """Start a Flower app: a SuperNode per worker, and a SuperLink in the next namespace."""
     programs = RIVALS / "flower" / "bin"
     home = out / "flower"
@@ -232,7 +232,7 @@ def _wait_for_output(words: str, log: Path, seconds: float) -> None:
         time.sleep(POLL_SECONDS)
 
 
-def _end(processes: "Sequence[subprocess.Popen[bytes]]") -> dict[str, object]:
+def _end(processes: Sequence[subprocess.Popen[bytes]]) -> dict[str, object]:
     for process in processes:
         process.terminate()
     for process in processes:

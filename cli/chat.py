@@ -84,7 +84,7 @@ def chat(
         thread.close()
 
 
-def _opener(directory: Path, base: Path | None, threads: int, device: str) -> "Open":
+def _opener(directory: Path, base: Path | None, threads: int, device: str) -> Open:
     """Return the loader of `shoal serve`, or that of `shoal follow` if torch is missing."""
     from shoal.serving.llama_engine import EngineSettings
 
@@ -100,7 +100,7 @@ def _opener(directory: Path, base: Path | None, threads: int, device: str) -> "O
     return TextOpener(base=own_base(directory, base), device=pick_device(device), engine=engine)
 
 
-def _chat_loop(conversation: "Conversation") -> None:
+def _chat_loop(conversation: Conversation) -> None:
     from shoal.serving.errors import RequestError
 
     is_terminal = sys.stdin.isatty()
@@ -130,7 +130,7 @@ def _chat_loop(conversation: "Conversation") -> None:
                 print(error, file=sys.stderr)
 
 
-async def _answer(conversation: "Conversation", question: str) -> None:
+async def _answer(conversation: Conversation, question: str) -> None:
     async with aclosing(conversation.ask(question)) as pieces:
         async for piece in pieces:
             print(piece, end="", flush=True)

@@ -2,14 +2,12 @@
 
 import sys
 from collections.abc import Callable, Mapping
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import typer
 
 from shoal.cli.options import parse_overrides
 from shoal.node.common.errors import UserError
-
-T = TypeVar("T")
 
 Consent = Annotated[
     list[str],
@@ -40,7 +38,7 @@ def consent_in(settings: list[str]) -> bool:
     return agrees
 
 
-def with_consent(run: Callable[[bool], T], agrees: bool = False) -> T:
+def with_consent[T](run: Callable[[bool], T], agrees: bool = False) -> T:
     """Call `run(agrees)`. If it needs consent, ask for that and call `run(True)`."""
     from shoal.node.membership.readable_updates import NeedsConsent
 

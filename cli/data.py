@@ -65,7 +65,7 @@ def data(
         console.print(_coloured(example), soft_wrap=True)
 
 
-def _coloured(example: "list[tuple[str, bool]]") -> "Text":
+def _coloured(example: list[tuple[str, bool]]) -> Text:
     from rich.text import Text
 
     from shoal.node.common.terminal import printable

@@ -61,7 +61,7 @@ def _outcome(command: Callable[[], object]) -> int | _Failure:
         return _Failure(str(error), error.exit_code)
     except _USAGE_ERROR as error:
         return _Failure(_usage_message(error), errors.BAD_INPUT)
-    except (KeyboardInterrupt, typer.Abort, asyncio.CancelledError):
+    except KeyboardInterrupt, typer.Abort, asyncio.CancelledError:
         return errors.INTERRUPTED
     except ModuleNotFoundError as error:
         if error.name is None or error.name.startswith("shoal"):

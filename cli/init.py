@@ -208,8 +208,8 @@ def init(
 
 
 def _create(
-    request: "MeshRequest", partition: str | None, *, dry_run: bool
-) -> tuple["CreatedMesh", dict[str, Any], list[str]]:
+    request: MeshRequest, partition: str | None, *, dry_run: bool
+) -> tuple[CreatedMesh, dict[str, Any], list[str]]:
     """Create a mesh with a model, and return it with its summary."""
     from shoal.node.creation.create import create_mesh
     from shoal.node.creation.partition_data import Share, partitioned

@@ -32,7 +32,7 @@ TAIL_BYTES, TAIL_S = 4096, 1.0
 
 
 @contextmanager
-def _program(settings: Settings) -> Iterator["subprocess.Popen[bytes] | None"]:
+def _program(settings: Settings) -> Iterator[subprocess.Popen[bytes] | None]:
     """Run the command that the site has registered with its dataset, if the job needs one."""
     from shoal.node.daemon.daemon import ProgramEnded
 
@@ -68,7 +68,7 @@ def _program(settings: Settings) -> Iterator["subprocess.Popen[bytes] | None"]:
         program.wait()
 
 
-def _passing_on(program: "subprocess.Popen[bytes]") -> Callable[[], str]:
+def _passing_on(program: subprocess.Popen[bytes]) -> Callable[[], str]:
     """Copy a program's error output to the log. The result returns its last line at the end."""
     tail = deque[int](maxlen=TAIL_BYTES)
 

@@ -91,7 +91,7 @@ class Until(StrEnum):
     FINISHED = "finished"
 
 
-def jobs_of(directory: Path, agrees: bool = False) -> "Jobs":
+def jobs_of(directory: Path, agrees: bool = False) -> Jobs:
     """Open a node's jobs, with notes on stderr."""
     from shoal.node.jobs.api import Jobs
 
@@ -113,7 +113,7 @@ def state_line(facts: Mapping[str, Any]) -> str:
     )
 
 
-def print_result(jobs: "Jobs", name: str, report: Path | None, *, as_json: bool) -> None:
+def print_result(jobs: Jobs, name: str, report: Path | None, *, as_json: bool) -> None:
     """Print the result of an analysis, and write its report."""
     from shoal.node.jobs.analyses import finished
 
@@ -137,7 +137,9 @@ def print_result(jobs: "Jobs", name: str, report: Path | None, *, as_json: bool)
 def _table(rows: Sequence[Sequence[str]]) -> Iterator[str]:
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     for row in rows:
-        yield " ".join(printable("  ".join(map(str.ljust, row, widths))).rstrip().splitlines())
+        yield " ".join(
+            printable("  ".join(map(str.ljust, row, widths, strict=True))).rstrip().splitlines()
+        )
 
 
 @dataset_commands.command("add")

@@ -204,7 +204,7 @@ def join(
         # A retry or an answered question would repeat it.
         announce = cache(lambda text: print(text, flush=True))
 
-        def joined(agrees: bool) -> tuple["Settings", tuple[str, ...]]:
+        def joined(agrees: bool) -> tuple[Settings, tuple[str, ...]]:
             while True:
                 try:
                     with progress_bar("looking for a member"):
@@ -247,7 +247,7 @@ def join(
             raise typer.Exit(run_daemon(loaded, trainer, until_done=until_done))
 
 
-def _answers(missing: "MissingOptionsError", arguments: Sequence[str]) -> dict[str, object]:
+def _answers(missing: MissingOptionsError, arguments: Sequence[str]) -> dict[str, object]:
     """Prompt for the settings that the mesh requires.
 
     Without a terminal, raises UserError with the complete command, built from `arguments`.

@@ -237,7 +237,7 @@ def replace(
     from shoal.node.membership import change_voters, issue_invitation
     from shoal.node.membership.invitations import as_line
 
-    def invited(made: "Invitation") -> None:
+    def invited(made: Invitation) -> None:
         if as_json:
             print(json.dumps(issue_invitation.as_plain(made)), flush=True)
             return

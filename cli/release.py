@@ -25,7 +25,7 @@ Proposal = Annotated[
 ]
 
 
-def _releases(directory: Path) -> "Releases":
+def _releases(directory: Path) -> Releases:
     from shoal.node.jobs.releases.api import Releases
 
     return Releases(directory, lambda note: print(printable(f"note: {note}"), file=sys.stderr))

@@ -5,7 +5,6 @@ from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import accumulate
-from typing import TypeAlias
 
 PIECE_BYTES = 1 << 20
 
@@ -28,7 +27,7 @@ class LazyBytes:
         return self.read(self.start + first, max(0, end - first))
 
 
-Blob: TypeAlias = bytes | LazyBytes
+type Blob = bytes | LazyBytes
 
 
 def tail(blob: Blob, offset: int) -> Blob:

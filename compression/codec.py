@@ -62,7 +62,7 @@ class SparseDelta:
             found[piece] = values
         return found
 
-    def add_to(self, vector: "NDArray[Any] | torch.Tensor", table: NDArray[Any]) -> None:
+    def add_to(self, vector: NDArray[Any] | torch.Tensor, table: NDArray[Any]) -> None:
         """At each position, add the entry of a table [T, 4] for the value's tensor and code.
 
         vector: [P], an array, or a tensor on any device. Positions are distinct, so no two

@@ -6,7 +6,7 @@ rounds identically in both.
 
 import math
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 import numpy as np
 from numpy.typing import NDArray
@@ -14,8 +14,8 @@ from numpy.typing import NDArray
 if TYPE_CHECKING:
     import torch
 
-Array: TypeAlias = NDArray[np.float32]
-Vector: TypeAlias = "Array | torch.Tensor"
+type Array = NDArray[np.float32]
+type Vector = Array | torch.Tensor
 
 # The number of values that are processed at a time, so that temporary arrays fit the CPU cache.
 BLOCK = 1 << 15

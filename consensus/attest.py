@@ -126,7 +126,7 @@ class Attestor:
             persist=self._outbox.persist,
         )
 
-    def voting(self, rows: Mapping[str, bytes]) -> "Attestor":
+    def voting(self, rows: Mapping[str, bytes]) -> Attestor:
         """Return a voting attestor to replace this one, which has only observed."""
         config = replace(self.config, validators=self._validators, observes=False)
         return Attestor(config, rows, sign=self._sign, verify=self._verifier.verify)

@@ -136,7 +136,7 @@ class Recall:
                 vote = read_vote(VoteKind(reader.u8()), reader)
                 signed, signature = vote.signed_bytes(self._mesh_id), vote.signature
                 known = self._remembers(vote)
-        except (ConsensusError, ValueError):
+        except ConsensusError, ValueError:
             return True
         return known or not self._verify(self._me, signed, signature)
 

@@ -93,7 +93,7 @@ class Replica:
         *,
         sign: Sign,
         verify: Verify,
-    ) -> "Replica":
+    ) -> Replica:
         """Rebuild from every row that was ever persisted, whatever effect the crash came at."""
         replica = cls.__new__(cls)
         replica._genesis = genesis

@@ -72,7 +72,7 @@ class Anchor:
     torch, so nodes and followers run without it. The frozen values must not change.
     """
 
-    def __init__(self, schema: ModelSchema, values: "NDArray[np.int32] | torch.Tensor") -> None:
+    def __init__(self, schema: ModelSchema, values: NDArray[np.int32] | torch.Tensor) -> None:
         assert values.shape == (schema.layout.total,), "an anchor is one flat vector"
         self.schema = schema
         self._values = values
@@ -88,7 +88,7 @@ class Anchor:
         assert values.dtype == np.int32, "an anchor is int32"
 
     @property
-    def values(self) -> "torch.Tensor":
+    def values(self) -> torch.Tensor:
         """The values as a tensor; not a copy."""
         if isinstance(self._values, np.ndarray):
             import torch
@@ -105,18 +105,18 @@ class Anchor:
         return array
 
     @property
-    def trainable(self) -> "Anchor":
+    def trainable(self) -> Anchor:
         """The part that deltas change; not a copy."""
         schema = self.schema.trainable
         return Anchor(schema, self._values[: schema.layout.total])
 
     @classmethod
-    def zeros(cls, schema: ModelSchema) -> "Anchor":
+    def zeros(cls, schema: ModelSchema) -> Anchor:
         """An anchor of zeros, in memory."""
         return cls(schema, np.zeros(schema.layout.total, np.int32))
 
     @classmethod
-    def from_weights(cls, schema: ModelSchema, weights: "torch.Tensor") -> "Anchor":
+    def from_weights(cls, schema: ModelSchema, weights: torch.Tensor) -> Anchor:
         """Round float32 [P] half to even; raises ValueError if a weight does not fit."""
         assert weights.shape == (schema.layout.total,), "weights are one flat vector"
         import torch
@@ -140,7 +140,7 @@ class Anchor:
                 values[block] = scaled
         return cls(schema, values)
 
-    def with_constants(self, constants: Mapping[TensorSchema, bytes]) -> "Anchor":
+    def with_constants(self, constants: Mapping[TensorSchema, bytes]) -> Anchor:
         """Return these weights followed by constants, given as little-endian bytes."""
         # Wider types come first, so that each is aligned in the weights file.
         order = sorted(constants, key=lambda each: -ITEM_BYTES[each.dtype])
@@ -148,14 +148,14 @@ class Anchor:
         schema = replace(self.schema, tensors=(*self.schema.tensors, *order), constants=len(order))
         return Anchor(schema, np.concatenate([self.array, np.frombuffer(data, "<i4")]))
 
-    def with_state(self, names: Sequence[str]) -> "Anchor":
+    def with_state(self, names: Sequence[str]) -> Anchor:
         """Return this anchor followed by a strategy's state: zeros like the trainable weights."""
         size = self.schema.trainable.layout.total
         state = (TensorSchema(f"{STATE_PREFIX}{name}", (size,), dtype=FLOAT32) for name in names)
         schema = replace(self.schema, tensors=(*self.schema.tensors, *state), state=len(names))
         return Anchor(schema, np.pad(self.array, (0, size * len(names))) if names else self.array)
 
-    def to_weights(self) -> "torch.Tensor":
+    def to_weights(self) -> torch.Tensor:
         """The weights as a tensor: float32 [P] on the anchor's device."""
         import torch
 
@@ -206,7 +206,7 @@ class Anchor:
         """The values as little-endian int32 bytes; not a copy if they are on the CPU."""
         return self.array.astype("<i4", copy=False).view(np.uint8).data
 
-    def copy(self) -> "Anchor":
+    def copy(self) -> Anchor:
         """An independent copy in memory."""
         array = isinstance(self._values, np.ndarray)
         copy = Anchor(self.schema, self.array.copy() if array else self.values.clone())

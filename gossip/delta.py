@@ -15,7 +15,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cached_property
 from struct import Struct
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from shoal.compression.blob import Blob, sha256_of, tail
 from shoal.gossip.errors import DeltaError
@@ -34,9 +34,9 @@ TOKENS_MAX = (1 << TOKENS_BITS) - 1
 SPENT_MAX = (1 << 24) - 1
 
 # (member, sequence number).
-DeltaKey: TypeAlias = tuple[bytes, int]
+type DeltaKey = tuple[bytes, int]
 # verify(public key, message, signature), injected because signatures and keys are the node's.
-Verify: TypeAlias = Callable[[bytes, bytes, bytes], bool]
+type Verify = Callable[[bytes, bytes, bytes], bool]
 
 
 class DeltaReference(NamedTuple):
@@ -98,7 +98,7 @@ class DeltaHeader:
         )
 
     @classmethod
-    def from_bytes(cls, data: bytes) -> "DeltaHeader":
+    def from_bytes(cls, data: bytes) -> DeltaHeader:
         """Raises DeltaError("truncated" or "bad-header")."""
         if len(data) != HEADER_BYTES:
             raise DeltaError(
@@ -144,7 +144,7 @@ class Delta:
         return b"".join((self.header.to_bytes(), self.signature, self.frame[:]))
 
     @classmethod
-    def from_bytes(cls, data: Blob, *, frame_bytes_max: int) -> "Delta":
+    def from_bytes(cls, data: Blob, *, frame_bytes_max: int) -> Delta:
         """Split a blob and check the frame against its header, but not the signature.
 
         Raises DeltaError("truncated", "bad-header", "too-large", "wrong-size" or

@@ -42,7 +42,7 @@ class Manifest:
     addresses: tuple[bytes, ...]
 
     @classmethod
-    def of(cls, anchor: Anchor) -> "Manifest":
+    def of(cls, anchor: Anchor) -> Manifest:
         """Compute an anchor's manifest."""
         addresses = anchor.addresses or chunk_addresses(anchor.merkle_leaves())
         digest, total = anchor.schema.digest, anchor.schema.layout.total
@@ -56,7 +56,7 @@ class Manifest:
         return header + b"".join(self.addresses)
 
     @classmethod
-    def from_bytes(cls, data: bytes) -> "Manifest":
+    def from_bytes(cls, data: bytes) -> Manifest:
         """Decode a manifest whose addresses match its root; raises GossipError("bad-manifest").
 
         It proves nothing until that root is compared with a certified one: see `require`.

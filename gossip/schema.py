@@ -146,18 +146,18 @@ class ModelSchema:
             )
 
     @cached_property
-    def trainable(self) -> "ModelSchema":
+    def trainable(self) -> ModelSchema:
         """The tensors that deltas change, which are at the start of the flat vector."""
         return ModelSchema(self.weights.tensors[: -self.frozen]) if self.frozen else self.weights
 
     @cached_property
-    def weights(self) -> "ModelSchema":
+    def weights(self) -> ModelSchema:
         """The tensors that the training process holds as float32."""
         others = self.constants + self.state
         return ModelSchema(self.tensors[:-others], self.frozen) if others else self
 
     @cached_property
-    def saved(self) -> "ModelSchema":
+    def saved(self) -> ModelSchema:
         """The tensors in a checkpoint's weights file."""
         return replace(self, tensors=self.tensors[: -self.state], state=0) if self.state else self
 
@@ -207,7 +207,7 @@ class ModelSchema:
         ]
 
     @classmethod
-    def from_json(cls, content: object, **counts: int) -> "ModelSchema":
+    def from_json(cls, content: object, **counts: int) -> ModelSchema:
         """Build a schema from an untrusted parsed JSON list; raises GossipError("bad-schema")."""
         if not isinstance(content, Sequence) or not 1 <= len(content) <= TENSORS_MAX:
             raise GossipError(

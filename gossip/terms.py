@@ -211,7 +211,7 @@ class DeltaTerms:
         )
 
     @classmethod
-    def from_bytes(cls, data: bytes) -> "DeltaTerms":
+    def from_bytes(cls, data: bytes) -> DeltaTerms:
         """Decode terms in their canonical encoding; raises GossipError("bad-parameters")."""
         if len(data) > TERMS_BYTES_MAX:
             raise GossipError(

@@ -5,7 +5,7 @@ import warnings
 
 from shoal.proto import inspect_pb2 as shoal_dot_proto_dot_inspect__pb2
 
-GRPC_GENERATED_VERSION = '1.85.1'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 

@@ -8,7 +8,7 @@ raise RecipeError for a setting that is invalid or would have no effect.
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, cast
 
 from shoal.aggregation.rules.mesh_parameters import USUAL_STEPS, MeshParameters
 from shoal.recipe.next_round import (
@@ -30,8 +30,6 @@ from shoal.recipe.recipe import (
     RecipeError,
 )
 from shoal.recipe.run_plan import task_epochs
-
-T = TypeVar("T")
 
 # Usual peak learning rates of a built-in task, by what is trained.
 TASK_RATES = {"all layers": 1e-4, "the top layers": 3e-4, "adapters": 2e-3, "the head": 1.5e-2}
@@ -68,18 +66,18 @@ class Choices(NamedTuple):
     recipe: Recipe = Recipe()
     mesh: Mapping[str, Any] = {}
 
-    def with_mesh(self, reason: str, **values: Any) -> "Choices":
+    def with_mesh(self, reason: str, **values: Any) -> Choices:
         """Set mesh parameters. The first one is shown with the reason, if there is a reason."""
         reasons = {f"mesh.{name}": reason for name in [*values][: bool(reason)]}
         return self.with_reasons(reasons)._replace(mesh={**self.mesh, **values})
 
-    def with_reasons(self, reasons: Mapping[str, str]) -> "Choices":
+    def with_reasons(self, reasons: Mapping[str, str]) -> Choices:
         """Add or replace reasons."""
         return self._replace(
             recipe=replace(self.recipe, reasons={**self.recipe.reasons, **reasons})
         )
 
-    def without(self, *names: str) -> "Choices":
+    def without(self, *names: str) -> Choices:
         """Return mesh parameters to their defaults."""
         kept = {n: why for n, why in self.recipe.reasons.items() if n[5:] not in names}
         mesh = {name: value for name, value in self.mesh.items() if name not in names}
@@ -94,7 +92,7 @@ class _Fields:
         self._values = {"name": given.get("name", DEFAULT)}
         Recipe.from_json(given)
 
-    def choose(self, name: str, value: T, reason: str) -> T:
+    def choose[T](self, name: str, value: T, reason: str) -> T:
         self._values[name] = self._given.get(name, value)
         self._reasons[f"recipe.{name}"] = BY_USER if name in self._given else reason
         return cast(T, self._values[name])

@@ -135,7 +135,7 @@ class Mesh:
         """Return the checkpoints whose anchor a node has rebuilt; empty if it does not respond."""
         try:
             reply = json.loads(self.inside(name, "shoal", "status", "--json"))
-        except (Failed, ValueError):
+        except Failed, ValueError:
             return {}
         return {
             int(entry["height"]): (str(entry["root"]), int(entry["signatures"]))

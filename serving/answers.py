@@ -76,7 +76,7 @@ class Answer:
         text, calls = split_calls(piece.text, self.tools)
         return text, calls if self.parallel_calls else calls[:1]
 
-    async def with_whole_calls(self, pieces: AsyncIterator[Piece]) -> AsyncGenerator[Piece, None]:
+    async def with_whole_calls(self, pieces: AsyncIterator[Piece]) -> AsyncGenerator[Piece]:
         """Yield the same text in pieces that `split` can take one at a time.
 
         Text that may belong to a tool call is held back, so all calls are in the last piece.

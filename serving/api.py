@@ -168,7 +168,7 @@ class _Endpoint:
                 parsed = parse_request(self._kind, body) if self._kind else parse_responses(body)
                 echoed = {} if self._kind else echoed_fields(body)
                 await self._answer(parsed, echoed, http, send_in_time)
-        except (ClientDisconnect, TimeoutError):
+        except ClientDisconnect, TimeoutError:
             return
 
     async def _answer(
@@ -231,8 +231,8 @@ async def _read_all(http: HttpRequest, choices: Sequence[AsyncIterator[Piece]]) 
 
 
 async def _events(
-    answer: Answer, choices: Sequence[AsyncGenerator[Piece, None]], *, usage: bool
-) -> AsyncGenerator[str, None]:
+    answer: Answer, choices: Sequence[AsyncGenerator[Piece]], *, usage: bool
+) -> AsyncGenerator[str]:
     """Server-sent events: each new piece of text, the finish reasons, then the end marker."""
     last: dict[int, Piece] = {}
     if answer.chat and len(choices) > 1:
@@ -250,17 +250,15 @@ async def _events(
     yield "data: [DONE]\n\n"
 
 
-async def _named_events(
-    form: ResponsesAnswer, choice: AsyncIterator[Piece]
-) -> AsyncGenerator[str, None]:
+async def _named_events(form: ResponsesAnswer, choice: AsyncIterator[Piece]) -> AsyncGenerator[str]:
     """Server-sent events of /v1/responses, which have names."""
     async for content in form.events(choice):
         yield f"event: {content['type']}\n{server_event(content)}"
 
 
 async def _as_written(
-    choices: Sequence[AsyncGenerator[Piece, None]],
-) -> AsyncGenerator[tuple[int, Piece], None]:
+    choices: Sequence[AsyncGenerator[Piece]],
+) -> AsyncGenerator[tuple[int, Piece]]:
     """Yield the pieces of several texts, each with the text's number, as they are written."""
     if len(choices) == 1:
         async for piece in choices[0]:

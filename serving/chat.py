@@ -19,7 +19,7 @@ class Conversation:
         self._drawing = drawing
         self.messages: list[dict[str, str]] = []
 
-    async def ask(self, text: str) -> AsyncGenerator[str, None]:
+    async def ask(self, text: str) -> AsyncGenerator[str]:
         """Yield the answer in pieces that are safe to print, and add the generated text to the
         history.
 

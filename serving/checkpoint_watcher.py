@@ -11,7 +11,7 @@ import json
 import os
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any, Generic, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 from shoal.node.common.errors import DamagedError
 from shoal.node.storage.checkpoint_dirs import (
@@ -35,7 +35,6 @@ from shoal.training.errors import TrainingError
 from shoal.training.lm.chat_template import PLAIN_CHAT_STOP, Render, TemplateRefusal, plain_chat
 
 UNTUNED, NEWEST = "untuned", "newest"
-T = TypeVar("T")
 
 
 class Opened(NamedTuple):
@@ -72,7 +71,7 @@ def uncertified(directory: Path, open_text: Open, clock: Callable[[], float]) ->
     )
 
 
-class Watcher(Generic[T]):
+class Watcher[T]:
     """Opens each new checkpoint."""
 
     def __init__(

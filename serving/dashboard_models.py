@@ -128,7 +128,7 @@ class Models:
         return JSONResponse({"lines": lines})
 
 
-def _predictors(place: Path) -> "Watcher[Predictor]":
+def _predictors(place: Path) -> Watcher[Predictor]:
     from shoal.serving.checkpoint_watcher import Watcher
     from shoal.serving.serve_task import open_predictor
     from shoal.training.device import pick_device
@@ -137,7 +137,7 @@ def _predictors(place: Path) -> "Watcher[Predictor]":
     return Watcher(place, trust=None, opener=opener)
 
 
-def _serving(node: Path) -> "Serving":
+def _serving(node: Path) -> Serving:
     from shoal.serving.checkpoint_watcher import CheckpointWatcher
     from shoal.serving.llama_engine import EngineSettings
     from shoal.serving.open_text import TextOpener

@@ -56,7 +56,7 @@ class Decision(BaseModel):
 
 def open_jobs(
     directory: Path, notify: Callable[[str], None] = lambda note: None, *, agrees: bool = False
-) -> "Jobs":
+) -> Jobs:
     """Open a node's jobs with its present policy; raises UserError."""
     # Most nodes have no jobs, and this is slow to import.
     from shoal.node.jobs.api import Jobs

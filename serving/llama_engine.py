@@ -75,7 +75,7 @@ class LlamaEngine:
 
     async def write(
         self, prompt: Sequence[int], sampling: Sampling, *, stream: bool
-    ) -> AsyncGenerator[Piece, None]:
+    ) -> AsyncGenerator[Piece]:
         """Continue a prompt; raises RequestError if the server fails."""
         payload = self._request(prompt, sampling, stream=stream)
         with self._counted():

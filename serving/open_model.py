@@ -104,7 +104,7 @@ def _recipe_of(directory: Path) -> Recipe:
     """Return the recipe of a checkpoint's mesh."""
     try:
         return parse_document((directory / "genesis.json").read_bytes()).recipe
-    except (OSError, PeerError):
+    except OSError, PeerError:
         # An exported model, or one from outside a mesh.
         return Recipe(fine_tunes=True)
 

@@ -100,7 +100,7 @@ def make_app(
                 response = await handler(request, body, model, ask)
             except RequestError:
                 raise
-            except (ClientDisconnect, TimeoutError):
+            except ClientDisconnect, TimeoutError:
                 raise RequestError(
                     "the client took too long to send the request", status=408
                 ) from None
@@ -166,7 +166,7 @@ async def _embeddings(request: Request, body: bytes, model: Predictor, ask: Ask)
 
 
 async def _transcription(request: Request, body: bytes, model: Predictor, ask: Ask) -> Response:
-    async def whole() -> AsyncGenerator[bytes, None]:
+    async def whole() -> AsyncGenerator[bytes]:
         yield body
 
     if "content-type" not in request.headers:

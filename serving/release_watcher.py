@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Generic, TypeVar
 
 import structlog
 
@@ -15,10 +14,8 @@ from shoal.training.errors import TrainingError
 
 log = structlog.get_logger()
 
-T = TypeVar("T")
 
-
-class ReleaseWatcher(Generic[T]):
+class ReleaseWatcher[T]:
     """Opens each version that takes effect. All calls block."""
 
     def __init__(

@@ -6,7 +6,7 @@ looks right is worse than an error.
 
 import json
 from collections.abc import Mapping, Sequence
-from typing import Annotated, Any, Literal, TypeVar
+from typing import Annotated, Any, Literal
 
 from pydantic import (
     AfterValidator,
@@ -89,9 +89,6 @@ class Fields(BaseModel):
     """A JSON object in a request, which may have no other fields than the declared ones."""
 
     model_config = ConfigDict(extra="forbid", frozen=True, strict=True, allow_inf_nan=False)
-
-
-F = TypeVar("F", bound=Fields)
 
 
 def _functions(tools: Sequence[Any]) -> Sequence[Any]:
@@ -296,14 +293,14 @@ def read_object(body: bytes) -> dict[str, Any]:
     """Return the JSON object in `body`; raises RequestError."""
     try:
         content = json.loads(body)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise RequestError("the request body is not valid JSON") from None
     if not isinstance(content, dict):
         raise RequestError("the request body is not a JSON object")
     return content
 
 
-def check_request(kind: type[F], content: Mapping[str, Any]) -> F:
+def check_request[F: Fields](kind: type[F], content: Mapping[str, Any]) -> F:
     """Check the fields of a request; raises RequestError with the invalid one."""
     fields = {name: value for name, value in content.items() if _has_effect(kind, name, value)}
     try:

@@ -86,7 +86,7 @@ def echoed_fields(body: bytes) -> dict[str, Any]:
     for name, value in fields.items():
         try:
             json.dumps(value, ensure_ascii=False, allow_nan=False).encode()
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             raise RequestError(
                 f"{name} must contain only valid Unicode and finite numbers", parameter=name
             ) from None

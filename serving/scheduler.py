@@ -49,7 +49,7 @@ class Engine(Protocol):
 
     def write(
         self, prompt: Sequence[int], sampling: Sampling, *, stream: bool
-    ) -> AsyncGenerator[Piece, None]:
+    ) -> AsyncGenerator[Piece]:
         """Continue a prompt; stream: in pieces as they are written, otherwise in one."""
         ...
 
@@ -133,7 +133,7 @@ class ActiveRequest:
 
     served: Served
     prompt_tokens: int
-    choices: list[AsyncGenerator[Piece, None]]
+    choices: list[AsyncGenerator[Piece]]
 
 
 class Key:
@@ -236,7 +236,7 @@ class Scheduler:
 
     async def _choice(
         self, served: Served, parsed: Request, prompt: list[int], sampling: Sampling
-    ) -> AsyncGenerator[Piece, None]:
+    ) -> AsyncGenerator[Piece]:
         """Generate one completion when it is its turn."""
         async with self._places:
             if isinstance(parsed, CompletionRequest) and parsed.echo:
@@ -262,7 +262,7 @@ class Scheduler:
                 likelihoods += part
         return Piece(model.decode(prompt), 0, 0, "", tuple(likelihoods))
 
-    async def _in_turns(self, stream: Stream) -> AsyncGenerator[Piece, None]:
+    async def _in_turns(self, stream: Stream) -> AsyncGenerator[Piece]:
         """Advance a stream in the computing thread, and close it there."""
         try:
             while (piece := await self.context.run(lambda: next(stream, None))) is not None:

@@ -12,7 +12,7 @@ import socket
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import structlog
 import uvicorn
@@ -39,7 +39,6 @@ LOOK_EVERY_S = 2.0
 CONNECTIONS_MAX = 256
 STOP_S = 2
 OWN_HOSTS = ("127.0.0.1", "localhost", "::1")
-T = TypeVar("T")
 NOTHING: Mapping[str, Served] = {}
 
 
@@ -105,7 +104,7 @@ class Serving:
             log.info("serve.checkpoint", **newer.origin.to_json())
 
 
-async def newer_ones(
+async def newer_ones[T](
     watcher: Watcher[T] | ReleaseWatcher[T], every_s: float = LOOK_EVERY_S
 ) -> AsyncIterator[T]:
     """Yield each new checkpoint to serve, skipping those that cannot be loaded."""

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from shoal.node.common.errors import UserError
 from shoal.node.membership.follow import Polling
@@ -22,8 +22,6 @@ from shoal.serving.predictions import Predictor
 from shoal.serving.release_watcher import ReleaseWatcher
 from shoal.serving.serve import Serving, run, run_predictor
 from shoal.training.tasks.registry import TASKS
-
-T = TypeVar("T")
 
 
 async def serve_followed(
@@ -42,7 +40,7 @@ async def serve_followed(
     options: dict[str, Any] = {"key": key, "requests_max": engine.texts}
     options["unchecked_s"] = lambda: follower.age_s
 
-    async def first(watcher: Watcher[T] | ReleaseWatcher[T]) -> T:
+    async def first[T](watcher: Watcher[T] | ReleaseWatcher[T]) -> T:
         versions = watcher.release if isinstance(watcher, Watcher) else watcher
         if versions and isinstance(follower, ReleaseFollower):
             follower.in_use = lambda: versions.step

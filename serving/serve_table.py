@@ -71,7 +71,7 @@ def make_app(
             try:
                 async with asyncio.timeout(READ_MAX_S):
                     body = await read_body(request, BODY_BYTES_MAX)
-            except (ClientDisconnect, TimeoutError):
+            except ClientDisconnect, TimeoutError:
                 raise RequestError(
                     "the client took too long to send the request", status=408
                 ) from None

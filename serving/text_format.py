@@ -60,7 +60,7 @@ class Piece:
     likelihoods: tuple[Likelihood, ...] = ()
 
 
-Stream = Generator[Piece, None, None]
+Stream = Generator[Piece]
 
 
 class TextFormat:

@@ -36,7 +36,7 @@ def split_calls(text: str, tools: Collection[str]) -> tuple[str, list[Call]]:
     while tools and (found := _JSON.search(text, at)):
         try:
             value, end = _DECODER.raw_decode(text, found.start())
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             at = found.end()
             continue
         here = [*_calls(value, tools)]
@@ -62,7 +62,7 @@ def _may_be_call(text: str, start: int, tools: Collection[str]) -> bool:
         return any(_calls(_DECODER.raw_decode(text, start)[0], tools))
     except json.JSONDecodeError as error:
         return error.msg.startswith("Unterminated") or len(text) - error.pos <= _LITERAL_MAX
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return True
 
 

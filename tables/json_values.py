@@ -61,7 +61,7 @@ def json_values(
                 if is_cut_string or error.pos > len(buffer) - _WORD_CHARACTERS:
                     break
                 raise error_at(error.pos, f"invalid JSON: {error.msg}") from None
-            except (ValueError, RecursionError):
+            except ValueError, RecursionError:
                 reason = "invalid JSON: a value is too large or too deeply nested"
                 raise error_at(index, reason) from None
             check_length(end)

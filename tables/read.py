@@ -252,7 +252,7 @@ def _others(part: Part, names: Sequence[str], mapping: SiteMapping) -> list[str]
 def _frame_cells(series: Any) -> Cells:
     try:
         return cells_of_arrow(pa.array(series, from_pandas=True))
-    except (pa.ArrowException, OverflowError):
+    except pa.ArrowException, OverflowError:
         return cells_of_objects(series.astype(object).where(series.notna(), None).tolist())
 
 

@@ -57,7 +57,7 @@ def known_encoding(name: str) -> str:
     try:
         "".encode(name)
         return codecs.lookup(name).name
-    except (LookupError, ValueError):
+    except LookupError, ValueError:
         raise InputError(
             f'unknown encoding "{name}"; common ones are cp1252 (Western Europe), cp1250 (Central '
             "Europe), cp1251 (Cyrillic), shift_jis and gb18030"

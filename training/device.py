@@ -113,7 +113,7 @@ def free_memory(device: torch.device) -> int:
         return total_memory(device) - torch.mps.driver_allocated_memory()
     try:
         return int(torch.get_device_module(device).mem_get_info(device)[0])
-    except (AttributeError, RuntimeError):
+    except AttributeError, RuntimeError:
         # Not every driver can tell, such as those of some Intel GPUs.
         return total_memory(device)
 

@@ -7,11 +7,8 @@ message says what is wrong, where, and what to do. Bugs raise AssertionError.
 import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TypeVar
 
 from shoal.tables.errors import InputError
-
-T = TypeVar("T")
 
 # One class, so that a handler also catches what the file readers and the analyses raise.
 TrainingError = InputError
@@ -49,7 +46,7 @@ def task_errors(task: str) -> Iterator[None]:
         raise TrainingError(f'the task "{task}": {one_line(f"{prefix}{error}")}') from error
 
 
-def validated(schema: type[T], content: object) -> T:
+def validated[T](schema: type[T], content: object) -> T:
     """Parse untrusted JSON as a pydantic model or an annotated dataclass; raises TrainingError."""
     from pydantic import TypeAdapter, ValidationError
 

@@ -19,7 +19,7 @@ class Item(NamedTuple):
     record: int
 
     @classmethod
-    def of(cls, content: Any, inputs: str | bytes | Path, target: object, record: str) -> "Item":
+    def of(cls, content: Any, inputs: str | bytes | Path, target: object, record: str) -> Item:
         """Hash an item. One without a record shares its record only with equal inputs."""
         own = int.from_bytes(digest_of(inputs))
         whole = int.from_bytes(digest_of(f"{own} {target!r}"))

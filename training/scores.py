@@ -10,12 +10,10 @@ from functools import cached_property
 from itertools import islice
 from operator import mul
 from statistics import StatisticsError, correlation, fmean
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from shoal.aggregation.weighting.basis import Weight, comparable
 from shoal.training.errors import TrainingError
-
-T = TypeVar("T")
 
 # A masked model gets the same masks in every evaluation.
 MASK_SEED = 0
@@ -113,7 +111,7 @@ class Score(Mapping[str, float]):
         return {"means": dict(self.means), "labels": dict(self.labels), **sizes}
 
     @classmethod
-    def from_json(cls, values: Mapping[str, Any]) -> "Score":
+    def from_json(cls, values: Mapping[str, Any]) -> Score:
         """Read what `to_json` returned on this machine."""
         labels = {name: LabelCounts(*each) for name, each in values["labels"].items()}
         weight = Weight(*values.get("weight", [0]))
@@ -251,7 +249,7 @@ def finite(metrics: Mapping[str, float]) -> dict[str, float]:
     return {str(name): float(value) for name, value in metrics.items() if math.isfinite(value)}
 
 
-def batched(items: Iterable[T], size: int) -> Iterator[list[T]]:
+def batched[T](items: Iterable[T], size: int) -> Iterator[list[T]]:
     """Yield lists of `size` items; the last may be shorter."""
     remaining = iter(items)
     return iter(lambda: [*islice(remaining, size)], [])
@@ -259,7 +257,7 @@ def batched(items: Iterable[T], size: int) -> Iterator[list[T]]:
 
 def _mean(name: str, scores: Sequence[Score], examples: Sequence[int]) -> float:
     sizes = [each.means.get(SIZE + name, 0.0) for each in scores]
-    weights = [*map(mul, examples, sizes)] if min(sizes) > 0 else examples
+    weights = [*map(mul, examples, sizes, strict=True)] if min(sizes) > 0 else examples
     return fmean([each.means[name] for each in scores], weights)
 
 

@@ -87,7 +87,7 @@ class ModelRequest:
 class Proposal(NamedTuple):
     """A new workload, whose `build` returns the initial weights, and its defaults."""
 
-    workload: "Workload"
+    workload: Workload
     # The tokenizer or processor files of every checkpoint.
     files: Mapping[str, bytes]
     # Default mesh parameters. The recipe is in the workload's settings.

@@ -86,14 +86,14 @@ def describe(config: Mapping[str, Any]) -> Description:
     )
 
 
-def workload_of(settings: WorkloadSettings) -> "Workload":
+def workload_of(settings: WorkloadSettings) -> Workload:
     """Return the workload of an existing mesh or checkpoint; raises TrainingError."""
     workload: Workload = resolve_name(describe(settings.model).implementation)(settings)
     return workload
 
 
 def own_defaults(
-    workload: "Workload", data: Sequence["Data"], machine: Machine, *, ends: bool
+    workload: Workload, data: Sequence[Data], machine: Machine, *, ends: bool
 ) -> Defaults:
     """Return the [train] values that the operator has not set and that differ from the general
     defaults. Raises TrainingError."""
@@ -167,7 +167,7 @@ def require_compatible(task: str | None, *, has_model: bool) -> None:
         )
 
 
-def for_new_mesh(request: "ModelRequest") -> tuple[type["Workload"], "ModelRequest"]:
+def for_new_mesh(request: ModelRequest) -> tuple[type[Workload], ModelRequest]:
     """Choose the workload for a request, and fill in the task if it has been detected."""
     from shoal.training.tasks.detection import detect_task, require_unlabelled
 

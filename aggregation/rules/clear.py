@@ -180,7 +180,7 @@ class ClearRule(Rule):
         moved.write_weights(step)
         return step
 
-    def tally(self, me: bytes, index: DeltaIndex, committed: Anchor) -> "ClearTally":
+    def tally(self, me: bytes, index: DeltaIndex, committed: Anchor) -> ClearTally:
         return ClearTally(self, me, index, committed)
 
 

@@ -208,7 +208,7 @@ class ExactRule(Rule):
         np.negative(values, out=values)
         return values
 
-    def tally(self, me: bytes, index: DeltaIndex, committed: Anchor) -> "ExactTally":
+    def tally(self, me: bytes, index: DeltaIndex, committed: Anchor) -> ExactTally:
         return ExactTally(self, index, committed)
 
 
@@ -285,7 +285,7 @@ class ExactTally(Tally):
         """The state of the open round, from which closing.py decides when it ends."""
         # A member asks after every event, and few events change the answer.
         basis, last = (self._held, self.settled, mesh), self._last_roll
-        if last is None or not all(map(operator.is_, basis, last[0])):
+        if last is None or not all(map(operator.is_, basis, last[0], strict=True)):
             last = self._last_roll = basis, self._count(mesh)
         return last[1]
 

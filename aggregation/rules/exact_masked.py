@@ -151,7 +151,7 @@ class ExactMaskedRule(ExactRule):
     def step_of(self, base: DeltaIndex, deltas: Deltas) -> Array | None:
         return None
 
-    def tally(self, me: bytes, index: DeltaIndex, committed: Anchor) -> "ExactMaskedTally":
+    def tally(self, me: bytes, index: DeltaIndex, committed: Anchor) -> ExactMaskedTally:
         return ExactMaskedTally(self, index, committed)
 
 

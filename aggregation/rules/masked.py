@@ -131,7 +131,7 @@ class MaskedRule(Rule):
         kept, norm = self.schema.layout.total, moved.norm() / len(members)
         return {member: Part(kept, tokens.get(member, 0), norm) for member in members}
 
-    def tally(self, me: bytes, index: DeltaIndex, committed: Anchor) -> "MaskedTally":
+    def tally(self, me: bytes, index: DeltaIndex, committed: Anchor) -> MaskedTally:
         return MaskedTally(self, index, committed)
 
 

@@ -152,7 +152,7 @@ class MeshParameters:
     screening: bool = _declare(False, Declared(False, True, "B", since=ROUNDS_VERSION))
     """members test each other's updates, and suspend a member that harms the model"""
 
-    def worked_out(self, members: int) -> "MeshParameters":
+    def worked_out(self, members: int) -> MeshParameters:
         """Return a copy with the values that follow from the budget and the number of members.
 
         Longer rounds do not change the number of steps between checkpoints.

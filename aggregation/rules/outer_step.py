@@ -49,7 +49,7 @@ def take_step(
                     np.add(it, 0, dtype=np.float32)
                     for it in (words[place] + change, *state.values())
                 ]
-        except (GossipError, FrameError):
+        except GossipError, FrameError:
             raise
         except Exception as error:  # A user's strategy may raise anything.
             why = f"the strategy failed with {type(error).__name__}: {error!s:.200}"

@@ -108,7 +108,7 @@ class Outcome:
     @classmethod
     def of(
         cls, base: DeltaIndex, anchor: Anchor, cut: Deltas, terms: DeltaTerms, initial: ReadInitial
-    ) -> "Outcome":
+    ) -> Outcome:
         """Build the outcome from an anchor that already includes the cut, and may now shrink."""
         share = removed_share(base.terms(base.height), terms)
         shrunk = shrink(anchor, initial(), share) if share else None
@@ -257,7 +257,7 @@ class Rule(ABC):
         """Each member's contribution to an outcome."""
 
     @abstractmethod
-    def tally(self, me: bytes, index: DeltaIndex, committed: Anchor) -> "Tally":
+    def tally(self, me: bytes, index: DeltaIndex, committed: Anchor) -> Tally:
         """Create a tally from the committed anchor at the index's height."""
 
 

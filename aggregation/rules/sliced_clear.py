@@ -128,7 +128,7 @@ class ClearSlicedRule(SlicedRule):
     def step_of(self, base: DeltaIndex, deltas: Deltas) -> Array | None:
         return self.whole.step_of(base, deltas) if self._is_whole(deltas) else None
 
-    def tally(self, me: bytes, index: DeltaIndex, committed: Anchor) -> "ClearSlicedTally":
+    def tally(self, me: bytes, index: DeltaIndex, committed: Anchor) -> ClearSlicedTally:
         return ClearSlicedTally(self, me, index, committed)
 
 

@@ -121,7 +121,7 @@ class Committed:
         keys = said.of(Keys)
         return all(len(it.revealed_in(keys)) >= needed(len(it.group)) for it in self.groups)
 
-    def check(self, said: Said) -> "Check":
+    def check(self, said: Said) -> Check:
         """Recover the secrets from the shares in the next messages; raises NotOpened."""
         secrets = [each.secrets(each.revealed_in(said.of(Keys))) for each in self.groups]
         # Whichever shares are used, the secrets are those that the keys have committed to.

@@ -36,7 +36,7 @@ class Limits(NamedTuple):
     exceeded: frozenset[bytes] = frozenset()
 
     @classmethod
-    def of(cls, sizes: Mapping[bytes, Size]) -> "Limits":
+    def of(cls, sizes: Mapping[bytes, Size]) -> Limits:
         """Compare the members. Too few with examples show nothing ordinary."""
         if len(known := [each for each in sizes.values() if each.weight_bits]) < MEMBERS_MIN:
             return cls()
@@ -50,7 +50,7 @@ class Limits(NamedTuple):
         long = {member for member, each in usage.items() if each > 1}
         return cls(bits + WEIGHT_BITS, usage, frozenset(heavy | long))
 
-    def shared(self, one: bytes, other: bytes) -> "Limits":
+    def shared(self, one: bytes, other: bytes) -> Limits:
         """Let another member answer for the same words as `one`."""
         usage = {**self.usage, other: self.usage[one]} if self.usage else {}
         return self._replace(
@@ -68,7 +68,7 @@ class Restraint(NamedTuple):
     weight: int = WEIGHT_MAX
     kept: float = 1.0
 
-    def after(self, limits: Limits, me: bytes) -> "Restraint":
+    def after(self, limits: Limits, me: bytes) -> Restraint:
         """Follow the limits of a round, if this member has exceeded one or is still restrained."""
         if me not in limits.usage or (me not in limits.exceeded and self == Restraint()):
             return self

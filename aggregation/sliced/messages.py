@@ -16,7 +16,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from struct import Struct, error
-from typing import Any, ClassVar, TypeAlias, TypeVar
+from typing import Any, ClassVar
 
 import numpy as np
 
@@ -28,7 +28,6 @@ from shoal.gossip.delta import DeltaHeader
 from shoal.gossip.errors import DeltaError
 from shoal.gossip.terms import MEMBERS_MAX
 
-T = TypeVar("T")
 _UPDATE, _SUM, _CELL = Struct("<cBQB"), Struct("<c32sH"), Struct("<cH")
 _HASH, _VALUE, _KEY = Struct("32s"), Struct("<Q"), Struct("B32s")
 # Everything in a frame but its words.
@@ -119,14 +118,14 @@ class Lost:
         return b"X"
 
 
-Message: TypeAlias = Head | SliceSum | Whole | Statement | Evidence | Proof | Lost
+type Message = Head | SliceSum | Whole | Statement | Evidence | Proof | Lost
 
 
 def parse(frame: Blob) -> Message:
     """Decode an untrusted frame without reading its words; raises DeltaError."""
     try:
         return _parse(frame)
-    except (error, ValueError):
+    except error, ValueError:
         raise DeltaError("bad-frame", "the message of secure aggregation is malformed") from None
 
 
@@ -169,7 +168,7 @@ class Said:
             else:
                 self._first[type(message)][header.sender], self._headers[key] = message, header
 
-    def of(self, kind: type[T]) -> Mapping[bytes, T]:
+    def of[T](self, kind: type[T]) -> Mapping[bytes, T]:
         """Return the messages of one type, by member."""
         return self._first.get(kind, {})
 

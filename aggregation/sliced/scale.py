@@ -46,7 +46,7 @@ class Scale(NamedTuple):
     shift: int = 0
 
     @classmethod
-    def agreed(cls, asked: Iterable[int]) -> "Scale":
+    def agreed(cls, asked: Iterable[int]) -> Scale:
         """Return the scale for what the members have asked for."""
         shift = max(asked, default=ASK_WIDE)
         return cls() if shift >= ASK_AGAIN else cls(32, shift)

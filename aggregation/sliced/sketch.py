@@ -9,7 +9,7 @@ Source: Charikar et al., "Finding frequent items in data streams" (2002).
 """
 
 from collections.abc import Iterator
-from typing import Any, TypeAlias, TypeVar
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -20,8 +20,7 @@ ROWS, BUCKETS = 4, 2048
 CELLS = ROWS * BUCKETS
 _PIECE = 1 << 15
 
-Unsigned: TypeAlias = NDArray[np.unsignedinteger[Any]]
-Number = TypeVar("Number", bound=np.number[Any])
+type Unsigned = NDArray[np.unsignedinteger[Any]]
 
 
 def _places(seed: bytes, row: int, size: int) -> Iterator[tuple[slice, NDArray[np.intp]]]:
@@ -32,7 +31,7 @@ def _places(seed: bytes, row: int, size: int) -> Iterator[tuple[slice, NDArray[n
         yield slice(start, start + _PIECE), (drawn & 2 * BUCKETS - 1).astype(np.intp)
 
 
-def sketch(words: NDArray[Number], seed: bytes) -> NDArray[Number]:
+def sketch[Number: np.number[Any]](words: NDArray[Number], seed: bytes) -> NDArray[Number]:
     """Return the CELLS sums of some words, row after row."""
     sums = np.zeros((ROWS, 2 * BUCKETS), words.dtype)
     for row, buckets in enumerate(sums):

@@ -8,12 +8,12 @@ and `**` depend on the CPU. determinism.py tests for that.
 """
 
 from collections.abc import Mapping, Sequence
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-Values: TypeAlias = NDArray[np.floating[Any]]
+type Values = NDArray[np.floating[Any]]
 
 
 class Strategy:

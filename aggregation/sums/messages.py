@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from enum import IntEnum
 from functools import lru_cache
 from struct import Struct
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 import numpy as np
 
@@ -133,7 +133,7 @@ class WideUpdate:
         return QuantizedUpdate(np.frombuffer(words, "<u8"), np.empty(0, np.uint32), bytes(full))
 
 
-Message: TypeAlias = Keys | Update | WideUpdate
+type Message = Keys | Update | WideUpdate
 
 
 def wide_bytes(schema: ModelSchema, full: int) -> int:

@@ -55,7 +55,7 @@ class RoundMessages:
     updates: Mapping[bytes, Update | WideUpdate]
 
     @classmethod
-    def of(cls, height: int, messages: Iterable[tuple[DeltaHeader, object]]) -> "RoundMessages":
+    def of(cls, height: int, messages: Iterable[tuple[DeltaHeader, object]]) -> RoundMessages:
         """Collect the messages of the cut with this height.
 
         Only messages made under the previous height count, and only a member's first of each type.

@@ -34,7 +34,7 @@ class QuantizedUpdate(NamedTuple):
         return self.magnitudes, self.levels, self.full
 
     @classmethod
-    def of(cls, words: Words, width: int = WIDE) -> "QuantizedUpdate":
+    def of(cls, words: Words, width: int = WIDE) -> QuantizedUpdate:
         """Read `words`, with levels modulo 2^width, which divides the 2^8 at which bytes wrap."""
         magnitudes, levels, full = cast(tuple[Magnitudes, Levels, bytes], words)
         reduced = levels if width == WIDE else levels & np.uint8((1 << width) - 1)

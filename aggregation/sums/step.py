@@ -54,7 +54,7 @@ def quantize(error: Array, schema: ModelSchema) -> QuantizedUpdate:
     """Quantize a member's residual, float32 [P], before it is masked."""
     parts = by_tensor(error, schema)
     means = [*map(mean_magnitude, parts)]
-    levels = np.concatenate([*map(nearest_levels, parts, means)])
+    levels = np.concatenate([*map(nearest_levels, parts, means, strict=True)])
     return QuantizedUpdate(levels, encode_magnitudes(means, schema))
 
 

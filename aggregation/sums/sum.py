@@ -11,7 +11,7 @@ A label must never be used with the same secrets for two different summands or s
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any, NamedTuple, TypeAlias, TypeVar
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -19,10 +19,8 @@ from numpy.typing import NDArray
 from shoal.aggregation.sums.ciphers import KeyStream, derived_key
 
 # Unsigned integers that each wrap around, or one long little-endian integer (fixed_point.py).
-Lane: TypeAlias = NDArray[np.unsignedinteger[Any]] | bytes
-Words: TypeAlias = tuple[Lane, ...]
-T = TypeVar("T")
-R = TypeVar("R")
+type Lane = NDArray[np.unsignedinteger[Any]] | bytes
+type Words = tuple[Lane, ...]
 
 # All masks are added to this much of a lane while it is in the CPU cache.
 PIECE_BYTES = 128 << 10
@@ -35,7 +33,7 @@ class Mask(NamedTuple):
     sign: int
     is_aes: bool = False
 
-    def __neg__(self) -> "Mask":
+    def __neg__(self) -> Mask:
         return self._replace(sign=-self.sign)
 
 
@@ -57,7 +55,9 @@ class Sum:
         """Add all members' words, of which only one summand at a time needs to be in memory."""
         return self.combined(summand_of, added)
 
-    def combined(self, summand_of: Callable[[bytes], T], combine: Callable[[Iterator[T]], R]) -> R:
+    def combined[T, R](
+        self, summand_of: Callable[[bytes], T], combine: Callable[[Iterator[T]], R]
+    ) -> R:
         """Combine unmasked summands in another way, always in the order of the members."""
         return combine(map(summand_of, self.members))
 

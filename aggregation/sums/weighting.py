@@ -54,7 +54,9 @@ class Weighting:
         """Quantize the residual, float32 [P], and append the dataset size to its magnitudes."""
         parts = by_tensor(error, schema)
         means = [*map(mean_magnitude, parts)]
-        levels = map(self._levels, parts, means, self._half_levels or [0.0] * len(parts))
+        levels = map(
+            self._levels, parts, means, self._half_levels or [0.0] * len(parts), strict=True
+        )
         # The weighted mean makes the levels wide enough for the largest members.
         magnitudes = encode_magnitudes([self.weight * mean for mean in means], schema)
         size = np.uint32(self._size)

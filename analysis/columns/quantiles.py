@@ -65,7 +65,7 @@ class Grid:
     @classmethod
     def around(
         cls, source: Source, decimals: int | None, unit: Fraction | None = None
-    ) -> Steps["Grid"]:
+    ) -> Steps[Grid]:
         """Return a grid from the rough moments of a source, which may have no value."""
         rough = yield from measure_roughly(source)
         mean, deviation = (rough.mean, rough.deviation()) if rough.count else (0.0, 1.0)

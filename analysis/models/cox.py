@@ -35,12 +35,12 @@ class Hazards:
     common: EventTimes | None = None
     totals: Floats | None = None
 
-    def strata(self, data: SiteData) -> Iterator[tuple[int, "RiskSets"]]:
+    def strata(self, data: SiteData) -> Iterator[tuple[int, RiskSets]]:
         """Yield each stratum that has rows at this site."""
         for cell, rows in split_rows(data.used, self.scaled.design.strata_axes).items():
             yield cell, RiskSets(rows, data.place, self)
 
-    def terms(self, data: SiteData) -> Iterator[tuple[int, "RiskSets"]]:
+    def terms(self, data: SiteData) -> Iterator[tuple[int, RiskSets]]:
         """Yield the parts of the likelihood with their signs.
 
         Steps lose the order of the times within them. A site knows that of its own rows, so it

@@ -47,7 +47,7 @@ class Fit(JsonForm):
     # Whether the standard errors are robust, which makes all intervals normal ones.
     is_robust: bool = False
     proportionality: tuple[TrendTest, ...] = ()
-    propensity: "Fit | None" = None
+    propensity: Fit | None = None
 
 
 def fit(study: Study, profiles: Profiles, rows: int) -> Steps[Fit]:

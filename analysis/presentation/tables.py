@@ -220,7 +220,9 @@ def of_survival(survival: Survival) -> dict[str, list[Row]]:
 
 def steps_of(curve: Curve) -> list[Row]:
     """Return a curve with its intervals."""
-    intervals = curve.intervals or map(_log_log_interval, curve.survival, curve.log_variances)
+    intervals = curve.intervals or map(
+        _log_log_interval, curve.survival, curve.log_variances, strict=True
+    )
     columns = (curve.starts, curve.times, curve.survival, intervals)
     return [
         {"group": curve.group, "time": time, "survival": value}

@@ -186,7 +186,7 @@ def _numbers(
             replace(found, mean=mean, sd=sd, quantiles=quantiles, intervals=intervals)
         )
     counts = (round(within(each)) for each in histograms[0].values[:-1])
-    shown = tuple(map(HistogramBin, edges, edges[1:], counts))
+    shown = tuple(map(HistogramBin, edges[:-1], edges[1:], counts, strict=True))
     return ColumnSummary(domain.value.name, tuple(statistics), (), shown, True, domain.unit)
 
 

@@ -29,7 +29,7 @@ def scores_lines(title: str, scores: Scores, models: Sequence[str]) -> list[str]
             for model, value, difference, verdict in further
         ]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    table = ("  ".join(["", *map(str.ljust, row, widths)]).rstrip() for row in rows)
+    table = ("  ".join(["", *map(str.ljust, row, widths, strict=True)]).rstrip() for row in rows)
     return [title + f", on {scores.records:,} records" * bool(scores.records) + ":", *table]
 
 

@@ -83,7 +83,7 @@ def summarise(study: Study, profiles: Profiles, rows: int) -> Steps[Summary]:
         study.warn(f"left out {why}")
     totals = [rows, *groups.rows]
     columns = (
-        replace(each, statistics=tuple(map(_with_missing, each.statistics, totals)))
+        replace(each, statistics=tuple(map(_with_missing, each.statistics, totals, strict=True)))
         for each in filter(None, map(found.get, dict.fromkeys(variables)))
     )
     return Summary(tuple(columns), tuple(groups.names), tuple(groups.rows))

@@ -196,7 +196,7 @@ class _Steps:
         censored: Distribution | None,
         events: Distribution | None,
         has_few_events: bool,
-    ) -> "_Steps":
+    ) -> _Steps:
         found = [*filter(None, (censored, events))]
         lost, died = (Ranks(each.bins if each else ()) for each in (censored, events))
         if has_few_events or not found:

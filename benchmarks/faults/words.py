@@ -21,7 +21,7 @@ class Table(NamedTuple):
     targets: Matrix
 
     @classmethod
-    def of(cls, examples: Sequence[Example], labels: Sequence[str]) -> "Table":
+    def of(cls, examples: Sequence[Example], labels: Sequence[str]) -> Table:
         """Encode texts."""
         features = np.zeros((len(examples), FEATURES), np.float32)
         for row, each in zip(features, examples, strict=True):
@@ -29,7 +29,7 @@ class Table(NamedTuple):
             row[[zlib.crc32(word.encode()) % FEATURES for word in words]] = len({*words}) ** -0.5
         return cls(features, np.array([labels.index(each.target) for each in examples]))
 
-    def split(self) -> tuple["Table", "Table"]:
+    def split(self) -> tuple[Table, Table]:
         """Return the training rows and the validation rows."""
         count = round(HELD_OUT_SHARE * len(self.targets))
         return Table(*(each[count:] for each in self)), Table(*(each[:count] for each in self))

@@ -9,10 +9,9 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from statistics import fmean, pstdev
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 from xml.etree import ElementTree
 
-T = TypeVar("T")
 # Shoal's nodes hold out this share of their examples, so the baselines do as well.
 HELD_OUT_SHARE = 0.1
 MEDQUAD_INSTRUCTION, MEDQUAD_WORDS = "Answer briefly.", 24
@@ -48,7 +47,7 @@ class Data(NamedTuple):
         return self.held_out + self.spare
 
 
-def shuffled(items: Sequence[T]) -> list[T]:
+def shuffled[T](items: Sequence[T]) -> list[T]:
     """The items in a random order that is always the same."""
     return random.Random(0).sample(items, len(items))
 

@@ -19,7 +19,7 @@ RECIPES = {"plain": ("--recipe", "plain"), "shoal": ()}
 METHODS = ("pooled", "fedavg", *RECIPES)
 
 
-def key_of(row: "Row", method: str, options: Sequence[str] = ()) -> Result:
+def key_of(row: Row, method: str, options: Sequence[str] = ()) -> Result:
     """What identifies a result, besides its seed. Rows with the same split share baselines."""
     key = {"method": method, "workload": row.workload.name, "split": row.split}
     return key | {"row": row.name, "options": [*options]} if method in RECIPES else key

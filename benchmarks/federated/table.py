@@ -14,7 +14,7 @@ NAMES = {"pooled": "Pooled", "fedavg": "FedAvg", "plain": "Plain", "shoal": "Def
 MISSING = "not run"
 
 
-def table(rows: Sequence["Row"], results: Results) -> str:
+def table(rows: Sequence[Row], results: Results) -> str:
     """Return the tables. A cell is the mean of the latest result of each seed.
 
     A result from a busy machine is recorded without `cpu_s`, and leaves the costs as they are.

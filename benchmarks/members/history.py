@@ -30,7 +30,7 @@ class History:
         try:
             fields = json.loads(line)
             name, time = fields["event"], datetime.fromisoformat(fields["timestamp"]).timestamp()
-        except (ValueError, KeyError, TypeError):
+        except ValueError, KeyError, TypeError:
             return
         self._events[name].append(Event(time, node, fields))
         if name == "node.starting":

@@ -81,7 +81,7 @@ def evaluation_progress(scratch: Path) -> str:
     return f"steps {each} of {found[0][2]}"
 
 
-def _prepare(node: Path, scratch: Path) -> tuple["Genesis", Path]:
+def _prepare(node: Path, scratch: Path) -> tuple[Genesis, Path]:
     """The genesis, and its weights in a file for the program to read."""
     # Loads torch, which `shoal demo --stop` does not need.
     from shoal.node.storage.genesis import load_genesis
@@ -93,7 +93,7 @@ def _prepare(node: Path, scratch: Path) -> tuple["Genesis", Path]:
     return genesis, weights
 
 
-def _common_settings(genesis: "Genesis", checkpoint: Path, sources: list[str]) -> dict[str, Any]:
+def _common_settings(genesis: Genesis, checkpoint: Path, sources: list[str]) -> dict[str, Any]:
     return {
         "model": genesis.model_config,
         "tokenizer": str(checkpoint),

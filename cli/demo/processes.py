@@ -85,7 +85,7 @@ def running_node(directory: Path) -> psutil.Process | None:
         command = process.cmdline()
         if process.status() == psutil.STATUS_ZOMBIE:
             return None
-    except (OSError, ValueError, psutil.Error):
+    except OSError, ValueError, psutil.Error:
         return None
     ours = "shoal.node" in command and "run" in command and str(directory.resolve()) in command
     return process if ours else None

@@ -154,7 +154,7 @@ class Display:
         self._live: Live | None = None
 
     @contextmanager
-    def shown(self) -> Iterator["Display"]:
+    def shown(self) -> Iterator[Display]:
         """Reserve the terminal for the table, whose last state stays visible."""
         if not self._console.is_terminal:
             yield self

@@ -223,7 +223,7 @@ def _sets_directory(settings: Settings) -> bool:
 
 
 async def _start(
-    target: Target, here: "asyncio.Future[network_facts.Here]", check: str
+    target: Target, here: asyncio.Future[network_facts.Here], check: str
 ) -> list[Finding]:
     """Run one startup check, unless the running node has already passed it."""
     if target.directory is not None and (await asyncio.shield(here)).running:
@@ -301,7 +301,7 @@ async def _torch(target: Target, limit_s: float) -> list[Finding]:
 
 
 async def _machine(
-    target: Target, here: "asyncio.Future[network_facts.Here]", limit_s: float
+    target: Target, here: asyncio.Future[network_facts.Here], limit_s: float
 ) -> list[Finding]:
     findings = await aside(machine_findings, None)
     # The memory check depends on whether the node already runs.
@@ -337,7 +337,7 @@ def machine_findings() -> list[Finding]:
 async def _here(
     target: Target,
     clock: Callable[[], float],
-    here: "asyncio.Future[network_facts.Here]",
+    here: asyncio.Future[network_facts.Here],
 ) -> list[Finding]:
     """Check the ports, and the status of the node if it runs."""
     identity, settings = target.identity, target.settings
@@ -376,7 +376,7 @@ def _node(target: Target, local: network_facts.Here) -> Finding:
 async def _members(
     target: Target,
     clock: Callable[[], float],
-    here: "asyncio.Future[network_facts.Here]",
+    here: asyncio.Future[network_facts.Here],
 ) -> list[Finding]:
     """Query other members, at the addresses that the running node knows if there is one."""
     settings, identity = target.settings, target.identity

@@ -10,7 +10,7 @@ from shoal.cli.doctor.findings import Finding, fine, not_checked, problem, warni
 from shoal.node.common.memory import SHARED_BYTES, MemoryFacts, needed_bytes
 from shoal.node.common.open_files import OPEN_FILES
 
-PYTHON_LEAST = (3, 11)
+PYTHON_LEAST = (3, 14)
 # Older versions can corrupt a database with several writers (the WAL-reset bug).
 SQLITE_LEAST = (3, 51, 3)
 # Links, channels, chunks and the database; each member adds a link.
@@ -34,7 +34,7 @@ def judge_python(version: tuple[int, ...]) -> Finding:
     """Whether this Python can run Shoal."""
     text = ".".join(map(str, version))
     if version[:2] < PYTHON_LEAST:
-        return problem("python", f"Python {text} is too old", "install Python 3.11 or newer")
+        return problem("python", f"Python {text} is too old", "install Python 3.14 or newer")
     return fine("python", text)
 
 

@@ -50,7 +50,7 @@ async def looked_up(address: str) -> str:
             lambda: socket.getaddrinfo(host, port, type=socket.SOCK_STREAM),
             stretched(RESOLVE_S),
         )
-    except (OSError, ValueError):
+    except OSError, ValueError:
         raise NothingSeen(Sight.UNKNOWN_NAME) from None
     number = str(found[0][4][0])
     return f"[{number}]:{port}" if ":" in number else f"{number}:{port}"

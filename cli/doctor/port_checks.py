@@ -44,7 +44,7 @@ def process_at(address: str, directory: Path) -> tuple[str, bool]:
                 process = psutil.Process(each.pid)
                 opened = {Path(file.path).parent for file in process.open_files()}
                 return f"{process.name()}, pid {each.pid}", directory.resolve() in opened
-    except (psutil.Error, OSError):
+    except psutil.Error, OSError:
         pass
     return "", False
 

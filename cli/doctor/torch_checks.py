@@ -59,7 +59,7 @@ def torch_facts(timeout_s: float) -> TorchFacts:
     last = done.stdout.splitlines()[-1:]
     try:
         return facts_of(json.loads(b"".join(last)), nvidia=nvidia, driver=driver)
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         code = done.returncode
         died = f"signal {signal.Signals(-code).name}" if code < 0 else f"exit code {code}"
         error = f"the process that imported it exited with {died}"

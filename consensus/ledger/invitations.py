@@ -149,7 +149,7 @@ class Issued:
             return "invitation-spent"
         return None
 
-    def counted(self, invitation: Invitation) -> "Issued":
+    def counted(self, invitation: Invitation) -> Issued:
         """A copy with one more use of this invitation, which `refusal` has accepted."""
         uses = dict(self.used)
         uses[invitation.number] = uses.get(invitation.number, 0) + 1

@@ -119,7 +119,7 @@ class Ledger:
         approval: Approval = Approval.NEVER,
         *,
         has_oversight: bool = False,
-    ) -> "Ledger":
+    ) -> Ledger:
         """The state before sequence 1: the genesis members and validators, no checkpoint."""
         ledger = cls(first_epoch(mesh_id, validators), interval)
         ledger.admissions = Admissions(approval)
@@ -457,7 +457,7 @@ class Ledger:
         return b"".join(parts)
 
     @classmethod
-    def restore(cls, data: bytes) -> "Ledger":
+    def restore(cls, data: bytes) -> Ledger:
         """Decode a snapshot whose digest the caller has checked; raises ConsensusError."""
         reader = Reader(data)
         epoch = _read_header(reader)

@@ -11,7 +11,6 @@ executed more since the last answer.
 """
 
 from dataclasses import replace
-from typing import TypeVar
 
 from shoal.consensus.errors import ConsensusError
 from shoal.consensus.ledger.certificate import check_certificate
@@ -41,8 +40,6 @@ from shoal.consensus.pbft.messages import (
 )
 from shoal.consensus.pbft.pacemaker import is_restless
 from shoal.consensus.pbft.state import Core
-
-T = TypeVar("T")
 
 ANSWERED_PEERS_MAX = 1024
 # The limit for decided operations in one answer, in bytes; at least one is always sent.
@@ -165,7 +162,7 @@ def _may_answer(core: Core, peer: bytes, status: Status) -> bool:
     return True
 
 
-def _note(table: dict[bytes, T], peer: bytes, value: T) -> None:
+def _note[T](table: dict[bytes, T], peer: bytes, value: T) -> None:
     """Store a value for this peer; only the last ANSWERED_PEERS_MAX peers are kept."""
     table.pop(peer, None)
     table[peer] = value

@@ -20,7 +20,7 @@ class Ratings(NamedTuple):
     movies: torch.Tensor
     values: torch.Tensor
 
-    def select(self, rows: torch.Tensor) -> "Ratings":
+    def select(self, rows: torch.Tensor) -> Ratings:
         return Ratings(*(column[rows] for column in self))
 
 

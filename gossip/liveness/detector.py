@@ -20,7 +20,6 @@ memory is bounded by the member list.
 
 import math
 import random
-from typing import TypeAlias
 
 from shoal.gossip.liveness.detector_state import DetectorState, Effect
 from shoal.gossip.liveness.dissemination import Dissemination
@@ -39,7 +38,7 @@ from shoal.gossip.liveness.suspicion import MemberState
 from shoal.gossip.liveness.timeouts import RoundTrips
 from shoal.gossip.relay.relay_events import LinkDown, LinkUp, Paced
 
-Event: TypeAlias = Members | Paced | LinkUp | LinkDown | ProbeReceived | Heard | Tick
+type Event = Members | Paced | LinkUp | LinkDown | ProbeReceived | Heard | Tick
 
 
 class Detector:

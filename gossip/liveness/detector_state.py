@@ -3,13 +3,12 @@
 import random
 from collections.abc import Collection
 from dataclasses import dataclass, field
-from typing import TypeAlias
 
 from shoal.gossip.liveness.messages import Changed, SendProbe, Sign, State, Verify
 from shoal.gossip.liveness.suspicion import MemberState
 from shoal.gossip.liveness.timeouts import AwakeClock, Budget, LocalHealth, RoundTrips
 
-Effect: TypeAlias = SendProbe | Changed
+type Effect = SendProbe | Changed
 
 # How much longer a large mesh waits, since a refutation has to cross it and links come and go.
 LARGE_PATIENCE = 3.0

@@ -10,7 +10,7 @@ section 4.2).
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import IntEnum, StrEnum
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 ID_BYTES = 32
 SIGNATURE_BYTES = 64
@@ -23,8 +23,8 @@ _ANSWER = b"SHOAL-ANSWER\x01"
 # The low bits count refutations, the high ones the starts of the process, which are durable.
 _REFUTATIONS_BITS = 32
 
-Sign: TypeAlias = Callable[[bytes], bytes]
-Verify: TypeAlias = Callable[[bytes, bytes, bytes], bool]
+type Sign = Callable[[bytes], bytes]
+type Verify = Callable[[bytes, bytes, bytes], bool]
 
 
 def first_incarnation(boot: int) -> int:
@@ -68,7 +68,7 @@ class Suspicion(NamedTuple):
         return _SUSPECT + mesh_id + self.accuser + self.subject + number
 
 
-Rumour: TypeAlias = Alive | Suspicion
+type Rumour = Alive | Suspicion
 
 
 def answer_bytes(mesh_id: bytes, asker: bytes, nonce: int) -> bytes:

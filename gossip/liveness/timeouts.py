@@ -49,7 +49,7 @@ class RoundTrips:
 
     __slots__ = ("_elsewhere", "_samples", "_usual_s")
 
-    def __init__(self, elsewhere: "RoundTrips | None" = None) -> None:
+    def __init__(self, elsewhere: RoundTrips | None = None) -> None:
         """elsewhere: round trips to all peers, used until there are SAMPLES_MIN to this one."""
         self._samples: tuple[float, ...] = ()
         self._usual_s: float | None = None

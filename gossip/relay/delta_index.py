@@ -17,7 +17,6 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from itertools import groupby
-from typing import TypeAlias
 
 from shoal.gossip.delta import DeltaHeader, DeltaKey, DeltaReference, EquivocationError
 from shoal.gossip.errors import DeltaError
@@ -34,7 +33,7 @@ MISSING_MAX = 4096
 
 # member -> (base, bitmap): bit i, least significant first, is set if base + 1 + i is held.
 # Everything up to base is settled, or too far behind the member's newest delta to be listed.
-Summary: TypeAlias = Mapping[bytes, tuple[int, bytes]]
+type Summary = Mapping[bytes, tuple[int, bytes]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,7 +62,7 @@ class DeltaIndex:
     @classmethod
     def restore(
         cls, mesh_id: bytes, settled: SettledState, headers: Iterable[DeltaHeader]
-    ) -> "DeltaIndex":
+    ) -> DeltaIndex:
         """Rebuild an index from storage, without headers that are settled or stale by now."""
         index = cls(mesh_id, settled)
         for header in headers:

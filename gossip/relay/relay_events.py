@@ -5,7 +5,6 @@ order.
 """
 
 from dataclasses import dataclass
-from typing import TypeAlias
 
 from shoal.gossip.delta import DeltaHeader, DeltaKey, DeltaReference
 from shoal.gossip.relay.delta_index import Summary
@@ -140,7 +139,7 @@ class SendHeight:
     peer: bytes
 
 
-Event: TypeAlias = (
+type Event = (
     LinkUp
     | LinkDown
     | Announced
@@ -154,4 +153,4 @@ Event: TypeAlias = (
     | Unwanted
     | Tick
 )
-Effect: TypeAlias = Announce | Fetch | SendSummary | SendHeight
+type Effect = Announce | Fetch | SendSummary | SendHeight

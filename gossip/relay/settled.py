@@ -98,11 +98,11 @@ class SettledState:
                 )
 
     @classmethod
-    def genesis(cls, terms: DeltaTerms, *, staleness: int) -> "SettledState":
+    def genesis(cls, terms: DeltaTerms, *, staleness: int) -> SettledState:
         """Before any cut; `terms` are those of height 0."""
         return cls(0, staleness, (terms,), (), ())
 
-    def after(self, cut: Iterable[DeltaKey], terms: DeltaTerms) -> "SettledState":
+    def after(self, cut: Iterable[DeltaKey], terms: DeltaTerms) -> SettledState:
         """The state once `cut` is committed with these terms at the next height.
 
         Floors are kept for members of any height that deltas may still name. The deltas of a member
@@ -197,7 +197,7 @@ class SettledState:
         return b"".join(pieces)
 
     @classmethod
-    def from_bytes(cls, data: bytes) -> "SettledState":
+    def from_bytes(cls, data: bytes) -> SettledState:
         """Decode a state; raises GossipError("bad-settled" or "bad-parameters")."""
         if len(data) > SETTLED_BYTES_MAX:
             raise GossipError(

@@ -63,7 +63,7 @@ def container_limit(
     for path in (files or _LIMITS).values():
         try:
             limit = int(path.read_text(encoding="ascii"))
-        except (OSError, ValueError):
+        except OSError, ValueError:
             continue
         # Without a limit cgroups v1 reports a number near 2^63.
         if limit < 1 << 60:

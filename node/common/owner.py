@@ -58,6 +58,6 @@ def read_token(directory: Path) -> str:
     """Return what `renew_token` has stored, or "" if this account cannot read it."""
     try:
         token = (directory / TOKEN_NAME).read_text("ascii").strip()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return ""
     return token if token.isalnum() else ""

@@ -39,5 +39,5 @@ def last_refusal(directory: Path) -> str:
     try:
         left = json.loads((directory / NAME).read_text(encoding="utf-8"))
         return str(left["why"])
-    except (OSError, ValueError, LookupError, TypeError):
+    except OSError, ValueError, LookupError, TypeError:
         return ""

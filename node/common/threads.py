@@ -11,12 +11,10 @@ import threading
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
-async def aside(work: Callable[[], T], timeout_s: float | None) -> T:
+async def aside[T](work: Callable[[], T], timeout_s: float | None) -> T:
     """Run blocking work in a daemon thread, which does not keep the program alive; raises
     TimeoutError.
 
@@ -41,7 +39,7 @@ class OneThread:
         self._thread = threading.Thread(target=self._work, name=name, daemon=True)
         self._thread.start()
 
-    def run(self, work: Callable[[], T]) -> Awaitable[T]:
+    def run[T](self, work: Callable[[], T]) -> Awaitable[T]:
         """Run `work`; awaiting the result returns its value or raises its exception.
 
         It runs even if the awaiting task is cancelled. Raises RuntimeError after `close`.
@@ -63,7 +61,7 @@ class OneThread:
             _run(*job)
 
 
-def _run(work: Callable[[], T], future: "asyncio.Future[T]") -> None:
+def _run[T](work: Callable[[], T], future: asyncio.Future[T]) -> None:
     """Do the work in this thread, and pass its outcome to the future's event loop."""
 
     def settle(how: Callable[[Any], None], what: object) -> None:

@@ -39,7 +39,7 @@ def reading_progress(source: str) -> Callable[[int, int], None]:
     return lambda done, of: report_progress(f"reading {source}, MB", done // 10**6, of // 10**6)
 
 
-def read_source(workload: "Workload", source: str) -> "Data":
+def read_source(workload: Workload, source: str) -> Data:
     """Download and read a member's data; raises UserError or TrainingError."""
     is_ours = describe(workload.settings.model).reads_data
     return workload.read(local_data(source) if is_ours else source, reading_progress(source))
@@ -50,9 +50,7 @@ def this_machine(nodes: int) -> Machine:
     return Machine(memory_facts().usable - PROCESSES_BYTES, usable_cores(), nodes)
 
 
-def node_defaults(
-    workload: "Workload", data: Sequence["Data"], nodes: int, *, ends: bool
-) -> Defaults:
+def node_defaults(workload: Workload, data: Sequence[Data], nodes: int, *, ends: bool) -> Defaults:
     """Return `own_defaults` for `nodes` nodes that share this machine. Raises TrainingError."""
     report_progress("estimating the memory of a training step")
     return own_defaults(workload, data, this_machine(nodes), ends=ends)
@@ -68,6 +66,6 @@ def usable_cores(quota: Path = _QUOTA) -> int:
     try:
         limit, period = quota.read_text(encoding="ascii").split()
         cores = min(cores, int(limit) // int(period))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         pass
     return max(1, cores)

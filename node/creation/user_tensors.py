@@ -60,7 +60,7 @@ def of_arrays(arrays: Mapping[str, Any], untrained: Collection[str] = ()) -> Use
     for name, each in arrays.items():
         try:
             tensor = each if isinstance(each, torch.Tensor) else torch.from_numpy(np.array(each))
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             raise UserError(
                 f"the value of {name} is not a numeric array; pass a dictionary that maps each "
                 "name to one array"

@@ -97,7 +97,7 @@ def run(
     *,
     until_done: bool = False,
     epochs: float | None = None,
-    program: "Popen[bytes] | None" = None,
+    program: Popen[bytes] | None = None,
 ) -> int:
     """Run a node until SIGINT or SIGTERM, and return the exit code. Raises UserError.
 
@@ -223,7 +223,7 @@ async def run_node(
     *,
     until_done: bool = False,
     epochs: float | None = None,
-    program: "Popen[bytes] | None" = None,
+    program: Popen[bytes] | None = None,
 ) -> int:
     """Build a node from its directory, run it, and close everything in order."""
     opened = await open_node(settings)
@@ -435,7 +435,7 @@ async def _serve(
 
 
 async def _reach_end(
-    node: Node, epochs: float | None, program: "Popen[bytes] | None", *, until_done: bool
+    node: Node, epochs: float | None, program: Popen[bytes] | None, *, until_done: bool
 ) -> None:
     """Return when the node should stop by itself, which is never without `until_done`."""
     if epochs is not None:
@@ -472,7 +472,7 @@ class ProgramEnded(UserError):
         )
 
 
-async def _watch(program: "Popen[bytes]", state: NodeState) -> None:
+async def _watch(program: Popen[bytes], state: NodeState) -> None:
     """Raise ProgramEnded if that happens. Never returns."""
     if await aside(program.wait, None) in (0, INTERRUPTED):
         # The operator of a mesh can start another program, but nobody attends to a job.
@@ -482,7 +482,7 @@ async def _watch(program: "Popen[bytes]", state: NodeState) -> None:
     raise ProgramEnded
 
 
-def _raise_first(work: "asyncio.Task[None]") -> None:
+def _raise_first(work: asyncio.Task[None]) -> None:
     """Raise the error that ended the node; a UserError keeps its message."""
     error = work.exception()
     while isinstance(error, BaseExceptionGroup):

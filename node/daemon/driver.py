@@ -293,7 +293,7 @@ class Driver:
         self._calls.add(task)
         task.add_done_callback(self._finished)
 
-    def _finished(self, task: "asyncio.Task[None]") -> None:
+    def _finished(self, task: asyncio.Task[None]) -> None:
         self._calls.remove(task)
         if not task.cancelled() and isinstance(error := task.exception(), Exception):
             self._halt(error)

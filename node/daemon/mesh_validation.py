@@ -84,7 +84,7 @@ class PeerProgress(NamedTuple):
     has_scores: bool = False
 
     @classmethod
-    def of(cls, reply: StatusReply) -> "PeerProgress":
+    def of(cls, reply: StatusReply) -> PeerProgress:
         """Read it from a status."""
         training = reply.training
         has_scores = any(each.held_out_loss for each in reply.checkpoints)
@@ -415,7 +415,7 @@ class MeshValidation:
         state = self._state
         try:
             reply = await ask_status(state.links.channel(peer), peer.hex(), brief=True)
-        except (UnreachableError, asyncio.CancelledError):
+        except UnreachableError, asyncio.CancelledError:
             # Expelling a member closes its channel, which cancels the call but not this task.
             raise_if_cancelled()
             return None

@@ -193,7 +193,7 @@ class ScoreSum:
         known = {self._me: self.message} | self._peers
         return {who: each for who, each in known.items() if each.root == root}
 
-    async def _mask(self, terms: "_Terms", final: Score) -> None:
+    async def _mask(self, terms: _Terms, final: Score) -> None:
         if not self.candidates.keys() >= {*terms.heights}:
             return
         used = [self.candidates[each] for each in terms.heights]
@@ -234,7 +234,7 @@ class _Terms(NamedTuple):
     weighting: str
 
     @classmethod
-    def of(cls, group: Group, offers: Mapping[bytes, MaskedScore]) -> "_Terms":
+    def of(cls, group: Group, offers: Mapping[bytes, MaskedScore]) -> _Terms:
         heights = sorted(set.intersection(*({*offers[each].heights} for each in group)))
         names = sorted(set.intersection(*({*offers[each].names} for each in group)))
         weightings = [each for each in names if each.startswith((BY_COUNT, BY_SIZE))]

@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import structlog
 
@@ -44,7 +44,6 @@ from shoal.recipe.next_round import is_warming_up, round_parameters
 from shoal.recipe.run_plan import RunPlan
 
 log = structlog.get_logger()
-T = TypeVar("T")
 
 # Maximum size of deltas that wait for their height to be committed here; others are fetched
 # again later.
@@ -66,7 +65,7 @@ def _not_stored(height: int) -> SettledState:
     raise FileNotFoundError(height)
 
 
-def _from_disk(read: Callable[[int], T], height: int) -> T:
+def _from_disk[T](read: Callable[[int], T], height: int) -> T:
     try:
         return read(height)
     except (OSError, PeerError) as error:
@@ -200,7 +199,7 @@ class SharedModel:
         kept = max(upcoming, *(terms.kept_per_chunk for terms in self.index.settled.recent_terms))
         return self.rule.frame_bytes_max(kept)
 
-    async def compute(self, work: Callable[[], T]) -> T:
+    async def compute[T](self, work: Callable[[], T]) -> T:
         """Run `work` on the model's thread, after whatever is queued there."""
         self._queued = future = asyncio.get_running_loop().run_in_executor(self._thread, work)
         result = await future
@@ -208,7 +207,7 @@ class SharedModel:
             self._queued = None
         return result
 
-    async def compute_briefly(self, work: Callable[[], T]) -> T:
+    async def compute_briefly[T](self, work: Callable[[], T]) -> T:
         """Like `compute`, for work in memory that a tiny model does faster than a thread starts."""
         return await (self._compute_inline if self._is_tiny else self.compute)(work)
 
@@ -222,7 +221,7 @@ class SharedModel:
         """Whether this is one of the many messages of a sliced round that hold no words."""
         return isinstance(self.tally, SlicedTally) and header.frame_bytes <= INLINE_BYTES
 
-    async def _compute_inline(self, work: Callable[[], T]) -> T:
+    async def _compute_inline[T](self, work: Callable[[], T]) -> T:
         """Like `compute`, but without the thread if that is idle."""
         return work() if self._queued is None else await self.compute(work)
 
@@ -486,7 +485,7 @@ class SharedModel:
             log.info("rounds.unknown", height=self.height, why=str(error))
             return None
 
-    async def _run_on_cut_thread(self, work: Callable[[], T]) -> T:
+    async def _run_on_cut_thread[T](self, work: Callable[[], T]) -> T:
         """Run `work` without delaying this node's own deltas."""
         return await asyncio.get_running_loop().run_in_executor(self._cut_thread, work)
 

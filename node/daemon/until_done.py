@@ -156,7 +156,7 @@ def run_summary(
     rows = member_rows(reply)
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     for name, *values in rows:
-        cells = [name.ljust(widths[0]), *map(str.rjust, values, widths[1:])]
+        cells = [name.ljust(widths[0]), *map(str.rjust, values, widths[1:], strict=True)]
         yield printable(f"  {'  '.join(cells)}")
     roots = {each.height: each.root for each in reply.checkpoints}
     last = max(roots, default=0)

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import structlog
 
@@ -43,7 +43,6 @@ from shoal.node.storage.vote_memory import FORGOTTEN
 from shoal.node.telemetry.run_events import CheckpointDone, Row
 
 log = structlog.get_logger()
-T = TypeVar("T")
 
 ASK_TIMEOUT_S = 5.0
 # A checkpoint is fetched from at most this many peers. Another attempt picks new ones.
@@ -52,7 +51,7 @@ HOLDERS_MAX = 16
 HASHED_INLINE_BYTES = 512 << 10
 
 
-async def _hashing(work: Callable[[Blob], T], blob: Blob) -> T:
+async def _hashing[T](work: Callable[[Blob], T], blob: Blob) -> T:
     return work(blob) if len(blob) <= HASHED_INLINE_BYTES else await asyncio.to_thread(work, blob)
 
 

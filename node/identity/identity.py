@@ -107,7 +107,7 @@ class Identity:
         )
 
     @classmethod
-    def decrypted(cls, pem: bytes, passphrase: bytes) -> "Identity":
+    def decrypted(cls, pem: bytes, passphrase: bytes) -> Identity:
         """Decrypt a key from `encrypted`; raises ValueError for a wrong passphrase or content."""
         try:
             key = serialization.load_pem_private_key(pem, password=passphrase)
@@ -118,12 +118,12 @@ class Identity:
         return cls(key)
 
     @classmethod
-    def generate(cls) -> "Identity":
+    def generate(cls) -> Identity:
         """Create a key in memory only."""
         return cls(Ed25519PrivateKey.generate())
 
     @classmethod
-    def create(cls, path: Path) -> "Identity":
+    def create(cls, path: Path) -> Identity:
         """Create a key and write it to `path`, readable by its owner only.
 
         Raises UserError if there is a key already, since overwriting it would lose an identity.
@@ -149,7 +149,7 @@ class Identity:
             sync(file.fileno())
 
     @classmethod
-    def load(cls, path: Path) -> "Identity":
+    def load(cls, path: Path) -> Identity:
         """Read the key at `path`; raises UserError if it is missing, damaged or not private."""
         try:
             mode = stat.S_IMODE(path.stat().st_mode)
@@ -167,7 +167,7 @@ class Identity:
             )
         try:
             key = serialization.load_pem_private_key(pem, password=None)
-        except (ValueError, TypeError, UnsupportedAlgorithm, InternalError):
+        except ValueError, TypeError, UnsupportedAlgorithm, InternalError:
             raise DamagedError(
                 f"the identity key {path} is damaged; to restore it from a backup, run `rm "
                 f"{path}` and `shoal identity import FILE {path.parent}`. Without a backup, "

@@ -26,7 +26,7 @@ def backup_warnings(directory: Path, node_id: bytes) -> list[str]:
     """Warnings about the backup of this key; empty if there is one."""
     try:
         noted = (directory / BACKUP_NAME).read_text(encoding="ascii").strip()
-    except (OSError, UnicodeDecodeError):
+    except OSError, UnicodeDecodeError:
         noted = ""
     if noted == node_id.hex():
         return []

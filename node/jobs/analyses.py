@@ -37,7 +37,7 @@ class Finished(NamedTuple):
     """An analysis with its result. `notes` name the sites that are missing or have not signed."""
 
     job: Job
-    result: "Result"
+    result: Result
     notes: list[str]
     provenance: Mapping[str, str]
 

@@ -89,7 +89,7 @@ async def run(board: Board, job: Job, checked: DataCheck, start: Starter) -> str
 async def _drive(
     board: Board,
     order: dict[str, Any],
-    parts: "_Parts",
+    parts: _Parts,
     start: Starter,
 ) -> str:
     for _ in range(ATTEMPTS):

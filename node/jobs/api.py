@@ -196,7 +196,7 @@ class Jobs:
     def propose_request(
         self,
         ask: Asking,
-        request: "MeshRequest",
+        request: MeshRequest,
         secure_aggregation: bool | None = None,
         *,
         from_job: str | None = None,
@@ -246,8 +246,8 @@ class Jobs:
             yield site, is_secure
 
     def own_request(
-        self, ask: Asking, request: "MeshRequest", secure_aggregation: bool | None = None
-    ) -> "MeshRequest":
+        self, ask: Asking, request: MeshRequest, secure_aggregation: bool | None = None
+    ) -> MeshRequest:
         """Return the request for a mesh in which this site alone trains on the job's dataset."""
         site, dataset = self.site, self.site.dataset(ask.dataset)
         if own := sorted(it for it in request.node_flags if not it.startswith("train.")):
@@ -266,7 +266,7 @@ class Jobs:
     def propose_program(
         self,
         job: str,
-        model: "Model | None" = None,
+        model: Model | None = None,
         *,
         dataset: str,
         sites: Names = (),
@@ -370,7 +370,7 @@ class Jobs:
         with self._protecting(ask, secure_aggregation, {}) as (site, is_secure):
             return self._facts(propose_analysis(site, ask, request, is_secure=is_secure))
 
-    def result(self, job: str, *, report: str | Path | None = None) -> "Result":
+    def result(self, job: str, *, report: str | Path | None = None) -> Result:
         """Wait for an analysis. The result's `frames()` are its tables as pandas data frames."""
         self.wait(job)
         done = analyses.finished(self.site, self.site.job(job))
@@ -380,18 +380,16 @@ class Jobs:
             done.write_report(Path(report))
         return done.result
 
-    def stats(self, *, report: str | Path | None = None, **options: Any) -> "Result":
+    def stats(self, *, report: str | Path | None = None, **options: Any) -> Result:
         """Run `shoal stats` with these options, such as `dataset="patients", by="sex"`."""
         return self.result(self.propose_analysis("stats", **options)["name"], report=report)
 
-    def fit(self, formula: str, *, report: str | Path | None = None, **options: Any) -> "Result":
+    def fit(self, formula: str, *, report: str | Path | None = None, **options: Any) -> Result:
         """Run `shoal fit` with these options, such as `dataset="patients", family="binomial"`."""
         proposed = self.propose_analysis("fit", formula=formula, **options)
         return self.result(proposed["name"], report=report)
 
-    def survival(
-        self, formula: str, *, report: str | Path | None = None, **options: Any
-    ) -> "Result":
+    def survival(self, formula: str, *, report: str | Path | None = None, **options: Any) -> Result:
         """Run `shoal survival` with these options."""
         proposed = self.propose_analysis("survival", formula=formula, **options)
         return self.result(proposed["name"], report=report)

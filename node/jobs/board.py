@@ -4,7 +4,6 @@ import asyncio
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TypeVar
 
 import grpc
 import structlog
@@ -25,8 +24,6 @@ from shoal.node.network.links import Links
 from shoal.node.storage.checkpoint_heights import last_written_s
 
 log = structlog.get_logger()
-
-T = TypeVar("T")
 
 
 class Board:
@@ -65,7 +62,7 @@ class Board:
         known = self.ledger().members.get(peer)
         return self.links.channel(peer, known.address if known else "")
 
-    async def using(self, work: Callable[[Store], T], *, writes: bool = False) -> T:
+    async def using[T](self, work: Callable[[Store], T], *, writes: bool = False) -> T:
         """Run one transaction beside the event loop; raises UserError."""
 
         def run() -> T:

@@ -70,8 +70,8 @@ def common_labels(site: Site, task: str, source: str) -> list[str]:
 
 
 def continued(
-    site: Site, request: "MeshRequest", dataset: str, parent: Parent | None, labels_from: str | None
-) -> "MeshRequest":
+    site: Site, request: MeshRequest, dataset: str, parent: Parent | None, labels_from: str | None
+) -> MeshRequest:
     """Return a request with its parent's model, task and labels, and with collected labels."""
     labels = [*request.labels]
     if labels_from:

@@ -10,7 +10,7 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from shoal.node.common.atomic_files import locked, write_durably
 from shoal.node.common.errors import DamagedError, UserError
@@ -21,8 +21,6 @@ from shoal.tables.source import MAPPING
 
 FILE_NAME, HISTORY_NAME = "datasets.json", "dataset_history.json"
 EPSILON_MAX = 1000.0
-
-T = TypeVar("T")
 
 
 class Dataset(NamedTuple):
@@ -59,7 +57,7 @@ class Dataset(NamedTuple):
         # A file name may itself contain the characters that begin options and patterns.
         return place if os.path.exists(place) else re.split(r"[?#]|[^/]*[*[]", place)[0]
 
-    def overlaps(self, other: "Dataset") -> bool:
+    def overlaps(self, other: Dataset) -> bool:
         """Whether the two may have a file in common. No data is read, so a copy is not found."""
         first, second = Path(self.place), Path(other.place)
         with suppress(OSError):
@@ -107,7 +105,7 @@ def require_name(name: str, of: str) -> None:
         raise UserError(f'"{name}" cannot be the name of a {of}; {NAME_RULE}')
 
 
-def _read(path: Path, parse: Callable[[Any], T], remedy: str) -> T | None:
+def _read[T](path: Path, parse: Callable[[Any], T], remedy: str) -> T | None:
     try:
         return parse(json.loads(path.read_bytes()))
     except FileNotFoundError:

@@ -40,7 +40,7 @@ def may_read(job: Job, site: str, name: str, departed: Collection[str]) -> bool:
     return site in job.terms.sites and bool(name == DRAFT or _TOKENIZER_FILE.fullmatch(name))
 
 
-async def serve(board: Board, caller: str, job_id: str, name: str) -> AsyncGenerator[bytes, None]:
+async def serve(board: Board, caller: str, job_id: str, name: str) -> AsyncGenerator[bytes]:
     """Yield a file in pieces; raises PeerError.
 
     A summand is followed by all later ones of its site as they appear, each after its size.
@@ -146,7 +146,7 @@ async def download(
                 file.flush()
                 await aside(partial(sync, file.fileno()), None)
             await aside(keep, None)
-        except (FetchFailed, PeerError):
+        except FetchFailed, PeerError:
             await asyncio.sleep(min(PAUSE_S * 2 ** min(attempt // len(sources), 8), PAUSE_MAX_S))
 
 

@@ -3,7 +3,7 @@
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from typing import TypeVar, cast
+from typing import cast
 
 from shoal.aggregation.sums.groups import MEMBERS_MIN
 from shoal.consensus.quorum import quorum
@@ -15,8 +15,6 @@ REPEATS_MAX = 8
 # The only refusal that another record can remove.
 INCOMPLETE = "it refers to an acceptance that this node does not know"
 ACCEPTED, DECLINED, UNDECIDED, NOT_ASKED = "accepted", "declined", "undecided", "not asked"
-
-B = TypeVar("B", bound=Body)
 
 
 @dataclass(frozen=True)
@@ -46,7 +44,7 @@ class Job:
         """The records in the order that all members agree on."""
         return sorted(self.records, key=lambda each: (each.order, each.id))
 
-    def _all(self, says: type[B]) -> list[Record[B]]:
+    def _all[B: Body](self, says: type[B]) -> list[Record[B]]:
         return [cast(Record[B], each) for each in self.records if isinstance(each.body, says)]
 
     @cached_property

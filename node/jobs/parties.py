@@ -80,7 +80,7 @@ def keep_lineage(directory: Path, lineage: Lineage) -> None:
 def _lineage(site: Site) -> Lineage:
     try:
         return Lineage(*json.loads((site.directory / FILE_NAME).read_bytes()))
-    except (FileNotFoundError, ValueError, TypeError):
+    except FileNotFoundError, ValueError, TypeError:
         return Lineage(dict.fromkeys(initial_members(site), ""))
 
 

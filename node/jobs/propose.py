@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from shoal.aggregation.sums.groups import MEMBERS_MIN
 from shoal.analysis.request import Request
@@ -55,10 +55,8 @@ WAIT_S = 30.0
 WAIT_S_MAX = 1e6
 STARTUP_S, NAMES_S, RETRY_S = 5.0, 20.0, 0.2
 
-T = TypeVar("T")
 
-
-def ask_daemon(site: Site, call: Callable[[JobClient], Awaitable[T]]) -> T:
+def ask_daemon[T](site: Site, call: Callable[[JobClient], Awaitable[T]]) -> T:
     """Call the site's own daemon; raises UnreachableError if it is not running."""
 
     async def work() -> T:

@@ -47,7 +47,7 @@ def _strategy(name: str, options: Mapping[str, Any]) -> Strategy:
     return BUILT_IN.get(name, BUILT_IN[FEDAVG])()
 
 
-def stated_choice(request: "MeshRequest", option: bool | None) -> bool | None:
+def stated_choice(request: MeshRequest, option: bool | None) -> bool | None:
     """Return what the user has said about secure aggregation, in an option or in [privacy]."""
     stated: bool | None = request.privacy_table.get(_KEY, option)
     if option not in (None, stated):
@@ -55,7 +55,7 @@ def stated_choice(request: "MeshRequest", option: bool | None) -> bool | None:
     return stated
 
 
-def with_protection(request: "MeshRequest", *, is_secure: bool) -> "MeshRequest":
+def with_protection(request: MeshRequest, *, is_secure: bool) -> MeshRequest:
     """Return a request with or without secure aggregation. Its differential privacy stays."""
     table = request.privacy_table
     if table.get(_KEY):

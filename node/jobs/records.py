@@ -7,7 +7,7 @@ had seen, so sorting by it gives all members the same history, with causes befor
 
 import hashlib
 from dataclasses import dataclass
-from typing import Annotated, Any, Generic, Literal, TypeVar
+from typing import Annotated, Any, Literal
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
@@ -177,7 +177,6 @@ class Refuse(_Strict):
 
 
 Body = Propose | Accept | Decline | Start | Stop | End | Sign | Refuse
-B_co = TypeVar("B_co", bound=Body, covariant=True)
 
 
 class _Content(_Strict):
@@ -191,7 +190,7 @@ class _Content(_Strict):
 
 
 @dataclass(frozen=True, slots=True)
-class Record(Generic[B_co]):
+class Record[B_co: Body]:
     """A parsed record. Ids are in hex, and `name` is the author's own name for its node."""
 
     id: str

@@ -140,7 +140,7 @@ def read_data_check(place: Path) -> DataCheck | None:
     """Return what `keep_data_check` has stored."""
     try:
         content = json.loads((place / DATA_CHECK_FILE).read_bytes())
-    except (FileNotFoundError, ValueError):
+    except FileNotFoundError, ValueError:
         return None
     return DataCheck(**content | {"dataset": Dataset(**content["dataset"])})
 
@@ -163,7 +163,7 @@ def read_outcome(place: Path) -> dict[str, Any]:
     """Return what `keep_outcome` has stored, or {}."""
     try:
         return dict(json.loads((place / OUTCOME_FILE).read_bytes()))
-    except (FileNotFoundError, ValueError):
+    except FileNotFoundError, ValueError:
         return {}
 
 
@@ -178,5 +178,5 @@ def read_attendance(place: Path) -> Attendance:
     """Return what `keep_attendance` has stored, if anything."""
     try:
         return Attendance(**json.loads((place / ATTENDANCE_FILE).read_bytes()))
-    except (FileNotFoundError, ValueError, TypeError):
+    except FileNotFoundError, ValueError, TypeError:
         return Attendance()

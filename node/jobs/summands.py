@@ -75,7 +75,7 @@ class SignedSum(NamedTuple):
             raise PeerError(site.hex(), f"its part of sum {self.number} is not for this query")
         return data
 
-    def with_keys(self, parts: Sequence[bytes]) -> "SignedSum":
+    def with_keys(self, parts: Sequence[bytes]) -> SignedSum:
         """Read the parts of sum 0; raises PeerError like `total`."""
         publics = [self._verified(*each, KEY_BYTES) for each in zip(self.sites, parts, strict=True)]
         for site, public in zip(self.sites, publics, strict=True):

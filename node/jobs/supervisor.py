@@ -357,7 +357,7 @@ class Supervisor:
 
         return lambda name: listing(Standing(self.board.site, ask), name)
 
-    def read_file(self, caller: bytes, job: str, name: str) -> AsyncGenerator[bytes, None]:
+    def read_file(self, caller: bytes, job: str, name: str) -> AsyncGenerator[bytes]:
         """Yield a file of a job or of a release in pieces."""
         if self._releases.knows(job):
             return self._releases.for_site(caller.hex(), job, name)
@@ -367,7 +367,7 @@ class Supervisor:
         """Return why an invitation does not let its bearer follow a release, or ""."""
         return self._releases.follower_refusal(invitation, release)
 
-    def read_release(self, invitation: bytes, name: str) -> AsyncGenerator[bytes, None]:
+    def read_release(self, invitation: bytes, name: str) -> AsyncGenerator[bytes]:
         """Yield a file of a release in pieces, for a follower."""
         return self._releases.for_follower(invitation, name)
 

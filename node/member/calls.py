@@ -5,7 +5,7 @@ A driver runs each call concurrently with everything else and replies with the e
 
 from collections.abc import Generator
 from dataclasses import dataclass
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from shoal.aggregation.rules.rule import Cut, Outcome, RollCall, Roster
 from shoal.aggregation.rules.sliced_tally import Slice
@@ -15,10 +15,8 @@ from shoal.gossip.terms import DeltaTerms
 from shoal.node.network.transfer_messages import Recalled
 from shoal.node.storage.certified_checkpoint import CertifiedCheckpoint
 
-T = TypeVar("T")
 
-
-class Call(Generic[T]):
+class Call[T]:
     """In a procedure, `yield from call` gives its result or raises its error."""
 
     def __iter__(self) -> Generator[Any, Any, T]:

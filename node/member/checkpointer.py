@@ -10,7 +10,6 @@ of members. A candidate may therefore omit recent newcomers, as if they had join
 
 from collections.abc import Callable, Mapping, Set
 from functools import partial
-from typing import TypeVar
 
 import structlog
 
@@ -42,7 +41,6 @@ from shoal.node.network.transfers import FetchFailed
 from shoal.node.replication.retention import Retention
 from shoal.node.storage.certified_checkpoint import CertifiedCheckpoint, certified, cut_of, terms_of
 
-T = TypeVar("T")
 log = structlog.get_logger()
 
 # Seconds that a validator tries to fetch a candidate's deltas before it rejects the candidate; more
@@ -123,7 +121,7 @@ class Checkpointer:
 
         yield from self._run.until(are_known, self._obtain_s)
 
-    def _current(
+    def _current[T](
         self,
         height: int,
         stage: str,

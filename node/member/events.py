@@ -7,7 +7,7 @@ nothing else. A driver may crash between any two effects.
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, TypeAlias
+from typing import Any
 
 from shoal.consensus.pbft.effects import (
     CancelTimer,
@@ -120,8 +120,8 @@ class StageEnded:
 
 
 # These events may be queued, in order of arrival, while the disk is busy.
-OfConsensus: TypeAlias = Received | TimerFired | Submitted
-Event: TypeAlias = (
+type OfConsensus = Received | TimerFired | Submitted
+type Event = (
     Started
     | Tick
     | LinkUp
@@ -136,6 +136,6 @@ Event: TypeAlias = (
     | Finished
 )
 InOrder = Persist | SendVote | SetTimer | CancelTimer | Decided | Restored
-Notice: TypeAlias = MaySign | CountOn | StageEnded
-Immediate: TypeAlias = SendMessage | Dial | TickAt | Blame | Halt | Notice | Call[Any]
-Effect: TypeAlias = InOrder | Immediate
+type Notice = MaySign | CountOn | StageEnded
+type Immediate = SendMessage | Dial | TickAt | Blame | Halt | Notice | Call[Any]
+type Effect = InOrder | Immediate

@@ -6,7 +6,7 @@ within `Member.step`: the same events always give the same effects.
 
 import math
 from collections.abc import Callable, Generator
-from typing import Any, NamedTuple, TypeAlias, TypeVar
+from typing import Any, NamedTuple
 
 import structlog
 
@@ -14,8 +14,7 @@ from shoal.node.member.calls import Call
 from shoal.node.member.events import Effect, Finished, Halt
 
 log = structlog.get_logger()
-T = TypeVar("T")
-Procedure: TypeAlias = Generator[Any, Any, T]
+type Procedure[T] = Generator[Any, Any, T]
 
 
 class _Wait(NamedTuple):

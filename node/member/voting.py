@@ -5,7 +5,6 @@ On members that are not validators both only follow.
 
 from collections import Counter, deque
 from collections.abc import Mapping
-from typing import TypeAlias
 
 import structlog
 
@@ -56,10 +55,10 @@ ATTESTOR = "attestor/"
 # again and again, and each replacement adds work. These timers are stretched up to this factor.
 STRETCHED = frozenset({"attempt", "resend", "progress", "new-view"})
 STRETCH_MAX = 8
-VotingEvent: TypeAlias = (
+type VotingEvent = (
     Started | OfConsensus | LinkUp | LinkDown | Linked | CutDue | CandidateReady | Checked
 )
-VotingEffect: TypeAlias = Effect | Propose | Check
+type VotingEffect = Effect | Propose | Check
 
 
 def checkpoint_of(decided: Decided) -> CheckpointRecord | None:

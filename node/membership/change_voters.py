@@ -10,7 +10,6 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from functools import cache, partial
 from pathlib import Path
-from typing import TypeVar
 
 from shoal.consensus.ledger.changes import Change, ChangeKind
 from shoal.consensus.ledger.invitations import Invitation, InvitedRole
@@ -28,7 +27,6 @@ TRIES = 10
 # The reason with which an approval is refused once its change is decided.
 _DECIDED = {ChangeKind.PROMOTE: "validator-already", ChangeKind.EXPEL: "not-a-member"}
 Report = Callable[[str], None]
-T = TypeVar("T")
 
 
 def promote_enough(directory: Path, *, report: Report) -> str:
@@ -91,7 +89,7 @@ def replace(
     return asyncio.run(work())
 
 
-async def _with_retries(ask: Callable[[], Awaitable[T]]) -> T:
+async def _with_retries[T](ask: Callable[[], Awaitable[T]]) -> T:
     """Retry a request while the running node is too busy to respond; raises UnreachableError."""
     for _ in range(TRIES - 1):
         try:

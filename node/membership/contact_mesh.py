@@ -145,7 +145,7 @@ def write_mesh(directory: Path, fetched: FetchedMesh) -> None:
 @asynccontextmanager
 async def connected(
     address: str, contact: bytes | None, proxy: Proxy | None, invitation: bytes = b""
-) -> "AsyncIterator[tuple[bytes, Stub]]":
+) -> AsyncIterator[tuple[bytes, Stub]]:
     """Yield the contact's id and a client of its join port; raises UserError, UnreachableError."""
     if contact is None:
         contact = await _probe(address, proxy)
@@ -185,7 +185,7 @@ async def _diagnose(address: str, contact: bytes, proxy: Proxy | None) -> UserEr
     )
 
 
-async def acquaintances(stub: "Stub", mesh_id: bytes) -> list[Contact]:
+async def acquaintances(stub: Stub, mesh_id: bytes) -> list[Contact]:
     """Return the contact and the members it is connected to, including later joiners.
 
     The contact may list anyone, because everything that they send is verified.
@@ -206,7 +206,7 @@ def is_sound(contact: Contact) -> bool:
 @asynccontextmanager
 async def open_holders(
     known: Mapping[bytes, str], invitation: bytes, proxy: Proxy | None = None
-) -> "AsyncIterator[Holders]":
+) -> AsyncIterator[Holders]:
     """Yield clients for all members whose join port is known."""
     channels = {
         short(peer): open_channel(each, peer, None, proxy=proxy) for peer, each in known.items()
@@ -219,7 +219,7 @@ async def open_holders(
 
 
 async def fetch_newest(
-    holders: "Holders", genesis: Genesis, certifier: CertificateCache, directory: Path
+    holders: Holders, genesis: Genesis, certifier: CertificateCache, directory: Path
 ) -> ChunkDirectory | None:
     """Fetch the newest checkpoint in chunks; None if the local one is already as recent."""
     return await fetch_checkpoint(
@@ -243,7 +243,7 @@ def require_same_mesh(directory: Path, genesis: Genesis) -> None:
     """Raise UserError if the directory has checkpoints from an interrupted join of another mesh."""
     try:
         existing = parse_document((directory / "genesis" / "genesis.json").read_bytes())
-    except (OSError, PeerError):
+    except OSError, PeerError:
         # Not written, or incomplete.
         return
     if existing.mesh_id != genesis.mesh_id:

@@ -33,7 +33,7 @@ log = structlog.get_logger()
 GENESIS = 0
 
 
-async def fetch_genesis(stub: "Stub", pinned: bytes) -> tuple[Genesis, GenesisParts]:
+async def fetch_genesis(stub: Stub, pinned: bytes) -> tuple[Genesis, GenesisParts]:
     """Return the genesis of the mesh `pinned`, and the lists of its chunks.
 
     Raises UserError for another mesh, PeerError and FetchFailed.
@@ -49,7 +49,7 @@ async def fetch_genesis(stub: "Stub", pinned: bytes) -> tuple[Genesis, GenesisPa
 
 
 async def fetch_files(
-    genesis: Genesis, parts: GenesisParts, holders: "Holders", directory: Path, *, with_anchor: bool
+    genesis: Genesis, parts: GenesisParts, holders: Holders, directory: Path, *, with_anchor: bool
 ) -> dict[str, bytes]:
     """Fetch the missing chunks from `holders`, and return the verified tokenizer files.
 

@@ -22,7 +22,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import structlog
 
@@ -58,7 +58,6 @@ if TYPE_CHECKING:
 
 log = structlog.get_logger()
 
-T = TypeVar("T")
 
 FOLLOW_NAME, PROXY_NAME = "follow.json", "proxy"
 # Complete checkpoints to keep: the newest, and the one that may still be serving requests.
@@ -76,7 +75,7 @@ ADDRESSES_EVERY_S, ALONE_S = 600.0, 5.0
 INVALID = (PeerError, GossipError, ConsensusError, FrameError)
 
 
-async def until_reachable(ask: Callable[[], Awaitable[T]]) -> T:
+async def until_reachable[T](ask: Callable[[], Awaitable[T]]) -> T:
     """Repeat a request until a member responds."""
     while True:
         try:
@@ -172,10 +171,10 @@ class Polling(ABC):
         """What identifies the local model in the log."""
 
     @abstractmethod
-    async def advance(self, holders: "Holders") -> bool:
+    async def advance(self, holders: Holders) -> bool:
         """Fetch a newer model if there is one, and return whether there was; raises FetchFailed."""
 
-    async def learn_the_best(self, holders: "Holders") -> None:  # noqa: B027 - optional
+    async def learn_the_best(self, holders: Holders) -> None:  # noqa: B027 - optional
         """Ask which of the local models to serve."""
 
     @property
@@ -226,7 +225,7 @@ class Polling(ABC):
                     await asyncio.sleep(pause)
             await self._look_up_addresses(holders)
 
-    async def _look_up_addresses(self, holders: "Holders") -> None:
+    async def _look_up_addresses(self, holders: Holders) -> None:
         for stub in holders.values():
             if found := await acquaintances(stub, self._mesh_id):
                 known = {each.node_id: each.join_address for each in found}
@@ -266,7 +265,7 @@ class Follower(Polling):
         path = self._writer.store.path(self.height)
         return path.stat().st_mtime if path.is_dir() else 0.0
 
-    async def learn_the_best(self, holders: "Holders") -> None:
+    async def learn_the_best(self, holders: Holders) -> None:
         """Mark the checkpoint that a member reports as the best, if it is on disk."""
         for stub in holders.values():
             try:
@@ -279,7 +278,7 @@ class Follower(Polling):
                 log.info("follow.best", height=best)
             return
 
-    async def advance(self, holders: "Holders") -> bool:
+    async def advance(self, holders: Holders) -> bool:
         """Fetch a newer checkpoint if there is one, and return whether there was.
 
         `holders` are clients of the members' join ports. Raises FetchFailed if none responds.
@@ -294,7 +293,7 @@ class Follower(Polling):
         self.checked_s = self._clock()
         return advanced
 
-    async def _next(self, holders: "Holders") -> bool | None:
+    async def _next(self, holders: Holders) -> bool | None:
         """Build the next checkpoint from its deltas, and return whether it exists yet.
 
         Returns None if a full download is needed, as when the next checkpoint has been deleted.
@@ -327,7 +326,7 @@ class Follower(Polling):
             return None
         raise transfers.FetchFailed(unanswered)
 
-    async def _has_missed_next(self, holders: "Holders") -> bool:
+    async def _has_missed_next(self, holders: Holders) -> bool:
         """Return whether a member is already past the next checkpoint.
 
         If none is, that checkpoint is still to come or is on another member, with its deltas.
@@ -342,7 +341,7 @@ class Follower(Polling):
         self._newest_asked_s = self._clock()
         return False
 
-    async def _is_far_behind(self, stub: "Stub") -> bool:
+    async def _is_far_behind(self, stub: Stub) -> bool:
         """Return whether the missed deltas are likely larger than the newest checkpoint.
 
         The estimate uses the size of the last local deltas. Raises like `fetch_description`.
@@ -354,7 +353,7 @@ class Follower(Polling):
         size = last.stat().st_size if last.is_file() else 0
         return (newest.height - self.height) * size > newest.anchor_bytes
 
-    async def _add_deltas(self, stub: "Stub", described: Description) -> bool:
+    async def _add_deltas(self, stub: Stub, described: Description) -> bool:
         """Fetch the deltas of the next cut and write its checkpoint.
 
         Returns False if the member does not provide them, they are larger than the model, or they
@@ -381,7 +380,7 @@ class Follower(Polling):
         log.info("follow.checkpoint", height=described.height, deltas=count, bytes=size)
         return True
 
-    async def _earlier_cut(self, stub: "Stub", height: int) -> Deltas:
+    async def _earlier_cut(self, stub: Stub, height: int) -> Deltas:
         """Load an earlier cut from disk, or fetch it if its checkpoint was a full download."""
         deltas = await asyncio.to_thread(self._writer.kept_cut, height)
         if deltas is None:
@@ -389,7 +388,7 @@ class Follower(Polling):
             deltas, _ = await self._fetch_cut(stub, described)
         return deltas
 
-    async def _fetch_cut(self, stub: "Stub", described: Description) -> tuple[Deltas, int]:
+    async def _fetch_cut(self, stub: Stub, described: Description) -> tuple[Deltas, int]:
         """Return the deltas of a checkpoint and their size in bytes."""
         path = self._writer.store.directory / ".deltas.new"
         found = await asyncio.to_thread(self._writer.certifier.check, described)
@@ -407,7 +406,7 @@ class Follower(Polling):
         finally:
             path.unlink(missing_ok=True)
 
-    async def _newest(self, holders: "Holders") -> bool:
+    async def _newest(self, holders: Holders) -> bool:
         """Download the newest checkpoint in full; returns whether it is newer than the local
         one."""
         directory = self._writer.store.directory

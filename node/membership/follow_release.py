@@ -58,7 +58,7 @@ REFUSED_S = 60.0
 
 
 async def _fetch(
-    stub: "Stub", mesh: bytes, release: str, name: str, take: Callable[[bytes], object], limit: int
+    stub: Stub, mesh: bytes, release: str, name: str, take: Callable[[bytes], object], limit: int
 ) -> None:
     await transfers.fetch_job_file(stub, mesh, WantJobFile(release, name), take, limit_bytes=limit)
 
@@ -128,7 +128,7 @@ class ReleaseFollower(Polling):
             discard([folder])
         return folder.is_dir()
 
-    async def advance(self, holders: "Holders") -> bool:
+    async def advance(self, holders: Holders) -> bool:
         """Switch to a later step if a member has one, and return whether one had.
 
         Raises FetchFailed if no member gives a valid answer.
@@ -152,7 +152,7 @@ class ReleaseFollower(Polling):
                 return is_new
         raise transfers.FetchFailed(why)
 
-    async def _advance_with(self, member: str, stub: "Stub") -> bool:
+    async def _advance_with(self, member: str, stub: Stub) -> bool:
         held = self.history[-1] if self.history else None
         fetch = partial(_fetch, stub, self._mesh_id, held.terms["name"] if held else "")
         after = held.number if held and self.begun.is_set() else 0
@@ -169,7 +169,7 @@ class ReleaseFollower(Polling):
                 raise transfers.FetchFailed(f"its copy of version {step.version} was refused")
             try:
                 size = await download_version(fetch, self._directory, step)
-            except (PeerError, Refused):
+            except PeerError, Refused:
                 self._refused_s[member, step.id] = self._clock() + REFUSED_S
                 raise
         await asyncio.to_thread(self._switch, history)

@@ -127,7 +127,7 @@ def expiry_text(invitation: Invitation) -> str:
     """The expiry time in UTC."""
     try:
         moment = time.gmtime(invitation.expires_ms // 1000)
-    except (OverflowError, OSError, ValueError):
+    except OverflowError, OSError, ValueError:
         # Beyond the range of datetime; `shoal invite` signs no such time.
         return f"{invitation.expires_ms} ms after 1970"
     return time.strftime("%Y-%m-%d %H:%M:%S UTC", moment)

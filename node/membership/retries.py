@@ -3,7 +3,6 @@
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Iterator
-from typing import TypeVar
 
 import structlog
 
@@ -14,7 +13,6 @@ from shoal.node.common.progress import report_progress
 from shoal.node.membership.contact_mesh import DownloadError
 from shoal.node.membership.invitations import require_current
 
-T = TypeVar("T")
 log = structlog.get_logger()
 
 FIRST_PAUSE_S = 1.0
@@ -28,7 +26,7 @@ def pauses(first_s: float) -> Iterator[float]:
         first_s = min(PAUSE_MAX_S, GROWTH * first_s)
 
 
-async def from_any_contact(
+async def from_any_contact[T](
     fetch: Callable[[str, bytes | None], Awaitable[T]],
     address: str,
     contact: bytes | None,

@@ -98,7 +98,7 @@ class _Open:
     channel: grpc.aio.Channel
 
     @cached_property
-    def stub(self) -> "MeshAsyncStub":
+    def stub(self) -> MeshAsyncStub:
         return strict_stub(self.channel)
 
 
@@ -124,7 +124,7 @@ class Channels:
         self._closing: set[asyncio.Task[None]] = set()
         admitted.watchers.append(self.refresh)
 
-    def stub(self, peer: bytes, address: str) -> "MeshAsyncStub":
+    def stub(self, peer: bytes, address: str) -> MeshAsyncStub:
         """A client for `peer` at `address`."""
         return self._channel(peer, address, _use_at(address)).stub
 
@@ -132,7 +132,7 @@ class Channels:
         """The channel to `peer` at `address`."""
         return self._channel(peer, address, _use_at(address)).channel
 
-    def nat_relay_stub(self, peer: bytes, address: str) -> "CarryAsyncStub":
+    def nat_relay_stub(self, peer: bytes, address: str) -> CarryAsyncStub:
         """A client for using `peer` as a NAT relay."""
         return nat_relay_stub(self._channel(peer, address, Use.CARRYING).channel)
 

@@ -44,6 +44,6 @@ class StrictServer(grpc.aio.ServerInterceptor):
         return handler
 
 
-def strict_stub(channel: grpc.aio.Channel) -> "MeshAsyncStub":
+def strict_stub(channel: grpc.aio.Channel) -> MeshAsyncStub:
     """A client of Mesh that validates every reply."""
     return MeshStub(screened(channel, FRAMES, CHUNKS, RECALL_REPLIES))

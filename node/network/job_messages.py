@@ -41,6 +41,6 @@ _REPLIES: tuple[Screen[Any], ...] = (
 )
 
 
-def jobs_stub(channel: grpc.aio.Channel) -> "JobsAsyncStub":
+def jobs_stub(channel: grpc.aio.Channel) -> JobsAsyncStub:
     """A client of Jobs that validates every reply."""
     return JobsStub(screened(channel, *_REPLIES))

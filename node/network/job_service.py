@@ -74,7 +74,7 @@ class JobHost(Protocol):
     def reports(self, caller: bytes) -> Sequence[Report]:
         """Return what the open jobs are doing."""
 
-    def read_file(self, caller: bytes, job: str, name: str) -> AsyncGenerator[bytes, None]:
+    def read_file(self, caller: bytes, job: str, name: str) -> AsyncGenerator[bytes]:
         """Yield a job's file in pieces."""
 
     def follower_refusal(self, invitation: bytes, release: str) -> str | None:
@@ -83,7 +83,7 @@ class JobHost(Protocol):
         Returns None if it is not for any release. Without a name, its own release is meant.
         """
 
-    def read_release(self, invitation: bytes, name: str) -> AsyncGenerator[bytes, None]:
+    def read_release(self, invitation: bytes, name: str) -> AsyncGenerator[bytes]:
         """Yield a file in pieces, for a follower that has not been refused."""
 
     def connection(self, caller: bytes, job: str) -> AbstractAsyncContextManager[Streams]:

@@ -7,7 +7,7 @@ transfer_messages.py.
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from functools import lru_cache
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from shoal.gossip.liveness.messages import RUMOURS_MAX, Message
 from shoal.gossip.relay.relay import ANNOUNCED_MAX
@@ -41,7 +41,7 @@ SENT_OVERHEAD_BYTES = 96
 # A full consensus frame is the largest; announcements and summaries are far smaller.
 FRAME_BYTES_MAX = CONSENSUS_FRAME_BYTES_MAX + 16 * CONSENSUS_MESSAGES_MAX
 
-Frame: TypeAlias = mesh_pb2.LinkFrame
+Frame = mesh_pb2.LinkFrame
 FRAMES = Screen(
     Frame,
     bytes_max=FRAME_BYTES_MAX,
@@ -57,9 +57,9 @@ FRAMES = Screen(
     },
 )
 # (member, sequence, delta id); in a request an empty id matches any delta with that sequence.
-Reference: TypeAlias = tuple[bytes, int, bytes]
+type Reference = tuple[bytes, int, bytes]
 # member -> (highest contiguous sequence, bitmap of the ones held beyond)
-SummaryMap: TypeAlias = Mapping[bytes, tuple[int, bytes]]
+type SummaryMap = Mapping[bytes, tuple[int, bytes]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,7 +140,7 @@ class Pong:
     stamp: int
 
 
-LinkMessage: TypeAlias = (
+type LinkMessage = (
     Hello
     | Proof
     | Announced

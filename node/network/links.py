@@ -15,7 +15,7 @@ import secrets
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping
 from contextlib import asynccontextmanager
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, NamedTuple
 
 import grpc
 import structlog
@@ -53,8 +53,6 @@ if TYPE_CHECKING:
     from shoal.proto.mesh_pb2_grpc import MeshAsyncStub
 
 log = structlog.get_logger()
-
-M = TypeVar("M", Hello, Proof)
 
 
 class Timing(NamedTuple):
@@ -162,7 +160,7 @@ class Links:
         """Return the record of `peer`."""
         return self.peers.setdefault(peer, PeerRecord())
 
-    def stub(self, peer: bytes, address: str = "") -> "MeshAsyncStub":
+    def stub(self, peer: bytes, address: str = "") -> MeshAsyncStub:
         """Return a client for `peer` on its long-lived channel, where it answered last.
 
         address: where to try if that is not known.
@@ -170,7 +168,7 @@ class Links:
         return self._channels.stub(peer, self._place(peer, address))
 
     @asynccontextmanager
-    async def reach(self, peer: bytes, address: str) -> AsyncIterator["MeshAsyncStub"]:
+    async def reach(self, peer: bytes, address: str) -> AsyncIterator[MeshAsyncStub]:
         """Yield a client for any member, also one that has neither a link nor an open port."""
         if peer in self._links and self.record(peer).tunnel is not None:
             yield self.stub(peer, address)
@@ -509,7 +507,7 @@ class Links:
             self._schedule_keepalive()
 
 
-def _expect(kind: type[M], read: object) -> M:
+def _expect[M: (Hello, Proof)](kind: type[M], read: object) -> M:
     if not isinstance(read, Frame | PeerError):
         raise PeerError("handshake", "the other side closed the stream")
     message = parse_frame(sound(read))

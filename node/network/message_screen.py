@@ -11,14 +11,12 @@ repeated fields are given separately.
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import DecodeError, Message
 
 from shoal.node.common.errors import PeerError
-
-M = TypeVar("M", bound=Message)
 
 _VARINT, _FIXED64, _LENGTH = 0, 1, 2
 _WIRE_TYPES = {
@@ -43,7 +41,7 @@ class _Rule:
     slot: int
     limit: int
     wire_type: int
-    inside: "_Shape | None"
+    inside: _Shape | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,7 +71,7 @@ def _shape_of(descriptor: Descriptor, counts: Mapping[str, int], unknown_max: in
     return shape
 
 
-class Screen(Generic[M]):
+class Screen[M: Message]:
     """Validates and parses one type of message from a peer."""
 
     def __init__(
@@ -121,7 +119,7 @@ class Screen(Generic[M]):
             return error
 
 
-def sound(received: M | PeerError) -> M:
+def sound[M: Message](received: M | PeerError) -> M:
     """Return a message from `receive`, or raise its PeerError."""
     if isinstance(received, PeerError):
         raise received

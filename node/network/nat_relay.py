@@ -64,7 +64,7 @@ class NatRelay:
         """Whether a member can be connected to through this node."""
         return member in self._waiting
 
-    async def wait(self, member: bytes) -> AsyncGenerator[Summons, None]:
+    async def wait(self, member: bytes) -> AsyncGenerator[Summons]:
         """Yield each request for a connection to this member."""
         # A later call replaces an earlier one, whose end may not be noticed yet.
         queue = self._waiting[member] = asyncio.Queue[Summons](CONNECTIONS_OF_ONE_MAX)
@@ -75,9 +75,7 @@ class NatRelay:
             if self._waiting.get(member) is queue:
                 del self._waiting[member]
 
-    async def connect(
-        self, caller: bytes, callee: bytes, read: Read
-    ) -> AsyncGenerator[bytes, None]:
+    async def connect(self, caller: bytes, callee: bytes, read: Read) -> AsyncGenerator[bytes]:
         """Yield b"" once `callee` has answered, then its bytes; forward to it what `read` returns.
 
         Yields nothing if the callee is not registered here or does not answer; raises PeerError at
@@ -102,7 +100,7 @@ class NatRelay:
                 async for piece in arriving:
                     yield piece
 
-    async def answer(self, callee: bytes, ticket: int, read: Read) -> AsyncGenerator[bytes, None]:
+    async def answer(self, callee: bytes, ticket: int, read: Read) -> AsyncGenerator[bytes]:
         """The other end of `connect`; raises PeerError if there is no such connection."""
         line = self._lines.get(ticket)
         if line is None or line.callee != callee or line.answered.is_set():
@@ -128,7 +126,7 @@ class NatRelay:
             self._open[caller] -= 1
             self._open += Counter()  # Drop members without connections.
 
-    async def _exchange(self, line: _Line, side: int, read: Read) -> AsyncGenerator[bytes, None]:
+    async def _exchange(self, line: _Line, side: int, read: Read) -> AsyncGenerator[bytes]:
         """Yield the bytes for one end and forward its own bytes, until either end closes."""
         mine, theirs = line.queues[side], line.queues[1 - side]
 

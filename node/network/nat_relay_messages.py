@@ -23,6 +23,6 @@ SUMMONS = Screen(Summons, bytes_max=64)
 PIECES = Screen(Piece, bytes_max=DATA_BYTES_MAX + 64)
 
 
-def nat_relay_stub(channel: grpc.aio.Channel) -> "CarryAsyncStub":
+def nat_relay_stub(channel: grpc.aio.Channel) -> CarryAsyncStub:
     """A client of Carry that validates every reply."""
     return CarryStub(screened(channel, SUMMONS, PIECES))

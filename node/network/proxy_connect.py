@@ -60,7 +60,7 @@ async def _request(
             "and that the node is running",
             is_target_down=True,
         ) from None
-    except (OSError, asyncio.IncompleteReadError, asyncio.LimitOverrunError):
+    except OSError, asyncio.IncompleteReadError, asyncio.LimitOverrunError:
         head = b""
     if not (found := re.match(rb"HTTP/1\.[01] (\d{3})", head)):
         raise ProxyError(proxy.unreachable("the server there does not answer in HTTP"))

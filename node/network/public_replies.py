@@ -4,14 +4,10 @@ Numbers pass. Any text or nested message is removed unless it is listed here, so
 cannot show a cell, a path or an error by accident.
 """
 
-from typing import TypeVar
-
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
 from shoal.proto.inspect_pb2 import Metric, Training
-
-M = TypeVar("M", bound=Message)
 
 # Ids, addresses, names of nodes and jobs, and words that the code chooses, by message.
 PUBLIC = {
@@ -42,7 +38,7 @@ _NOT_NUMBERS = (
 )
 
 
-def public(reply: M) -> M:
+def public[M: Message](reply: M) -> M:
     """Remove from a reply everything that is only for the node's owner, and return it."""
     allowed = PUBLIC.get(reply.DESCRIPTOR.name, "").split()
     for field, value in reply.ListFields():

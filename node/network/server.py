@@ -9,7 +9,7 @@ unencrypted.
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import ExitStack, aclosing
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 import grpc
 import structlog
@@ -61,7 +61,6 @@ from shoal.proto.look_pb2_grpc import add_LookServicer_to_server
 
 log = structlog.get_logger()
 
-T = TypeVar("T")
 
 # A validator holds a link and a relay registration of every member, each on its own connection.
 # The rest is for transfers, relayed connections and connections that are being replaced.
@@ -101,7 +100,7 @@ class _NotHereError(Exception):
     """The requested data is not on this node."""
 
 
-def _found(value: T | None) -> T:
+def _found[T](value: T | None) -> T:
     if value is None:
         raise _NotHereError
     return value

@@ -9,7 +9,6 @@ import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable
 from itertools import islice
-from typing import TypeAlias
 
 from shoal.compression.blob import Blob
 from shoal.node.network.link_messages import (
@@ -24,7 +23,7 @@ from shoal.node.network.link_messages import (
 from shoal.node.network.transfers import FetchFailed, NotHeld
 
 # (member, sequence, id) -> the stored delta, or None
-LoadDelta: TypeAlias = Callable[[bytes, int, bytes], Awaitable[Blob | None]]
+type LoadDelta = Callable[[bytes, int, bytes], Awaitable[Blob | None]]
 
 # The reply to a request is split when it reaches this size.
 REPLY_BYTES = 256 << 10

@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import grpc
 from google.protobuf.json_format import ParseDict
@@ -22,7 +22,6 @@ BRIEF_METADATA = "shoal-brief"
 TOKEN_METADATA, BEARER = "authorization", "Bearer "
 # Returns the JSON of the job with a name, or of the newest jobs for "". It blocks.
 ListJobs = Callable[[str], Sequence[Mapping[str, Any]]]
-M = TypeVar("M", bound=Message)
 
 
 class InspectServicer(inspect_pb2_grpc.InspectServicer):
@@ -47,7 +46,7 @@ class InspectServicer(inspect_pb2_grpc.InspectServicer):
         given = dict(context.invocation_metadata()).get(TOKEN_METADATA, "")
         return self._token is None or is_token(given.removeprefix(BEARER), self._token)
 
-    def _shown(self, reply: M, context: Any) -> M:
+    def _shown[M: Message](self, reply: M, context: Any) -> M:
         return reply if self._may_see_all(context) else public(reply)
 
     async def Status(

@@ -77,9 +77,9 @@ async def who_is_at(address: str, timeout_s: float, proxy: Proxy | None = None) 
         raise NothingSeen(Sight.UNREACHABLE, error) from None
     except TimeoutError:
         raise NothingSeen(Sight.SILENT) from None
-    except (ValueError, socket.gaierror):
+    except ValueError, socket.gaierror:
         raise NothingSeen(Sight.UNKNOWN_NAME) from None
-    except (ssl.SSLError, ConnectionResetError, ConnectionAbortedError):
+    except ssl.SSLError, ConnectionResetError, ConnectionAbortedError:
         # It accepted the connection, but not the handshake.
         raise NothingSeen(Sight.NO_TLS) from None
     except ConnectionRefusedError:

@@ -5,7 +5,6 @@ Every bound on their content is a constant and a check here.
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TypeAlias
 
 from shoal.consensus.ledger.records import OPERATION_BYTES_MAX
 from shoal.consensus.recall import HELD_BYTES_MAX
@@ -137,7 +136,7 @@ class WantJobFile:
     name: str
 
 
-Want: TypeAlias = (
+type Want = (
     WantDelta
     | WantGenesis
     | WantDescription

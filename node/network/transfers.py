@@ -86,7 +86,7 @@ _KINDS = {
 }
 
 
-def invited_stub(channel: grpc.aio.Channel, invitation: bytes) -> "MeshAsyncStub":
+def invited_stub(channel: grpc.aio.Channel, invitation: bytes) -> MeshAsyncStub:
     """Return a client of a join port that presents an invitation with each download."""
     stub: Any = strict_stub(channel)
     stub.Fetch = partial(stub.Fetch, metadata=((INVITATION_METADATA, invitation),))
@@ -153,7 +153,7 @@ async def _collect(
 
 
 async def fetch_delta(
-    stub: "MeshAsyncStub",
+    stub: MeshAsyncStub,
     mesh_id: bytes,
     reference: Reference,
     *,
@@ -177,7 +177,7 @@ async def fetch_delta(
         )
 
 
-async def fetch_description(stub: "MeshAsyncStub", mesh_id: bytes, height: int) -> Description:
+async def fetch_description(stub: MeshAsyncStub, mesh_id: bytes, height: int) -> Description:
     """Return a peer's description of its checkpoint of `height` (0: its newest), unchecked.
 
     Raises NotHeld, FetchFailed, and PeerError for an invalid description.
@@ -196,7 +196,7 @@ async def fetch_description(stub: "MeshAsyncStub", mesh_id: bytes, height: int) 
 
 
 async def fetch_chunk(
-    stub: "MeshAsyncStub", mesh_id: bytes, height: int, address: bytes, *, size: int
+    stub: MeshAsyncStub, mesh_id: bytes, height: int, address: bytes, *, size: int
 ) -> bytes:
     """Return a chunk from a peer, checked only for its size.
 
@@ -212,7 +212,7 @@ async def fetch_chunk(
 
 
 async def fetch_holdings(
-    stub: "MeshAsyncStub", mesh_id: bytes, height: int, addresses: Sequence[bytes]
+    stub: MeshAsyncStub, mesh_id: bytes, height: int, addresses: Sequence[bytes]
 ) -> HeldChunks:
     """Return which of the chunks `addresses` of a height a peer claims to hold.
 
@@ -222,13 +222,13 @@ async def fetch_holdings(
         return parse_holdings(await _first(aiter(call)), addresses)
 
 
-async def fetch_contacts(stub: "MeshAsyncStub", mesh_id: bytes) -> tuple[Contact, ...]:
+async def fetch_contacts(stub: MeshAsyncStub, mesh_id: bytes) -> tuple[Contact, ...]:
     """Return the members that a peer claims to have links to; raises FetchFailed, PeerError."""
     with _call(stub, mesh_id, WantContacts()) as call:
         return parse_contacts(await _first(aiter(call)))
 
 
-async def fetch_best(stub: "MeshAsyncStub", mesh_id: bytes) -> int:
+async def fetch_best(stub: MeshAsyncStub, mesh_id: bytes) -> int:
     """Return the height that a member calls the best, 0 if it knows none; raises FetchFailed."""
     with _call(stub, mesh_id, WantContacts()) as call:
         stream = aiter(call)
@@ -239,7 +239,7 @@ async def fetch_best(stub: "MeshAsyncStub", mesh_id: bytes) -> int:
     return int(best) if best.isascii() and best.isdigit() and len(best) < 20 else 0
 
 
-async def recall(stub: "MeshAsyncStub", timeout_s: float) -> Recalled | None:
+async def recall(stub: MeshAsyncStub, timeout_s: float) -> Recalled | None:
     """Return what a member holds that this node's key has signed; None if it does not answer.
 
     Raises PeerError for a malformed answer.
@@ -250,7 +250,7 @@ async def recall(stub: "MeshAsyncStub", timeout_s: float) -> Recalled | None:
         return None
 
 
-async def fetch_epochs(stub: "MeshAsyncStub", mesh_id: bytes) -> bytes:
+async def fetch_epochs(stub: MeshAsyncStub, mesh_id: bytes) -> bytes:
     """Return a peer's chain of epochs, unchecked.
 
     Raises FetchFailed, and PeerError("oversized") before accepting more than 4 MiB.
@@ -260,7 +260,7 @@ async def fetch_epochs(stub: "MeshAsyncStub", mesh_id: bytes) -> bytes:
 
 
 async def fetch_delta_log(
-    stub: "MeshAsyncStub",
+    stub: MeshAsyncStub,
     mesh_id: bytes,
     height: int,
     write: Callable[[bytes], object],
@@ -278,7 +278,7 @@ async def fetch_delta_log(
 
 
 async def fetch_job_file(
-    stub: "MeshAsyncStub",
+    stub: MeshAsyncStub,
     mesh_id: bytes,
     want: WantJobFile,
     take: Callable[[bytes], object],
@@ -293,8 +293,8 @@ async def fetch_job_file(
 
 @contextmanager
 def _call(
-    stub: "MeshAsyncStub", mesh_id: bytes, want: Want, **how: Any
-) -> "Iterator[grpc.aio.UnaryStreamCall[FetchRequest, Chunk]]":
+    stub: MeshAsyncStub, mesh_id: bytes, want: Want, **how: Any
+) -> Iterator[grpc.aio.UnaryStreamCall[FetchRequest, Chunk]]:
     """By default, fail at once if the peer is not connected, since other holders can be asked."""
     try:
         call = stub.Fetch(make_fetch(mesh_id, want), **how)
@@ -307,7 +307,7 @@ def _call(
         call.cancel()
 
 
-async def fetch_genesis(stub: "MeshAsyncStub") -> GenesisParts:
+async def fetch_genesis(stub: MeshAsyncStub) -> GenesisParts:
     """Return a peer's genesis, unchecked; raises FetchFailed, PeerError."""
     with _call(stub, b"", WantGenesis(), wait_for_ready=True) as call:
         stream = aiter(call)

@@ -59,7 +59,7 @@ class Tunnels:
         nat_relay: NatRelay,
         dialled: Callable[[], Collection[bytes]],
         preferred: Callable[[], Collection[bytes]],
-        stub: Callable[[bytes], "Stub"],
+        stub: Callable[[bytes], Stub],
     ) -> None:
         """listen: where this node accepts members; dialled: linked members that this node can dial
         directly; preferred: members that all others know, which are tried first; stub: returns a
@@ -214,7 +214,7 @@ class Tunnels:
                 await call.write(Piece(data=data))
             await call.done_writing()
 
-        async def replies() -> AsyncGenerator[bytes, None]:
+        async def replies() -> AsyncGenerator[bytes]:
             async with asyncio.timeout(ANSWER_S + 1):
                 await call.write(first)
                 reply = await call.read()
@@ -234,7 +234,7 @@ class Tunnels:
     async def _join(
         self,
         route: tuple[bytes, bytes],
-        arriving: AsyncGenerator[bytes, None],
+        arriving: AsyncGenerator[bytes],
         writer: asyncio.StreamWriter,
     ) -> bool:
         """Write what arrives until the connection ends; returns whether there was one."""

@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import structlog
 
@@ -33,8 +33,6 @@ log = structlog.get_logger()
 LEASED_MAX = 4
 # How long a lease lasts after the last request.
 QUIET_S = 60.0
-
-T = TypeVar("T")
 
 
 class Copy(NamedTuple):
@@ -104,7 +102,7 @@ class Archive:
 
     # --- serving (server.Serving) -----------------------------------------------------------------
 
-    async def _lend(self, height: int, read: Callable[[ChunkDirectory], T | None]) -> T | None:
+    async def _lend[T](self, height: int, read: Callable[[ChunkDirectory], T | None]) -> T | None:
         def work() -> T | None:
             return next((it for it in map(read, self._places(height)) if it is not None), None)
 

@@ -156,7 +156,7 @@ class ChunkDirectory:
             if described is None:
                 return [manifest] if manifest.exists() else []
             certify(described)
-        except (PeerError, GossipError, ConsensusError):
+        except PeerError, GossipError, ConsensusError:
             return [manifest]
         sizes = sizes_of(described)
         chunks = (each for each in self._chunks.glob("*") if _ADDRESS.fullmatch(each.name))

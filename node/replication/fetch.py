@@ -52,7 +52,7 @@ class ChunkFetch:
         height: int,
         manifest: Sequence[bytes],
         sizes: Mapping[bytes, int],
-        holders: "Holders",
+        holders: Holders,
         keep: Callable[[bytes, bytes], None],
         meters: Meters,
         settings: FetchSettings,
@@ -213,7 +213,7 @@ class ChunkFetch:
 async def fetch_checkpoint(
     *,
     mesh_id: bytes,
-    holders: "Holders",
+    holders: Holders,
     certify: Callable[[Description], object],
     directory: Path,
     anchor_bytes: int,
@@ -255,7 +255,7 @@ async def fill(
     part: ChunkDirectory,
     described: Description,
     mesh_id: bytes,
-    holders: "Holders",
+    holders: Holders,
     meters: Meters,
     settings: FetchSettings,
     bucket: TokenBucket | None = None,
@@ -299,7 +299,7 @@ def _prepare(
 
 async def descriptions(
     mesh_id: bytes,
-    holders: "Holders",
+    holders: Holders,
     height: int,
     certify: Callable[[Description], object],
     meters: Meters,

@@ -136,7 +136,7 @@ async def hand_over(
             await asyncio.sleep(min(scaled(LOOK_S, len(stubs)), REMINDER_S))
 
 
-async def _send_farewell(stub: "Stub") -> bool:
+async def _send_farewell(stub: Stub) -> bool:
     try:
         await stub.Farewell(FarewellRequest(), timeout=ASK_TIMEOUT_S)
     except grpc.aio.AioRpcError:
@@ -144,7 +144,7 @@ async def _send_farewell(stub: "Stub") -> bool:
     return True
 
 
-async def confirmed(stub: "Stub", mesh_id: bytes, checkpoints: Collection[Copy]) -> set[int] | None:
+async def confirmed(stub: Stub, mesh_id: bytes, checkpoints: Collection[Copy]) -> set[int] | None:
     """Ask a member which of these checkpoints it has whole; None without a valid answer."""
     found = set()
     for height, addresses, has_deltas in checkpoints:
@@ -153,7 +153,7 @@ async def confirmed(stub: "Stub", mesh_id: bytes, checkpoints: Collection[Copy])
                 held = await transfers.fetch_holdings(stub, mesh_id, height, addresses)
         except transfers.NotHeld:
             continue
-        except (TimeoutError, transfers.FetchFailed, PeerError):
+        except TimeoutError, transfers.FetchFailed, PeerError:
             return None
         if held.addresses.issuperset(addresses) and (held.delta_log or not has_deltas):
             found.add(height)

@@ -91,7 +91,7 @@ class Repair:
         database: Database,
         meters: Meters,
         situation: Callable[[], Situation],
-        stub: "Callable[[bytes], Stub | None]",
+        stub: Callable[[bytes], Stub | None],
         certify: Certify,
         bytes_per_s: float,
         check_delta_log: CheckDeltaLog,
@@ -172,7 +172,7 @@ class Repair:
             needed, useful = self._holdings.restorable()
             await asyncio.to_thread(self._holdings.demote, now.newest, needed, useful)
 
-    def _clients(self, members: Sequence[bytes], count: int) -> "Iterator[dict[bytes, Stub]]":
+    def _clients(self, members: Sequence[bytes], count: int) -> Iterator[dict[bytes, Stub]]:
         """Yield clients of the members that can be asked, for `count` members at a time."""
         for first in range(0, max(1, len(members)), count):
             yield {it: stub for it in members[first : first + count] if (stub := self._stub(it))}
@@ -212,7 +212,7 @@ class Repair:
         async with self._archiving:
             return await asyncio.to_thread(self._holdings.complete, height)
 
-    async def _pull(self, height: int, stubs: "Mapping[bytes, Stub]") -> bool:
+    async def _pull(self, height: int, stubs: Mapping[bytes, Stub]) -> bool:
         """Fetch the chunks that these members have; returns whether that completes a checkpoint."""
         part, holders = self._holdings.part(height), {short(it): stubs[it] for it in stubs}
         mesh_id, meters = self._mesh_id, self._meters
@@ -241,7 +241,7 @@ class Repair:
         return None
 
     async def _pull_deltas(
-        self, place: ChunkDirectory, clients: "Iterator[dict[bytes, Stub]]"
+        self, place: ChunkDirectory, clients: Iterator[dict[bytes, Stub]]
     ) -> bool:
         """Add its deltas to a checkpoint; returns whether a member had them."""
         if (described := await asyncio.to_thread(place.description)) is None:
@@ -264,7 +264,7 @@ class Repair:
                 arriving.unlink(missing_ok=True)
         return False
 
-    async def _download_deltas(self, stub: "Stub", height: int, path: Path) -> None:
+    async def _download_deltas(self, stub: Stub, height: int, path: Path) -> None:
         with path.open("wb") as file:
             size = await transfers.fetch_delta_log(
                 stub, self._mesh_id, height, file.write, limit_bytes=DELTA_LOG_BYTES_MAX
@@ -322,7 +322,7 @@ def repair_of_node(
         r = copies(replica.validators.faults)
         return Situation(model.height, members, r)
 
-    def stub(member: bytes) -> "Stub | None":
+    def stub(member: bytes) -> Stub | None:
         known = None if member in detection.dead else replica.ledger.members.get(member)
         return links.stub(member, known.address) if known is not None else None
 

@@ -32,7 +32,7 @@ class Mode(Flag):
     BOTH = auto()
 
     @classmethod
-    def of(cls, privacy: Privacy | None) -> "Mode":
+    def of(cls, privacy: Privacy | None) -> Mode:
         """Return the mode of a mesh."""
         if privacy is None:
             return cls.PLAIN

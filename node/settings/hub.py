@@ -89,7 +89,7 @@ def _is_complete(model: Path) -> bool:
     """Whether a directory has all weights of a model."""
     try:
         shards = set(json.loads((model / INDEX).read_bytes())["weight_map"].values())
-    except (OSError, ValueError, KeyError):
+    except OSError, ValueError, KeyError:
         shards = {WHOLE}
     return all((model / each).is_file() for each in shards)
 
@@ -247,7 +247,7 @@ def _hub_errors(kind: str, name: str, revision: str | None) -> Iterator[None]:
         raise UserError(
             f"{name} is gated; request access on the Hugging Face Hub, then run `hf auth login`"
         ) from None
-    except (RepositoryNotFoundError, RevisionNotFoundError, HFValidationError):
+    except RepositoryNotFoundError, RevisionNotFoundError, HFValidationError:
         at = f" at {revision}" if revision else ""
         raise UserError(f"the Hugging Face Hub has no {kind} {name}{at}; check the name") from None
     except Exception as error:  # As above: not only OSError.

@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import apsw
 
@@ -38,8 +38,6 @@ from shoal.node.storage.vote_memory import (
     read_rows,
     row_crc,
 )
-
-T = TypeVar("T")
 
 # 256 rows: a statement takes at most 32,766 values, and SQLite caches its text.
 ROW_VALUES_MAX = 3 * 256
@@ -162,7 +160,7 @@ class Database:
     def _put_meta(self, key: str, value: bytes) -> None:
         self._connection.execute("INSERT OR REPLACE INTO meta VALUES (?, ?)", (key, value))
 
-    async def _run(self, work: Callable[[], T]) -> T:
+    async def _run[T](self, work: Callable[[], T]) -> T:
         return await self._thread.run(work)
 
     def note(self, key: str, value: bytes) -> None:

@@ -43,7 +43,7 @@ def require_signed(path: Path, signed: str | None = None) -> None:
         raise refusal.of(file, advice) from None
 
 
-def open_fit(path: Path) -> "tuple[Request, Fit]":
+def open_fit(path: Path) -> tuple[Request, Fit]:
     """Verify and read a result that has a model; raises Refused or AnalysisError."""
     from shoal.node.storage.result_reading import read_fit
 

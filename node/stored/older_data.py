@@ -49,7 +49,7 @@ async def with_migrated_data(
     if database.boots > 1 and has_data and not settings.train.program:
         try:
             new = await aside(partial(_migrated, settings, genesis, bool(spent.get("steps"))), None)
-        except (TrainingError, UserError):
+        except TrainingError, UserError:
             # The training process reports unreadable data, and the next start tries again.
             return settings
     if new != old:

@@ -180,7 +180,7 @@ class MeshWatch:
                 if node in ("", sender):
                     node = sender
                     self._on_reply(node, reply)
-        except (UserError, TimeoutError):
+        except UserError, TimeoutError:
             if node in self._answers:
                 self._answers[node] = Answer(self._answers[node].reply, fresh=False)
         await asyncio.sleep(RETRY_S)

@@ -270,7 +270,7 @@ def serve_metrics(
     host, port = split_address(address)
     try:
         return MetricsServer(host, port, registry)
-    except (OSError, OverflowError):
+    except OSError, OverflowError:
         raise UserError(
             f"cannot listen on {address}: the port is in use or the address is not this "
             "machine's; stop the other process or change `metrics` under [node]"

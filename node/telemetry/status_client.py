@@ -138,7 +138,7 @@ def _as_member(target: str, member: Path) -> grpc.aio.Channel:
     return open_secured(address, peer, issue_leaf(identity, time.time()), proxy=proxy)
 
 
-def _stub(channel: grpc.aio.Channel) -> "InspectAsyncStub":
+def _stub(channel: grpc.aio.Channel) -> InspectAsyncStub:
     return inspect_pb2_grpc.InspectStub(screened(channel, STATUSES, EXPLANATIONS))
 
 

@@ -39,7 +39,7 @@ def is_enabled() -> bool:
     return exporter == "otlp" or (not exporter and any(map(os.environ.get, ENDPOINTS)))
 
 
-def open_traces() -> "Traces | None":
+def open_traces() -> Traces | None:
     """Return the tracker that exports spans; None if disabled, or if the library is missing.
 
     The variables may be meant for other programs, so a missing library does not stop the node.

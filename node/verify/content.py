@@ -60,7 +60,7 @@ def signed(key: bytes, message: bytes, signature: bytes) -> bool:
     """Whether `key` (32 bytes, Ed25519) made `signature` (64 bytes) over `message`."""
     try:
         Ed25519PublicKey.from_public_bytes(key).verify(signature, message)
-    except (InvalidSignature, ValueError):
+    except InvalidSignature, ValueError:
         return False
     return True
 

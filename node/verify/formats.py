@@ -78,7 +78,7 @@ class Refused(DamagedError):
         super().__init__(f"{reason}: {message}")
         self.reason, self._message = reason, message
 
-    def of(self, path: Path, advice: str) -> "Refused":
+    def of(self, path: Path, advice: str) -> Refused:
         """Return this refusal as the reason why `path` is not loaded."""
         return Refused(self.reason, f"{path} failed verification: {self._message}; {advice}")
 

@@ -51,7 +51,7 @@ def write_model(
     ends = text_model(directory, model, tokenizer).settings.ends
     source = source_of(directory, model, tokenizer, ends)
 
-    def label(writer: "GGUFWriter") -> None:
+    def label(writer: GGUFWriter) -> None:
         for name, value in names.items():
             writer.add_string(name, value)
 

@@ -8,7 +8,7 @@ import tempfile
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -134,13 +134,13 @@ class Source(NamedTuple):
 
 
 # Writes a file's metadata.
-Label: TypeAlias = "Callable[[GGUFWriter], None]"
+type Label = Callable[[GGUFWriter], None]
 
 
 def label_of(proof: Proof, precision: str) -> Label:
     """Return a writer of the metadata that identifies the checkpoint."""
 
-    def write(writer: "GGUFWriter") -> None:
+    def write(writer: GGUFWriter) -> None:
         writer.add_name(f"shoal-{proof.mesh_id.hex()[:12]}-{proof.record.height}")
         writer.add_string(f"{KEY}mesh", proof.mesh_id.hex())
         writer.add_uint64(f"{KEY}height", proof.record.height)
@@ -241,7 +241,7 @@ def _window(config: Mapping[str, Any]) -> int | None:
     return window
 
 
-def finish(writer: "GGUFWriter") -> None:
+def finish(writer: GGUFWriter) -> None:
     """Write everything to the file."""
     writer.write_header_to_file()
     writer.write_kv_data_to_file()
@@ -249,7 +249,7 @@ def finish(writer: "GGUFWriter") -> None:
     writer.close()
 
 
-def _describe(writer: "GGUFWriter", source: Source, architecture: Architecture) -> None:
+def _describe(writer: GGUFWriter, source: Source, architecture: Architecture) -> None:
     config, width = source.config, int(source.config["hidden_size"])
     writer.add_context_length(source.context_tokens)
     writer.add_embedding_length(width)
@@ -277,7 +277,7 @@ def _describe(writer: "GGUFWriter", source: Source, architecture: Architecture) 
 
 
 def _describe_tokenizer(
-    writer: "GGUFWriter",
+    writer: GGUFWriter,
     directory: Path,
     config: Mapping[str, Any],
     tokenizer: Tokenizer,

@@ -90,14 +90,14 @@ def _template(chat: ChatFormat, begin: str) -> str | None:
         try:
             first, second = written([FIRST], SYSTEM).removesuffix(FIRST + end).split(SYSTEM)
             system = (first, second)
-        except (RequestError, ValueError):
+        except RequestError, ValueError:
             # It refuses system messages, or leaves them out.
             system = None
         found = _Around(system, no_system, (before, after), end)
         for count, instruction in product((1, 3, 5), ("", "Be brief.") if system else ("",)):
             if found.written(CHECKED[:count], instruction) != written(CHECKED[:count], instruction):
                 return None
-    except (RequestError, ValueError):
+    except RequestError, ValueError:
         return None
     if any(QUOTES in part for part in (no_system, before, after, end, *(system or ()))):
         return None

@@ -44,7 +44,7 @@ def score_checkpoints(
     geneses = [parse_document((each / "genesis.json").read_bytes()) for each in folders]
     if not all(each.workload.reads_data for each in geneses):
         raise UserError("an evaluation cannot score a custom task")
-    readers = [*map(_reader, geneses, folders)]
+    readers = [*map(_reader, geneses, folders, strict=True)]
     torch.set_num_threads(int(checked.settings.get("train.threads", site.settings.train.threads)))
     trained = set[int]()
     for each in zip(sources, geneses, readers, strict=True):

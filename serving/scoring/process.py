@@ -84,7 +84,7 @@ def _measured(site: Site, job: Job, request: Scoring, checked: DataCheck) -> Fin
         return Findings(0, names, scores_of(totals), totals, weight=weight, records=whole)
     if all(each.terms.kind == "analysis" for each in sources):
         scored = score_fits(
-            [*map(_fitted, [site] * len(folders), sources, folders)], dataset.source
+            [*map(_fitted, [site] * len(folders), sources, folders, strict=True)], dataset.source
         )
     elif all(each.terms.kind == "training" for each in sources):
         from shoal.serving.scoring.checkpoints import score_checkpoints

@@ -3,7 +3,7 @@
 import asyncio
 import ssl
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeAlias
+from typing import Any
 
 import grpc
 import pytest
@@ -37,7 +37,7 @@ OK, UNAVAILABLE = grpc.StatusCode.OK, grpc.StatusCode.UNAVAILABLE
 DENIED = grpc.StatusCode.PERMISSION_DENIED
 HOUR_S = 3600.0
 
-MemberState: TypeAlias = Callable[[Place], Awaitable[None]]
+type MemberState = Callable[[Place], Awaitable[None]]
 
 
 def shows(make: Callable[[], Leaf | None], expected: grpc.StatusCode) -> MemberState:
@@ -194,7 +194,7 @@ async def _contacts(here: Place, pin: bytes) -> grpc.StatusCode:
 
 def _fetch(
     channel: grpc.aio.Channel, request: FetchRequest
-) -> "grpc.aio.UnaryStreamCall[FetchRequest, Chunk]":
+) -> grpc.aio.UnaryStreamCall[FetchRequest, Chunk]:
     return MeshStub(channel).Fetch(request, timeout=5)
 
 

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 import pytest
 
@@ -21,7 +21,7 @@ from tests.abuse.token_table import Town, town
 from tests.node.inviting import now_ms
 from tests.support.mesh import QUICK, RunningNode, any_address, found_mesh, running, until
 
-MemberState: TypeAlias = Callable[[Town], Awaitable[None]]
+type MemberState = Callable[[Town], Awaitable[None]]
 MEMBER, VALIDATOR = InvitedRole.MEMBER, InvitedRole.VALIDATOR
 
 

@@ -99,7 +99,7 @@ class ProxyNetwork:
             there = self._pump(reader, onward, None if source is None else (source, target))
             here = self._pump(back, writer, None if source is None else (target, source))
             await _first_of(there, here)
-        except (OSError, TimeoutError):
+        except OSError, TimeoutError:
             pass
         finally:
             # Either end gone means both: a proxy must not keep alive what its node has closed.

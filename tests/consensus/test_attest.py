@@ -48,7 +48,7 @@ class Desk:
     now_ms: int = 0
 
     @classmethod
-    def of(cls, mesh: Mesh, index: int, rows: dict[str, bytes] | None = None) -> "Desk":
+    def of(cls, mesh: Mesh, index: int, rows: dict[str, bytes] | None = None) -> Desk:
         rows = rows if rows is not None else {}
         config = AttestorConfig(validators=mesh.validators, me=mesh.validators.keys[index])
         attestor = Attestor(config, rows, sign=mesh.signers[index], verify=mesh.keyring.verify)
@@ -68,7 +68,7 @@ class Desk:
     def hear(self, data: bytes) -> list[Effect]:
         return self.step(Received(self.mesh.validators.keys[0], data))
 
-    def restart(self) -> "Desk":
+    def restart(self) -> Desk:
         return Desk.of(self.mesh, self.index, self.rows)
 
 

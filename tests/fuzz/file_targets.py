@@ -8,7 +8,6 @@ import tempfile
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
-from typing import TypeVar
 
 from shoal.gossip.errors import GossipError
 from shoal.gossip.relay.settled import SettledState
@@ -20,8 +19,6 @@ from shoal.node.storage.genesis import parse_document
 from shoal.node.verify.formats import parse_genesis
 from tests.gossip.builders import epoch, member
 from tests.node.certified import MESH as CERTIFIED
-
-T = TypeVar("T")
 
 
 @cache

@@ -71,7 +71,7 @@ class Key:
     private: Ed25519PrivateKey
 
     @classmethod
-    def of(cls, label: str) -> "Key":
+    def of(cls, label: str) -> Key:
         private = Ed25519PrivateKey.from_private_bytes(hashlib.sha256(label.encode()).digest())
         return cls(private.public_key().public_bytes_raw(), private)
 

@@ -3,14 +3,12 @@
 import asyncio
 import functools
 from collections.abc import Callable, Coroutine
-from typing import Any, ParamSpec
+from typing import Any
 
 import uvloop
 
-P = ParamSpec("P")
 
-
-def played(story: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, None]:
+def played[**P](story: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, None]:
     """Run the test in uvloop, as the daemon does."""
 
     @functools.wraps(story)
@@ -20,7 +18,7 @@ def played(story: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, None]:
     return test
 
 
-def played_plainly(story: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, None]:
+def played_plainly[**P](story: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, None]:
     """Run the test in the standard library's loop, as the commands do."""
 
     @functools.wraps(story)

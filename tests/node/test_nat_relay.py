@@ -50,9 +50,7 @@ class Eavesdropper:
         self.open: set[int] = set()
         self.altered: int | None = None
 
-    async def connect(
-        self, caller: bytes, callee: bytes, read: Read
-    ) -> AsyncGenerator[bytes, None]:
+    async def connect(self, caller: bytes, callee: bytes, read: Read) -> AsyncGenerator[bytes]:
         number, (there, back) = len(self.heard), (bytearray(), bytearray())
         self.heard.append((there, back))
 

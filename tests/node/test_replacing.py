@@ -46,7 +46,7 @@ def test_a_lost_voter_is_replaced_with_one_command_on_each_side(tmp_path: Path, 
             lost = nodes.pop()
             name = lost.id.hex()[:8]
 
-            def replacing(at: RunningNode) -> "asyncio.Future[str]":
+            def replacing(at: RunningNode) -> asyncio.Future[str]:
                 report = invitations.append
                 work = partial(replace, at.directory, name, invited=report, report=print)
                 return asyncio.ensure_future(asyncio.to_thread(work))

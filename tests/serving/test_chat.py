@@ -32,7 +32,7 @@ class Parrot:
 
     async def write(
         self, prompt: Sequence[int], sampling: Sampling, *, stream: bool
-    ) -> AsyncGenerator[Piece, None]:
+    ) -> AsyncGenerator[Piece]:
         self.prompts.append(bytes(prompt).decode())
         yield Piece("and ", 1, 0)
         yield Piece("\x1b?", 2, 0, "stop")

@@ -9,16 +9,14 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import wraps
-from typing import Any, TypeVar
+from typing import Any
 
 from shoal.consensus.errors import ConsensusError
 from shoal.consensus.ledger import records
 from shoal.consensus.pbft import messages
 
-T = TypeVar("T")
 
-
-def _remembering(function: Callable[[bytes], T]) -> Callable[[bytes], T]:
+def _remembering[T](function: Callable[[bytes], T]) -> Callable[[bytes], T]:
     known: dict[bytes, T] = {}
     refused: dict[bytes, str] = {}
 

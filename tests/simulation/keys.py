@@ -37,7 +37,7 @@ class Keyring:
             return False
         try:
             Ed25519PublicKey.from_public_bytes(public).verify(signature, message)
-        except (InvalidSignature, ValueError):
+        except InvalidSignature, ValueError:
             return False
         self._signed[signature] = (public, message)
         return True

@@ -87,7 +87,7 @@ class Plan:
         return json.dumps(asdict(self), separators=(",", ":"))
 
     @classmethod
-    def from_json(cls, line: str) -> "Plan":
+    def from_json(cls, line: str) -> Plan:
         """The plan of such a line; raises ValueError for one with other fields."""
         values: dict[str, Any] = json.loads(line)
         known = {field.name for field in fields(cls)}

@@ -43,7 +43,7 @@ class Tally:
         self.worst_views = max(self.worst_views, outcome.calm_views)
         self.counts.update(dict(outcome.counts))
 
-    def merge(self, other: "Tally") -> None:
+    def merge(self, other: Tally) -> None:
         self.schedules += other.schedules
         self.events += other.events
         self.views += other.views

@@ -37,7 +37,7 @@ def run() -> int:
     async def fetch_history(*arguments: Any) -> bytes:
         try:
             return Path(os.environ["LIE"]).read_bytes()  # noqa: ASYNC240
-        except (KeyError, FileNotFoundError):
+        except KeyError, FileNotFoundError:
             return await honest(*arguments)
 
     vars(follow_release)["fetch_bytes"] = fetch_history

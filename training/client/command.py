@@ -99,7 +99,7 @@ def round_by_round(directory: Path, command: Sequence[str]) -> list[str]:
 
 
 @contextmanager
-def running_command(directory: Path, command: Sequence[str]) -> Iterator["subprocess.Popen[bytes]"]:
+def running_command(directory: Path, command: Sequence[str]) -> Iterator[subprocess.Popen[bytes]]:
     """Run the command alongside a node until the `with` block ends."""
     program = subprocess.Popen(round_by_round(directory, command))
     try:

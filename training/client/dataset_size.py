@@ -29,5 +29,5 @@ def size_of(loader: Any) -> int | None:
     try:
         # SubsetRandomSampler uses only a part of the dataset.
         return len(getattr(loader.sampler, "indices", loader.dataset)) or None
-    except (AttributeError, TypeError):
+    except AttributeError, TypeError:
         return None

@@ -25,7 +25,7 @@ class Hook:
         if self._function is not None:
             self._function(*args)
 
-    def __reduce__(self) -> tuple[type["Hook"], tuple[()]]:
+    def __reduce__(self) -> tuple[type[Hook], tuple[()]]:
         return Hook, ()
 
 

@@ -26,24 +26,24 @@ def join_training(
 @overload
 def join_training(
     directory: str | Path,
-    module: "Module",
-    measure: "Measure | None" = None,
+    module: Module,
+    measure: Measure | None = None,
     *,
     processor: Any = None,
     local: Local = (),
     dataset_size: int | None = None,
-) -> "ModuleTraining": ...
+) -> ModuleTraining: ...
 
 
 def join_training(
     directory: str | Path,
-    module: "Module | None" = None,
+    module: Module | None = None,
     measure: Callable[[Any], float | Mapping[str, float]] | None = None,
     *,
     processor: Any = None,
     local: Local = (),
     dataset_size: int | None = None,
-) -> "ArrayTraining | ModuleTraining":
+) -> ArrayTraining | ModuleTraining:
     """Connect your own training loop to a node. Use the result as a context manager.
 
     `directory` is the directory of a node that has `program = true` under `[train]`. The node may

@@ -101,6 +101,6 @@ def _batch_size(batch: Any, loader: Any) -> int:
         return len(batch)
     try:
         return extract_batch_size(batch)
-    except (MisconfigurationException, RecursionError):
+    except MisconfigurationException, RecursionError:
         # The batch has no tensors.
         return getattr(loader, "batch_size", None) or 0

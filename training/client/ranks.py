@@ -2,12 +2,9 @@
 
 from collections.abc import Callable
 from datetime import timedelta
-from typing import TypeVar
 
 import torch
 from torch import distributed
-
-T = TypeVar("T")
 
 
 class Ranks:
@@ -19,7 +16,7 @@ class Ranks:
         self.is_first = not self.is_distributed or distributed.get_rank() == 0
         self._group = _new_group() if self.is_distributed else None
 
-    def on_first(self, action: Callable[[], T]) -> T:
+    def on_first[T](self, action: Callable[[], T]) -> T:
         """Run an action in the first process, and return its result or raise its error in all."""
         if not self.is_distributed:
             return action()
@@ -81,7 +78,7 @@ def gathered(tensor: torch.Tensor) -> torch.Tensor:
     return (tensor.full_tensor() if hasattr(tensor, "full_tensor") else tensor).detach()
 
 
-def _new_group() -> "distributed.ProcessGroup | None":
+def _new_group() -> distributed.ProcessGroup | None:
     """Return a separate process group for broadcasting weights, or None for the default one.
 
     A gloo thread needs the GIL to release the last tensor it sent, and DDP holds the GIL while it

@@ -99,7 +99,7 @@ def original(config: Mapping[str, Any]) -> dict[str, Any]:
     """Return the configuration before factorisation; raises TrainingError."""
     try:
         model_type, _ = config[KEY]["of"], dict(config[KEY]["ranks"])
-    except (KeyError, TypeError, ValueError):
+    except KeyError, TypeError, ValueError:
         raise TrainingError(
             f'the configuration has model_type {TYPE} but no valid "{KEY}" entry; compress the '
             "model again"

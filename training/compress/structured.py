@@ -56,7 +56,7 @@ class Sizes:
     heads: int = 1
 
     @classmethod
-    def from_config(cls, config: Mapping[str, Any]) -> "Sizes":
+    def from_config(cls, config: Mapping[str, Any]) -> Sizes:
         """Read a configuration; raises TrainingError for an unsupported architecture."""
         if not is_supported(config):
             raise TrainingError(
@@ -68,7 +68,7 @@ class Sizes:
         hidden, neurons = int(config["hidden_size"]), int(config["intermediate_size"])
         return cls(hidden, neurons, groups, heads // groups)
 
-    def candidates(self) -> Iterator["Sizes"]:
+    def candidates(self) -> Iterator[Sizes]:
         """Yield all sizes up to these that run efficiently."""
         for groups in range(1, self.groups + 1):
             # Transformers requires the hidden size to be divisible by the number of heads.

@@ -192,7 +192,7 @@ def _parse_literal(value: Any) -> Any:
         ):
             try:
                 return parse(value)
-            except (ValueError, SyntaxError, RecursionError, MemoryError):
+            except ValueError, SyntaxError, RecursionError, MemoryError:
                 continue
     return value
 

@@ -28,7 +28,7 @@ def decode_image(medium: Medium) -> Any:
             if source.width * source.height > PIXELS_MAX:
                 raise ValueError(f"the image has more than {PIXELS_MAX:,} pixels")
             upright = library("PIL.ImageOps").exif_transpose(source)
-    except (OSError, SyntaxError, image.DecompressionBombError):
+    except OSError, SyntaxError, image.DecompressionBombError:
         raise ValueError("the image is damaged or has an unsupported format") from None
     if upright.mode[0] in "IF":
         # Pillow would clip a 16-bit image, such as an X-ray, to white except for its darkest
@@ -54,7 +54,7 @@ def sound(medium: Medium, rate: int, longest_s: float) -> NDArray[np.float32]:
                     count += part.samples
                 if count > longest_s * rate:
                     raise ValueError(f"the audio is longer than {longest_s:g} seconds")
-    except (av.FFmpegError, IndexError, OSError):
+    except av.FFmpegError, IndexError, OSError:
         parts = []
     if not parts:
         raise ValueError("the audio is damaged or has an unsupported format")

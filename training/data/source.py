@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Self, TypeVar
+from typing import Self
 
 from shoal.tables.errors import inaccessible
 from shoal.tables.source import (
@@ -48,7 +48,6 @@ ADVICE = {
 }
 # Extensions that often belong to tables, whose format is recognised by the content.
 DATA_SUFFIXES = (".data", ".dat", ".tab", ".train", ".dev", ".test", ".testa", ".testb", ".conllu")
-T = TypeVar("T")
 
 
 @dataclass(slots=True)
@@ -170,7 +169,7 @@ class DataSource:
         chosen = self._chosen([*names], tables, f"{self.path}/", report)
         return {names[name]: split for name, split in chosen.items()}
 
-    def convert(
+    def convert[T](
         self, file: DataFile, convert: Callable[[str, Rows], Iterator[T]]
     ) -> Iterator[tuple[str, T]]:
         """Apply `convert` to each table of a file, and yield its results with their splits.

@@ -49,7 +49,7 @@ def _is_large_in_bfloat16(directory: Path) -> bool:
     try:
         size = sum(file.stat().st_size for file in files)
         return size > READY_VALUES * STORAGE_DTYPE.itemsize and all(map(_is_in_bfloat16, files))
-    except (OSError, SafetensorError):
+    except OSError, SafetensorError:
         # Loading the model reports the cause.
         return False
 

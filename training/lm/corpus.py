@@ -65,10 +65,12 @@ class Corpus:
     windows: tuple[Windows, Windows] | None = None
     replay: ReplaySpan | None = None
 
-    def with_windows(self, sequence: int) -> "Corpus":
+    def with_windows(self, sequence: int) -> Corpus:
         """Return the corpus with its long documents cut only at fixed windows."""
         assert self.marks is not None, "one stream has no documents"
-        train, held_out = map(Windows, (self.train, self.held_out), self.marks, [sequence] * 2)
+        train, held_out = map(
+            Windows, (self.train, self.held_out), self.marks, [sequence] * 2, strict=True
+        )
         return replace(self, windows=(train, held_out))
 
     def require(self, *, sequence: int, vocabulary_size: int) -> None:

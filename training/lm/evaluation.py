@@ -90,7 +90,7 @@ def _document_rows(
 ) -> Iterator[list[Window]]:
     """Pack the documents in order into sequences. Long ones are split, as they are in training."""
     row, free, windows = list[Window](), sequence, cached or Windows(tokens, marks, sequence)
-    for window in map(Window, windows.begins.tolist(), windows.ends.tolist()):
+    for window in map(Window, windows.begins.tolist(), windows.ends.tolist(), strict=True):
         if not has_targets(marks, window):
             continue
         if cached is None:

@@ -187,7 +187,9 @@ class LanguageModel(FlatModel):
         with self.autocast():
             if predicted is not None or self._token_loss is not None:
                 chunks = map(head, torch.split(hidden, rows))
-                return torch.stack([*map(loss_at, torch.split(kept, rows), chunks)]).sum()
+                return torch.stack(
+                    [*map(loss_at, torch.split(kept, rows), chunks, strict=True)]
+                ).sum()
             if len(kept) > rows:
                 return summed_loss(head, hidden, self._targets(labels, packed, kept), rows)
             with adding:

@@ -61,7 +61,7 @@ class SoftLabels(NamedTuple):
     tokens: torch.Tensor
     probabilities: torch.Tensor
 
-    def rows(self, which: slice | torch.Tensor) -> "SoftLabels":
+    def rows(self, which: slice | torch.Tensor) -> SoftLabels:
         """Select positions."""
         return SoftLabels(self.tokens[which], self.probabilities[which])
 
@@ -99,7 +99,7 @@ class Packed(NamedTuple):
     windows: Windows | None = None
     replay: ReplaySpan | None = None
 
-    def map(self, change: Callable[[torch.Tensor], torch.Tensor]) -> "Packed":
+    def map(self, change: Callable[[torch.Tensor], torch.Tensor]) -> Packed:
         """Return the batch with a function applied to each tensor."""
         input_ids, labels, positions, indices = map(change, self[:4])
         return Packed(input_ids, labels, positions, indices, self.windows, self.replay)

@@ -102,7 +102,7 @@ def fit_memory(
         savings |= {name: value for name, value in saving.items() if name not in chosen}
         try:
             needed = step_bytes(settings.model_copy(update=step | savings))
-        except (RuntimeError, TrainingError):
+        except RuntimeError, TrainingError:
             # The model's code needs real tensor values, or does not support this saving.
             return Defaults({"sequence": sequence})
         if needed <= available:
@@ -136,7 +136,7 @@ def grow_batch(
         larger = {**fit.settings, "batch": batch}
         try:
             needed = step_bytes(settings.model_copy(update=larger))
-        except (RuntimeError, TrainingError):
+        except RuntimeError, TrainingError:
             break
         if needed > available:
             break

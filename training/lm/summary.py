@@ -54,7 +54,7 @@ class Summary:
             self.questions.append(question)
 
     @classmethod
-    def total(cls, summaries: Iterable["Summary"]) -> Self:
+    def total(cls, summaries: Iterable[Summary]) -> Self:
         """Add up the statistics of several sources."""
         total = cls()
         for each in summaries:

@@ -103,7 +103,7 @@ class Entry:
                 Summary.from_json(metadata["summary"]),
                 self._map(OWNERS, "<u8", metadata["owners"]) if "owners" in metadata else None,
             )
-        except (OSError, ValueError, KeyError, TypeError):
+        except OSError, ValueError, KeyError, TypeError:
             return None
         with suppress(OSError):
             os.utime(self.path / METADATA)

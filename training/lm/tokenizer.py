@@ -282,7 +282,8 @@ def open_tokenizer(data: bytes, path: str, delimiters: DocumentTokens | None = N
 def common_length(sequences: Collection[Sequence[int]]) -> int:
     """Return the number of tokens with which all of these sequences begin."""
     # What the first and the last in sorted order share, the others share too.
-    return sum(takewhile(bool, map(eq, min(sequences, key=list), max(sequences, key=list))))
+    first, last = min(sequences, key=list), max(sequences, key=list)
+    return sum(takewhile(bool, map(eq, first, last, strict=False)))
 
 
 def _byte_alphabet() -> list[str]:

@@ -153,13 +153,13 @@ class Leader:
             dist.all_reduce(total)
         return total / self.processes
 
-    def _write(self, process: "subprocess.Popen[bytes]", command: Mapping[str, Any]) -> None:
+    def _write(self, process: subprocess.Popen[bytes], command: Mapping[str, Any]) -> None:
         assert process.stdin is not None
         with suppress(BrokenPipeError):  # It has ended; _watch reports it.
             process.stdin.write(json.dumps(dict(command)).encode() + b"\n")
             process.stdin.flush()
 
-    def _watch(self, rank: int, process: "subprocess.Popen[bytes]") -> None:
+    def _watch(self, rank: int, process: subprocess.Popen[bytes]) -> None:
         why = ""
         assert process.stdout is not None
         for line in process.stdout:

@@ -32,7 +32,7 @@ class Sampler(NamedTuple):
     step_tokens: int
     parts: int = 1
     # Returns a sampler with another batch size, if that can change during training.
-    resized: Callable[[int], "Sampler"] | None = None
+    resized: Callable[[int], Sampler] | None = None
     # Whether a batch's learning rate is proportional to its loss, below ONE_LABEL_LOSS.
     is_damped: Callable[[Any], bool] = lambda batch: False
 

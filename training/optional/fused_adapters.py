@@ -110,7 +110,7 @@ class _Adapted(torch.autograd.Function):
             outputs = base.products.forward(rows).addmm_(part, up.T)
             return outputs if base.bias is None else outputs.add_(base.bias)
 
-        return tuple(map(output, bases, hidden.chunk(count, 1), ups))
+        return tuple(map(output, bases, hidden.chunk(count, 1), ups, strict=True))
 
     @staticmethod
     def backward(ctx: Any, *gradients: torch.Tensor) -> tuple[torch.Tensor | None, ...]:

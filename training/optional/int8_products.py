@@ -138,7 +138,7 @@ def is_supported() -> bool:
     matrix = torch.arange(BLOCK**2.0).view(BLOCK, BLOCK).sin()
     try:
         found, exact = Int8Matrix(matrix, Quantiser())(matrix), matrix @ matrix.T
-    except (AttributeError, RuntimeError):
+    except AttributeError, RuntimeError:
         return False
     return bool((found - exact).norm() < 0.05 * exact.norm())
 

@@ -67,7 +67,7 @@ class SentenceEncoder:
         path = cache / f"embeddings_{hashlib.sha256(key.encode()).hexdigest()[:32]}.safetensors"
         try:
             return load_file(path)["vectors"]
-        except (OSError, SafetensorError):
+        except OSError, SafetensorError:
             vectors = self(texts)
         try:
             cache.mkdir(parents=True, exist_ok=True)

@@ -143,7 +143,7 @@ class Budget:
         self._spent[-1] = Steps(rate, noise, before + count)
         self.steps_left -= count
 
-    def state(self) -> "Spent":
+    def state(self) -> Spent:
         """Return the privacy cost of all steps so far."""
         epsilon = epsilon_of([*self._limits[0].steps, *self._spent], self._privacy.delta)
         return Spent(epsilon, self.spent, self.steps_left)

@@ -22,14 +22,14 @@ class Fingerprint(NamedTuple):
     hashes: NDArray[np.uint64]
 
     @classmethod
-    def of(cls, source: str, contents: Iterable[str | bytes | Path]) -> "Fingerprint":
+    def of(cls, source: str, contents: Iterable[str | bytes | Path]) -> Fingerprint:
         """Hash the inputs that were read from a data source. Raises OSError."""
         parsed = DataSource.parse(source)
         location = "?".join((str(parsed.path.resolve()), *parsed.patterns))
         digests = b"".join(map(digest_of, contents))
         return cls(location, np.unique(np.frombuffer(digests, "<u8")))
 
-    def overlaps(self, other: "Fingerprint") -> bool:
+    def overlaps(self, other: Fingerprint) -> bool:
         """Whether the two may hold the same records. A file that was edited still may."""
         shared = len(np.intersect1d(self.hashes, other.hashes, assume_unique=True))
         smaller = min(len(self.hashes), len(other.hashes))

@@ -95,7 +95,7 @@ class BuiltinTask(ABC):
         """Return further configuration for a new mesh, and a remark on it. May change `files`."""
         return {}, ""
 
-    def for_test_data(self, examples: Sequence[Example]) -> "BuiltinTask":
+    def for_test_data(self, examples: Sequence[Example]) -> BuiltinTask:
         """Return the task with which `shoal evaluate` scores these examples."""
         return self
 

@@ -99,7 +99,7 @@ class Embedder(BuiltinTask):
         vectors = self._vectors(output, tensors)
         nearest = _cosines(vectors, tensors).argmax(-1).tolist()
         keys = map(hash, _unpadded(tensors))
-        rows = [*map(Embedded, keys, functional.normalize(vectors).cpu())]
+        rows = [*map(Embedded, keys, functional.normalize(vectors).cpu(), strict=True)]
         pairs = zip(rows[: len(nearest)], rows[len(nearest) :], strict=True)
         return [(nearest[own] == own, pair) for own, pair in enumerate(pairs)]
 

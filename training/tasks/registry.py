@@ -34,7 +34,7 @@ def pipeline_of(task: str) -> str:
     return "text-classification" if task.startswith(_TEXT_CLASSIFICATION) else task
 
 
-def task_of(config: Mapping[str, Any], files: Path, recipe: Recipe | None = None) -> "BuiltinTask":
+def task_of(config: Mapping[str, Any], files: Path, recipe: Recipe | None = None) -> BuiltinTask:
     """Return the built-in task that a configuration names; raises TrainingError."""
     if (name := str(config[BUILTIN_TASK])) not in TASKS:
         raise TrainingError(

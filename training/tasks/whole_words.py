@@ -53,7 +53,7 @@ class WordRule(NamedTuple):
     is_spaced: bool = False
 
     @classmethod
-    def of(cls, examples: Sequence[Example]) -> "WordRule":
+    def of(cls, examples: Sequence[Example]) -> WordRule:
         """Return the rule that finds the words of these examples."""
         whole, spaced, partial = Counter[str](), Counter[str](), Counter[str]()
         for example in examples:

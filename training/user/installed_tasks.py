@@ -61,7 +61,7 @@ def version_of(task: type[Task]) -> str:
     if not version:
         try:
             source = Path(inspect.getfile(task)).read_bytes()
-        except (OSError, TypeError):
+        except OSError, TypeError:
             raise TrainingError(
                 f"the task {task.__name__} has no source file to hash; set its `version` attribute"
             ) from None

@@ -18,7 +18,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, NoReturn, Protocol, TypeVar
+from typing import Any, NoReturn, Protocol
 
 from shoal.training.errors import FallbackWarning, TrainingError, is_out_of_memory
 from shoal.training.optim.schedule import Schedule
@@ -26,8 +26,6 @@ from shoal.training.process import take_stdout
 from shoal.training.rounds import RoundOrder, RoundReport
 from shoal.training.scores import Score, ScreeningLoss
 from shoal.training.worker.shared_vectors import DELTA_OUT, EVALUATE_IN, WEIGHTS_IN, SharedVectors
-
-T = TypeVar("T")
 
 
 class Session(Protocol):
@@ -254,7 +252,7 @@ class CommandLoop:
         answers, took_s = self._of_file(self._session.answers, weights, nothing)
         self._outbox.send("answered", tag=tag, answers=answers, seconds=took_s)
 
-    def _of_file(
+    def _of_file[T](
         self, compute: Callable[[Path | None], T], path: str | None, default: T
     ) -> tuple[T, float]:
         """Run an evaluation and return its result and duration in seconds."""
@@ -305,7 +303,7 @@ def queue_commands(inbox: Inbox, descriptor: int) -> None:
             try:
                 command = json.loads(line)
                 name = command["cmd"]
-            except (ValueError, KeyError, TypeError):
+            except ValueError, KeyError, TypeError:
                 # Usually an incomplete line from a parent that was killed.
                 print(
                     f"the training process got an invalid command: {line[:80]!r}", file=sys.stderr

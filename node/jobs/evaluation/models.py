@@ -73,7 +73,7 @@ def listed_files(place: Path, number: int) -> dict[str, int]:
     try:
         content = json.loads((place / f"{folder}.json").read_bytes())
         sizes = {f"{folder}/{name}": max(0, int(size)) for name, size in content.items()}
-    except (ValueError, TypeError, AttributeError, OverflowError, RecursionError):
+    except ValueError, TypeError, AttributeError, OverflowError, RecursionError:
         sizes = {"": 0}
     is_small = len(sizes) <= FILES_MAX and sum(sizes.values()) <= MODEL_BYTES_MAX
     if not (is_small and all(map(MODEL_FILE.fullmatch, sizes))):

@@ -96,7 +96,7 @@ class ReleaseHost:
         """Whether an id is that of a step."""
         return step in self._by_step
 
-    async def for_site(self, caller: str, step_id: str, name: str) -> AsyncGenerator[bytes, None]:
+    async def for_site(self, caller: str, step_id: str, name: str) -> AsyncGenerator[bytes]:
         """Yield a file of a version for a site that trained it; raises PeerError."""
         release, step = self._by_step[step_id]
         job = await self._board.find(step.model["job"])
@@ -120,7 +120,7 @@ class ReleaseHost:
         is_of_a_site = any(invitation.inviter.hex() in each.sites for each in offered)
         return "" if step in offered and is_of_a_site else "not-for-followers"
 
-    async def for_follower(self, invitation: bytes, name: str) -> AsyncGenerator[bytes, None]:
+    async def for_follower(self, invitation: bytes, name: str) -> AsyncGenerator[bytes]:
         """Yield the history, or a file of the version that followers get; raises PeerError."""
         release, _ = self._by_step[parse_invitation(invitation).epoch_digest.hex()]
         offered = for_followers(release.history)
@@ -132,7 +132,7 @@ class ReleaseHost:
             for start in range(0, len(data), DATA_BYTES_MAX):
                 yield data[start : start + DATA_BYTES_MAX]
 
-    async def _read(self, release: Release, step: Step, name: str) -> AsyncGenerator[bytes, None]:
+    async def _read(self, release: Release, step: Step, name: str) -> AsyncGenerator[bytes]:
         folder = place_of(self._board.site, release.name) / step.folder
         try:
             listing = await asyncio.to_thread(read_listing, folder)
@@ -141,5 +141,5 @@ class ReleaseHost:
             with Path(folder.parent, name).open("rb") as file:  # noqa: ASYNC230
                 while data := await asyncio.to_thread(file.read, DATA_BYTES_MAX):
                     yield data
-        except (OSError, ValueError):
+        except OSError, ValueError:
             raise PeerError("no-such-file", "this node does not have that file") from None

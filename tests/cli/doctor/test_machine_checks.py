@@ -67,7 +67,7 @@ def test_versions_are_compared_as_numbers() -> None:
     assert at_least("3.51.3", (3, 51, 3)) and at_least("3.54", (3, 51, 3))
     assert not at_least("3.9.9", (3, 51, 3)) and not at_least("3.51.2", (3, 51, 3))
     assert at_least("2.6.0+cpu", (2, 6)) and at_least("2.6", (2, 6, 0))
-    assert judge_python((3, 10, 4)).verdict is PROBLEM
+    assert judge_python((3, 13, 4)).verdict is PROBLEM
     assert judge_python(sys.version_info[:3]).verdict is FINE
     assert judge_sqlite("3.40.1").verdict is PROBLEM
     assert judge_protobuf("python", "7.36").verdict is WARNING

@@ -31,7 +31,7 @@ pytestmark = pytest.mark.timeout(120)
 class Page:
     """A running `shoal dashboard`."""
 
-    def __init__(self, process: "subprocess.Popen[str]") -> None:
+    def __init__(self, process: subprocess.Popen[str]) -> None:
         self.process = process
         assert process.stdout is not None
         self.url = process.stdout.readline().split()[1]
