@@ -9,7 +9,7 @@ import hashlib
 import json
 from collections.abc import Callable, Generator, Iterable
 from dataclasses import dataclass, fields
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 
@@ -18,7 +18,6 @@ from shoal.tables.table import Integers
 
 LENGTH_MAX = 1 << 22
 SITES_MAX = 1024
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, eq=False)
@@ -63,7 +62,7 @@ def _identifying(value: Any) -> Any:
     return [getattr(value, each.name) for each in fields(value)]
 
 
-Steps = Generator[Query, Integers, T]
+type Steps[T] = Generator[Query, Integers, T]
 
 
 def ask(question: Callable[..., Integers], length: int, /, **arguments: Any) -> Steps[Integers]:

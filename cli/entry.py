@@ -12,5 +12,12 @@ from shoal.cli.main import main
 
 __all__ = ["main"]
 
-# On exit, the garbage collector would spend a second on the objects of torch and transformers.
-atexit.register(gc.freeze)
+
+@atexit.register
+def _skip_last_collection() -> None:
+    """Save the second that the garbage collector would spend on torch and transformers."""
+    # Triton, which comes with the GPU builds of torch, prints each uncollected object as a leak.
+    if "triton" in sys.modules:
+        gc.unfreeze()
+    else:
+        gc.freeze()

@@ -70,6 +70,11 @@ def pytest_collection_finish():
     gc.freeze()
 
 
+def pytest_unconfigure():
+    # Else Triton prints its objects as leaks.
+    gc.unfreeze()
+
+
 def pytest_terminal_summary(terminalreporter):
     seconds, tests = Counter(), Counter()
     for reports in terminalreporter.stats.values():

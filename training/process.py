@@ -4,6 +4,7 @@ OpenMP reads the number of threads once, when torch is loaded, so the worker cal
 reading its configuration and before heavy imports. This module must not import torch.
 """
 
+import atexit
 import ctypes
 import gc
 import os
@@ -42,6 +43,8 @@ def loading() -> Iterator[None]:
     finally:
         gc.freeze()
         gc.enable()
+        # Otherwise Triton prints its objects as leaks when the process exits.
+        atexit.register(gc.unfreeze)
 
 
 def limit_threads(threads: int) -> None:

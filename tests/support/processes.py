@@ -6,6 +6,7 @@ import signal
 import subprocess
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -147,3 +148,14 @@ def root_at(address: str, height: int) -> str:
     reply = status(address)
     assert reply is not None
     return {c.height: c.root for c in reply.checkpoints}[height]
+
+
+def ends_within(process: psutil.Process, seconds: float) -> bool:
+    """Whether a process ends in time. An orphan that nobody has reaped counts as ended."""
+    deadline = time.monotonic() + seconds
+    with suppress(psutil.NoSuchProcess):
+        while process.status() != psutil.STATUS_ZOMBIE:
+            if time.monotonic() > deadline:
+                return False
+            time.sleep(0.02)
+    return True

@@ -16,6 +16,7 @@ import socket
 import subprocess
 import sys
 import tempfile
+import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from fcntl import F_DUPFD, fcntl
@@ -63,7 +64,8 @@ def forking_python() -> Iterator[Path]:
                 [sys.executable, __file__, place, str(listener.fileno())],
                 stdin=subprocess.PIPE,
                 pass_fds=[listener.fileno()],
-                env=os.environ | SETTINGS,
+                # pyarrow would start a thread, and a process with threads should not fork.
+                env=os.environ | SETTINGS | {"JE_ARROW_MALLOC_CONF": "background_thread:false"},
                 process_group=0,
             )
         # It ends with its input.
@@ -93,9 +95,18 @@ def _next_client(listener: socket.socket) -> socket.socket:
 
 def _watch(pid: int, client: socket.socket) -> NoReturn:
     """Tell the client how its process ends; kill that if the client or the tests end first."""
+    ended, running = os.pipe()
+
+    def wait() -> None:
+        # Not reaped yet, so that its id is not reused before it is killed.
+        with suppress(ChildProcessError):
+            os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
+        os.close(running)
+
+    threading.Thread(target=wait).start()
     with suppress(OSError):
         client.send(str(pid).encode())
-        select.select([os.pidfd_open(pid), client, sys.stdin], [], [])
+        select.select([ended, client, sys.stdin], [], [])
     os.kill(pid, signal.SIGKILL)
     code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
     with suppress(OSError):

@@ -1,7 +1,6 @@
 """Several processes of one node: the same steps as one makes, and one line when one is gone."""
 
 import os
-import select
 import subprocess
 from pathlib import Path
 from typing import Any
@@ -22,6 +21,7 @@ from shoal.training.settings import SessionConfig
 from shoal.training.task import Cursor
 from shoal.training.user.installed_tasks import task_config
 from tests.support.forks.python import PYTHON, pid_of
+from tests.support.processes import ends_within
 from tests.training.base_models import ADAPTERS, adapters_of, write_base
 from tests.training.example_tasks import write_line
 from tests.training.worker_process import (
@@ -208,10 +208,8 @@ def test_no_process_outlives_the_one_that_started_it(settings: dict[str, Any]) -
     try:
         assert worker.configure({**settings, "processes": 2})["event"] == "ready"
         (other,) = psutil.Process(pid_of(worker.process)).children()
-        handle = os.pidfd_open(other.pid)
         worker.process.kill()
-        assert select.select([handle], [], [], 30)[0], "a rank outlived rank 0"
-        os.close(handle)
+        assert ends_within(other, 30), "a rank outlived rank 0"
     finally:
         worker.close()
 

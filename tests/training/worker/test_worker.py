@@ -1,8 +1,6 @@
 """The training process, spoken to as the node does."""
 
 import json
-import os
-import select
 import signal
 import subprocess
 import sys
@@ -10,10 +8,12 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import numpy as np
+import psutil
 import pytest
 
 from shoal.training.lm.tokenizer import ByteTokenizer
 from shoal.training.scores import Score
+from tests.support.processes import ends_within
 from tests.training.worker_process import (
     EVALUATE_IN,
     WEIGHTS_IN,
@@ -251,17 +251,10 @@ def test_a_killed_node_leaves_no_orphan() -> None:
     assert node.stdout is not None
     assert node.stdin is not None
     try:
-        child = int(node.stdout.readline())
-        # Readable as soon as the child is gone, though it is not our child: no polling, no sleep.
-        handle = os.pidfd_open(child)
-        assert not wait_until_readable(handle, seconds=0)
+        child = psutil.Process(int(node.stdout.readline()))
+        assert not ends_within(child, 0)
         node.send_signal(signal.SIGKILL)
-        assert wait_until_readable(handle, seconds=10), "the training process outlived its node"
-        os.close(handle)
+        assert ends_within(child, 10), "the training process outlived its node"
     finally:
         node.kill()
         node.communicate()
-
-
-def wait_until_readable(descriptor: int, *, seconds: float) -> bool:
-    return bool(select.select([descriptor], [], [], seconds)[0])
