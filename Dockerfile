@@ -2,12 +2,12 @@
 #
 # BASE is what the image runs on. BUILDER_BASE may be a variant of it that also knows a package
 # mirror or a certificate authority of yours; nothing of it ends up in the image.
-ARG BASE=python:3.11-slim
+ARG BASE=python:3.14-slim
 ARG BUILDER_BASE=${BASE}
 
 FROM ${BUILDER_BASE} AS builder
-# The PyTorch build, as `sh scripts/torch_build.sh` prints it for a machine: cpu, or for GPUs cu130
-# (also called cuda), cu126, rocm7.2 or xpu, which take gigabytes more. PyTorch publishes each in an
+# The PyTorch build, as `sh scripts/torch_build.sh` prints it for a machine: cpu, or for GPUs cu132
+# (also called cuda), cu126, rocm7.14 or xpu, which take gigabytes more. PyTorch publishes each in an
 # index of its own; TORCH_INDEX names another place.
 ARG VARIANT=cpu
 ARG TORCH_INDEX=
@@ -20,7 +20,8 @@ RUN python3 -m venv /opt/shoal
 
 # The dependencies first and by themselves: this layer of a gigabyte stays cached while the code
 # changes. Torch comes first and alone from its own index: that has few versions of what torch needs,
-# and seldom those of constraints.txt. Its C++ tests and headers, 150 MB, are of no use to a node.
+# and seldom those of constraints.txt. A build that PyTorch has dropped comes in its last version.
+# Its C++ tests and headers, 150 MB, are of no use to a node.
 COPY pyproject.toml constraints.txt ./
 RUN python3 -c "import sys, tomllib; \
 project = tomllib.load(open('pyproject.toml', 'rb'))['project']; \
@@ -28,10 +29,11 @@ extras = [project['optional-dependencies'][name] for name in sys.argv[1:]]; \
 print(*project['dependencies'], *sum(extras, []), sep='\n')" ${EXTRAS} > requirements.txt \
     && case "${VARIANT}" in \
         cpu | cu1* | rocm* | xpu) builds=${VARIANT} ;; \
-        cuda) builds=cu130 ;; \
-        *) echo "VARIANT is cpu, cuda, cu130, cu126, rocm7.2 or xpu, not ${VARIANT}" >&2; exit 2 ;; \
+        cuda) builds=cu132 ;; \
+        *) echo "VARIANT is cpu, cuda, cu132, cu126, rocm7.14 or xpu, not ${VARIANT}" >&2; exit 2 ;; \
     esac \
     && index="${TORCH_INDEX:-https://download.pytorch.org/whl/${builds}}" \
+    && sed -i 's/^torch==/torch<=/' constraints.txt \
     && /opt/shoal/bin/pip install --no-deps --constraint constraints.txt \
         --index-url "${index}" torch \
     && if [ "${builds}" != cpu ]; then \

@@ -1,6 +1,6 @@
 # Every target works from a fresh clone; `make help` lists them.
 .DEFAULT_GOAL := help
-PYTHON ?= python3
+PYTHON ?= $(shell command -v python$$(cat .python-version) || echo python3)
 VENV := .venv
 BIN := $(VENV)/bin
 PROTOS := $(notdir $(wildcard proto/*.proto))

@@ -10,7 +10,7 @@ import numpy as np
 from shoal.analysis.chance import Key
 from shoal.analysis.expression import Expression, column
 from shoal.analysis.memory import Memory
-from shoal.analysis.query import T, one_hot
+from shoal.analysis.query import one_hot
 from shoal.analysis.study import Study
 from shoal.analysis.variables import as_categories, evaluate, numbers_of
 from shoal.tables.dictionary import Kind
@@ -51,7 +51,7 @@ class Rows:
         added = {name.text: Column(Kind.NUMBER, values)}
         self.table = replace(self.table, columns={**self.table.columns, **added})
 
-    def cached(self, key: Hashable, compute: Callable[[], T]) -> T:
+    def cached[T](self, key: Hashable, compute: Callable[[], T]) -> T:
         """Return what `compute` has returned for this key."""
         if key not in self._cache:
             self._cache[key] = compute()

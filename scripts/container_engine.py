@@ -20,7 +20,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 REPOSITORY = Path(__file__).resolve().parent.parent
-PUBLIC_BASE = "python:3.11-slim"
+PUBLIC_BASE = "python:3.14-slim"
 STAND_IN = "shoal-compose-test/base"
 BUILDER_BASE = "shoal-compose-test/builder-base"
 SEARCH_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
@@ -196,7 +196,7 @@ def make_stand_in() -> Path:
     """Return a tar archive of a minimal Debian with Python, made on the first run."""
     default = Path.home() / ".cache" / "shoal-compose-test"
     cache = Path(os.environ.get("SHOAL_COMPOSE_TEST_DIR") or default).resolve()
-    archive = cache / "base-bookworm-1.tar"
+    archive = cache / "base-forky-1.tar"
     if archive.exists():
         return archive
     if os.geteuid() != 0:
@@ -206,7 +206,7 @@ def make_stand_in() -> Path:
     with tempfile.TemporaryDirectory(prefix="shoal-base-") as folder:
         packages = "--include=ca-certificates,python3-pip,python3-venv"
         try:
-            run("debootstrap", "--variant=minbase", packages, "bookworm", folder, timeout_s=1800)
+            run("debootstrap", "--variant=minbase", packages, "forky", folder, timeout_s=1800)
         finally:
             # An interrupted debootstrap leaves these mounted, and removing the folder would descend
             # into them.
@@ -248,7 +248,7 @@ def build_arguments(base: str) -> dict[str, str]:
         if index := settings.get("index-url"):
             lines.append(f"ENV PIP_INDEX_URL={index}")
         found = [Path(link) for link in settings.get("find-links", "").split()]
-        wheels = [wheel for link in found for wheel in link.glob("torch-*.whl")]
+        wheels = [wheel for link in found for wheel in link.glob("torch-*-cp314-*.whl")]
         if wheels:
             report("torch comes from a wheel on this machine, not from the index of its CPU builds")
             arguments["TORCH_INDEX"] = index or "https://pypi.org/simple"

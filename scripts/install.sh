@@ -7,7 +7,7 @@
 # On Linux a plain `pip install torch` downloads gigabytes of CUDA libraries, even without a GPU.
 # So torch is installed first and alone, in the build that torch_build.sh or SHOAL_TORCH_BUILD names.
 # Its dependencies come from the default index, because PyTorch's indexes rarely have the versions
-# in constraints.txt.
+# in constraints.txt. A build that PyTorch has dropped is installed in its last version.
 set -eu
 venv=${1:-.venv}
 project=".${2:+[$2]}"
@@ -17,6 +17,7 @@ torch_indexes=${SHOAL_TORCH_INDEXES:-https://download.pytorch.org/whl}
 torch_cpu_index=${SHOAL_TORCH_CPU_INDEX:-$torch_indexes/cpu}
 build=${SHOAL_TORCH_BUILD:-$(sh "$(dirname "$0")/torch_build.sh")}
 torch=$(sed -n 's/^torch==//p' constraints.txt)
+constraints=constraints.txt
 
 fail() {
     echo "$*" >&2
@@ -27,9 +28,9 @@ case $installer in
     auto | uv | pip) ;;
     *) fail "SHOAL_INSTALLER is $installer; set it to uv or pip, or leave it unset" ;;
 esac
-"$python" -c 'import sys; sys.exit(sys.version_info < (3, 11))' ||
-    fail "shoal needs Python 3.11 or newer; $("$python" --version 2>&1) was found." \
-        "Try: make install PYTHON=python3.12"
+"$python" -c 'import sys; sys.exit(sys.version_info < (3, 14))' ||
+    fail "shoal needs Python 3.14 or newer; $("$python" --version 2>&1) was found." \
+        "Install it, for example with: uv python install 3.14"
 if [ ! -x "$venv/bin/pip" ]; then
     "$python" -m venv "$venv" ||
         fail "could not create $venv; on Debian and Ubuntu, run: apt-get install python3-venv"
@@ -38,7 +39,7 @@ fi
 # Most modules are never imported, so compiling all of them would waste time and disk space.
 pip() {
     "$venv/bin/python" -m pip --disable-pip-version-check install --quiet --no-compile \
-        --constraint constraints.txt "$@"
+        --constraint "$constraints" "$@"
 }
 with_uv() {
     uv=$(command -v uv) || { pip uv 2>/dev/null && uv=$venv/bin/uv; } || return 1
@@ -48,7 +49,7 @@ with_uv() {
         UV_DEFAULT_INDEX=$(echo "$index" | head -n 1)
         export UV_DEFAULT_INDEX
     fi
-    "$uv" pip install --quiet --python "$venv/bin/python" --constraint constraints.txt "$@"
+    "$uv" pip install --quiet --python "$venv/bin/python" --constraint "$constraints" "$@"
 }
 has_torch() {
     "$venv/bin/python" -c '
@@ -78,15 +79,17 @@ trap 'exit 143' TERM
 
 if has_torch; then
     echo "1/2 torch $torch is already installed"
-elif [ "$build" = cu130 ] || [ "$build" = macos ]; then
+elif [ "$build" = cu132 ] || [ "$build" = macos ]; then
     echo "1/2 torch $torch (default build; on Linux it needs several GB of CUDA libraries)"
     pip --no-deps torch || fail "could not install torch; fix the error above and try again"
 elif [ "$build" != cpu ]; then
-    echo "1/2 torch $torch ($build build, several GB)"
+    echo "1/2 torch $torch or earlier ($build build, several GB)"
+    constraints=$TMPDIR/constraints.txt
+    sed 's/^torch==/torch<=/' constraints.txt >"$constraints"
     # Some libraries of these builds are only in PyTorch's index.
-    { pip --no-deps --index-url "$torch_indexes/$build" torch &&
+    { pip --no-deps --upgrade --index-url "$torch_indexes/$build" torch &&
         pip --extra-index-url "$torch_indexes/$build" torch; } ||
-        fail "could not install torch $torch from $torch_indexes/$build; try again, or set" \
+        fail "could not install torch from $torch_indexes/$build; try again, or set" \
             "SHOAL_TORCH_BUILD=cpu"
 else
     echo "1/2 torch $torch (CPU build, about 200 MB)"

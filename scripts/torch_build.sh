@@ -1,8 +1,8 @@
 #!/bin/sh
-# Print the name of the PyTorch build for this machine: cu130, cu126, rocm7.2, xpu, macos or cpu.
+# Print the name of the PyTorch build for this machine: cu132, cu126, rocm7.14, xpu, macos or cpu.
 #
-# The names are those of PyTorch's package indexes for the version in constraints.txt. A GPU counts
-# only if its vendor's tool lists it, because most integrated GPUs cannot train.
+# The names are those of PyTorch's package indexes. A GPU counts only if its vendor's tool lists
+# it, because most integrated GPUs cannot train.
 set -eu
 
 fail() {
@@ -25,16 +25,16 @@ if nvidia-smi -L >/dev/null 2>&1; then
     echo "$found" | awk -F', *' '{
         driver = $1 + 0; capability = $2 + 0
         # CUDA 13 needs driver 580 and Turing. CUDA 12.6 needs driver 525 and lacks Blackwell.
-        if (driver >= 580 && capability >= 7.5) print "cu130"
+        if (driver >= 580 && capability >= 7.5) print "cu132"
         else if (driver >= 525 && capability >= 5 && capability < 10) print "cu126"
         else {
             print "PyTorch cannot use this NVIDIA GPU; it needs driver 580 and compute " \
                 "capability 5.0 or newer" > "/dev/stderr"
-            print (capability >= 10 ? "cu130" : "cpu")
+            print (capability >= 10 ? "cu132" : "cpu")
         }
     }'
 elif rocminfo 2>/dev/null | grep -q 'Name: *gfx'; then
-    echo rocm7.2
+    echo rocm7.14
 elif xpu-smi discovery 2>/dev/null | grep -q 'Device Name'; then
     echo xpu
 else

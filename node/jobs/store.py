@@ -270,7 +270,7 @@ def transaction(directory: Path, *, writes: bool = False) -> Iterator[Store]:
 def _connect(path: Path | None, writes: bool) -> sqlite3.Connection:
     """Begin a transaction. A reader of a missing or new file gets an empty database."""
     is_stored = path is not None and (writes or path.exists())
-    database = sqlite3.connect(str(path) if is_stored else ":memory:", LOCK_WAIT_S)
+    database = sqlite3.connect(str(path) if is_stored else ":memory:", timeout=LOCK_WAIT_S)
     try:
         database.isolation_level = None
         database.execute("BEGIN IMMEDIATE" if writes else "BEGIN")

@@ -179,13 +179,13 @@ def test_without_a_cpu_build_it_says_what_to_do_and_brings_no_cuda(clone: Clone)
 @pytest.mark.parametrize(
     ("tool", "output", "build", "complaint"),
     [
-        ("nvidia-smi", "580.65.06, 7.5", "cu130", ""),
-        ("nvidia-smi", "590.44, 12.0", "cu130", ""),
+        ("nvidia-smi", "580.65.06, 7.5", "cu132", ""),
+        ("nvidia-smi", "590.44, 12.0", "cu132", ""),
         ("nvidia-smi", "580.65.06, 6.1", "cu126", ""),
         ("nvidia-smi", "535.183.01, 8.6", "cu126", ""),
-        ("nvidia-smi", "570.172.08, 12.0", "cu130", "needs driver 580"),
+        ("nvidia-smi", "570.172.08, 12.0", "cu132", "needs driver 580"),
         ("nvidia-smi", "Field compute_cap is not a valid field", "cpu", "needs driver 580"),
-        ("rocminfo", "  Name:    gfx1100", "rocm7.2", ""),
+        ("rocminfo", "  Name:    gfx1100", "rocm7.14", ""),
         ("rocminfo", "  Name:    AMD Ryzen 7", "cpu", ""),
         ("xpu-smi", "| 0 | Device Name: Intel(R) Arc(TM) A770", "xpu", ""),
         ("uname", "MINGW64_NT-10.0", "", "WSL2"),
@@ -208,9 +208,11 @@ def test_the_build_follows_the_card_and_its_driver(tmp_path, tool, output, build
     assert complaint in done.stderr and bool(done.stderr) == bool(complaint)
 
 
-def test_a_gpu_build_gets_the_libraries_that_only_its_index_has(clone: Clone) -> None:
+@pytest.mark.parametrize("last", ["2.13.0+xpu", "2.12.1+xpu"])
+def test_a_gpu_build_gets_its_last_tested_version_and_its_own_libraries(clone, last):
+    versions = ("2.11.0+xpu", last, "2.14.0+xpu")
     builds: dict[str, dict[str, list[str]]] = {
-        "torch": {"2.13.0+xpu": ["filelock", "triton_xpu"]},
+        "torch": {version: ["filelock", "triton_xpu"] for version in versions},
         "triton-xpu": {"3.7": []},
     }
     index(clone.place / "builds" / "xpu", builds)
@@ -218,4 +220,4 @@ def test_a_gpu_build_gets_the_libraries_that_only_its_index_has(clone: Clone) ->
     clone.environment |= {"SHOAL_TORCH_BUILD": "xpu", "SHOAL_TORCH_INDEXES": indexes}
     done = clone.install()
     assert done.returncode == 0, done.stderr
-    assert clone.installed() == {**WANTED, "torch": "2.13.0+xpu", "triton_xpu": "3.7"}
+    assert clone.installed() == {**WANTED, "torch": last, "triton_xpu": "3.7"}

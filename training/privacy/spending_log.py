@@ -131,7 +131,9 @@ class SpendingLog:
         path = self._directory / FILE_NAME
         try:
             self._directory.mkdir(0o700, parents=True, exist_ok=True)
-            with closing(sqlite3.connect(path, LOCK_WAIT_S, isolation_level=None)) as database:
+            with closing(
+                sqlite3.connect(path, timeout=LOCK_WAIT_S, isolation_level=None)
+            ) as database:
                 database.execute("BEGIN IMMEDIATE")
                 for table in _TABLES:
                     database.execute(f"CREATE TABLE IF NOT EXISTS {table}")
