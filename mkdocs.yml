@@ -41,7 +41,6 @@ plugins:
   - mkdocstrings:
       handlers:
         python:
-          paths: [.]
           options:
             show_root_heading: true
             show_source: false

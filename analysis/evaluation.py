@@ -112,7 +112,7 @@ def _scorable(request: Request, model: Model, source: str) -> tuple[Rows, dict[s
 
 
 def _any_missing(rows: Rows, values: Sequence[Expression]) -> Mask:
-    return np.asarray(np.isnan([rows.column(each).values for each in values]).any(axis=0))
+    return np.asarray(np.isnan(np.array([rows.column(each).values for each in values])).any(axis=0))
 
 
 def _unlimited(entry: Entry) -> Entry:

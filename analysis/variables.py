@@ -132,7 +132,7 @@ def renamed(column: Column, names: Sequence[str]) -> Column:
 
 def lookup(column: Column, values: Sequence[float] | Floats) -> Floats:
     """Replace each category by its value."""
-    return np.append(np.asarray(values, np.float64), np.nan)[codes_of(column)]
+    return np.asarray(np.append(np.asarray(values, np.float64), np.nan)[codes_of(column)])
 
 
 def codes_of(column: Column) -> Integers:

@@ -104,8 +104,8 @@ def stroke_trials(sites: Sites, epsilon: float, runs: int) -> Iterator[Trial]:
     for result in results(request, sites, runs):
         for row in result.tables()["curves"]:
             true = exact[row["group"]][int(row["time"])]
-            values = (100 * it for it in (row["survival"], row["lower"], row["upper"], true))
-            yield (f"survival: {row['group']} {row['time']:g}", *values)
+            name = f"survival: {row['group']} {row['time']:g}"
+            yield name, 100 * row["survival"], 100 * row["lower"], 100 * row["upper"], 100 * true
 
 
 def figures(trials: Iterator[Trial]) -> Iterator[dict[str, Any]]:

@@ -122,7 +122,7 @@ def stats(
 
     Example: shoal stats runs/study/node0 --dataset patients --by sex --report table1.html
     """
-    _analyse("stats", **locals() | {"columns": split_names(columns)})
+    _analyse("stats", **dict[str, Any](locals(), columns=split_names(columns)))
 
 
 def fit(
@@ -199,7 +199,7 @@ def fit(
 
     Example: shoal fit runs/study/node0 --dataset patients "died ~ age + sex" --family binomial
     """
-    _analyse("fit", **locals() | {"family": family.value if family else ""})
+    _analyse("fit", **dict[str, Any](locals(), family=family.value if family else ""))
 
 
 def survival(

@@ -116,7 +116,8 @@ def planes_to_codes(
     # Each word holds eight codes. A code's high bit is its sign.
     words = np.empty(signs.size, dtype=np.uint64)
     for piece in pieces(0, signs.size):
-        low, high = _unpack(~(large[piece] ^ signs[piece])), _unpack(signs[piece])
+        are_equal = np.invert(large[piece] ^ signs[piece], dtype=np.uint8)
+        low, high = _unpack(are_equal), _unpack(signs[piece])
         high <<= np.uint64(1)
         np.bitwise_or(low, high, out=words[piece])
     return words.view(np.uint8)[:kept]

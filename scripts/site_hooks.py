@@ -6,15 +6,18 @@
 - Convert mathematics to MathML, which browsers render natively.
 """
 
+import atexit
 import html
 import os
 import re
+import shutil
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 from mkdocs.config.defaults import MkDocsConfig
+from mkdocs.plugins import event_priority
 from mkdocs.structure.files import File, Files
 from mkdocs.structure.pages import Page
 
@@ -70,10 +73,19 @@ def on_page_markdown(markdown: str, page: Page, config: MkDocsConfig, files: Fil
         relative = os.path.relpath(found, os.path.dirname(here) or ".")
         return f"[{text}]({relative}{'#' + anchor if anchor else ''})"
 
-    # griffe does not follow the symlinks in src/shoal, so it is given the real folders.
-    named = r"::: \1\n    options:\n      heading: shoal.\1\n      toc_label: \2"
-    markdown = re.sub(r"^::: shoal\.([\w.]+\.(\w+))$", named, markdown, flags=re.MULTILINE)
+    named = r"::: \1\n    options:\n      toc_label: \2"
+    markdown = re.sub(r"^::: (shoal\.[\w.]+\.(\w+))$", named, markdown, flags=re.MULTILINE)
     return _LINK.sub(rewrite, markdown)
+
+
+@event_priority(100)
+def on_config(config: MkDocsConfig) -> None:
+    """Give mkdocstrings a copy of the package, since it does not follow the links in src/shoal."""
+    place = Path(tempfile.mkdtemp(prefix="shoal-docs-"))
+    atexit.register(shutil.rmtree, place)
+    ignored = shutil.ignore_patterns("__pycache__")
+    shutil.copytree(ROOT / "src" / "shoal", place / "shoal", ignore=ignored)
+    config.plugins["mkdocstrings"].config["handlers"]["python"]["paths"] = [str(place)]
 
 
 def on_page_content(html_text: str, page: Page, config: MkDocsConfig, files: Files) -> str:

@@ -163,7 +163,7 @@ class ResponsesAnswer:
             yield {"type": f"response.{kind}", "sequence_number": next(numbers), **content}
 
     async def _events(self, pieces: AsyncIterator[Piece]) -> AsyncIterator[Event]:
-        begun = {**self._head("in_progress"), "output": [], "usage": None}
+        begun: dict[str, Any] = {**self._head("in_progress"), "output": [], "usage": None}
         yield "created", {"response": begun}
         yield "in_progress", {"response": begun}
         message = {**self._message("", "in_progress"), "content": []}

@@ -150,7 +150,7 @@ class _Text:
             return None
         keep = _has_content(body, ends, separator)
         filled = np.flatnonzero(keep)
-        last = [_line(body, ends, at).tobytes().decode() for at in filled[-TAIL_ROWS:]]
+        last = [_line(body, ends, at).tobytes().decode() for at in filled[-TAIL_ROWS:].tolist()]
         tail = [[*map(tidy, row)] for row in sampled_rows(last, separator)]
         head = [*filter(any, rows[start:])]
         lines = filled + (above + 1)

@@ -153,7 +153,7 @@ class _Variable:
         others = values[~np.isin(values, _USUAL_CODES)]
         if len(others) < 2:
             return Entry(Kind.NUMBER)
-        low, high = others[0], others[-1]
+        low, high = float(others[0]), float(others[-1])
         is_apart = (values > 2 * high - low) | (values < (0 if low >= 0 else 2 * low - high))
         if codes := [*map(number_spelling, values[is_apart])]:
             self.guesses["missing"] = codes

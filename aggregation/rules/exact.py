@@ -152,7 +152,7 @@ class ExactRule(Rule):
         frames = self._frames(cut)
         refused = outranked(bases := self._bases(frames))
         weights = {who: it.weight for who, it in frames.items() if it.weight and who not in refused}
-        problems = (MIXED[max(bases.values())],) if refused else ()
+        problems: tuple[str, ...] = (MIXED[max(bases.values())],) if refused else ()
         if refused and not terms.rounds:
             weights = {}
         elif cut and len(weights) < self.strategy.min_updates:

@@ -111,5 +111,6 @@ def _add(lane: Lane, other: Lane, *, sign: int) -> Lane:
     if isinstance(lane, bytes):
         result = int.from_bytes(lane, "little") + sign * int.from_bytes(other, "little")
         return (result & (1 << 8 * len(lane)) - 1).to_bytes(len(lane), "little")
+    assert not isinstance(other, bytes), "the same lane of two summands has one type"
     (np.add if sign > 0 else np.subtract)(lane, other, out=lane)
     return lane

@@ -76,8 +76,10 @@ def small_cells(study: Study, axes: Axes) -> Steps[Mask]:
         is_chosen = np.logical_or.outer(is_chosen, axis.chosen).ravel()
     flags = np.zeros(len(is_chosen), bool)
     flags[~is_chosen], are_large = yield from both(
-        few(study, people_at, (~is_chosen).sum(), axes=axes, cells=~is_chosen),
-        enough(study, people_at, is_chosen.sum() * (study.least > 1), axes=axes, cells=is_chosen),
+        few(study, people_at, int((~is_chosen).sum()), axes=axes, cells=~is_chosen),
+        enough(
+            study, people_at, int(is_chosen.sum()) * (study.least > 1), axes=axes, cells=is_chosen
+        ),
     )
     flags[is_chosen] = ~are_large if study.least > 1 else False
     return flags

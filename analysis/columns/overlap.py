@@ -278,14 +278,14 @@ def _compare(
         people = np.append(people, len(whole) + 1 + gone[is_gone])
     everyone = Rows(whole.table, np.arange(len(new)), people)
     width = int(old.max(initial=0)) + 2
-    table = np.bincount((new + 1) * width + old + 1, minlength=(wanted.size + 1) * width)
-    table = table.reshape(-1, width)
+    pairs = np.bincount((new + 1) * width + old + 1, minlength=(wanted.size + 1) * width)
+    table = pairs.reshape(-1, width)
     sets = np.vstack([table[1:], table[1:].cumsum(axis=0)])
     found = []
     for index, inside in enumerate(sets):
         is_joined = 2 * inside > table.sum(axis=0)
         is_joined[0] = False
-        count = np.where(is_joined, table.sum(axis=0) - inside, inside).sum()
+        count = int(np.where(is_joined, table.sum(axis=0) - inside, inside).sum())
         if people is not None and 0 < count < least * everyone.rows_per_person:
             cell = index % wanted.size
             is_inside = new == cell if index == cell else (new >= 0) & (new <= cell)

@@ -117,7 +117,7 @@ def pair_people(data: SiteData, tables: Sequence[Axes]) -> Integers:
     both = common[first, second]
     counts = np.array([both, common[first, first] + common[second, second] - 2 * both])
 
-    def members(index: int) -> Mask:
+    def members(index: np.int64) -> Mask:
         table = int(np.searchsorted(starts, index, "right")) - 1
         return np.asarray(cells[table] == index - starts[table])
 

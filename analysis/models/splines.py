@@ -14,7 +14,7 @@ def natural_spline(values: Floats, knots: tuple[float, ...]) -> Floats:
     cubes = np.maximum(np.minimum(scaled, 1) - places, 0) ** 3
     # Beyond the last knot, each cube goes on as its tangent.
     cubes += np.maximum(scaled - 1, 0) * 3 * (1 - places) ** 2
-    return np.hstack([scaled, cubes]) @ matrix
+    return np.asarray(np.hstack([scaled, cubes]) @ matrix)
 
 
 @lru_cache(maxsize=256)

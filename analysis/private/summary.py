@@ -132,7 +132,7 @@ def by_moment(rows: Rows, domain: Domain) -> tuple[Integers, Integers]:
     x, present = np.clip(np.nan_to_num(scaled), 0, 1), _UNIT * ~np.isnan(scaled)
     low, high = ((present * each * each).astype(np.int64) for each in (1 - x, x))
     amounts = np.array([low, present - low - high, high, _UNIT - present])
-    return np.indices(amounts.shape)[0], amounts
+    return np.asarray(np.indices(amounts.shape)[0]), amounts
 
 
 def _grid(domain: Domain, bins: int) -> tuple[list[float], list[float]]:

@@ -40,7 +40,7 @@ def table_of(names: Iterable[str], length: int, secret: bytes) -> Integers:
         table[places] = (table[places] + factor * words) % _PRIME
     # The size of a sum would otherwise show how many sites have added to its cell.
     noise = hashlib.shake_256(secret).digest(4 * table.size)
-    return table.ravel() + _PRIME * (np.frombuffer(noise, "<u4") >> 6).astype(np.int64)
+    return np.asarray(table.ravel() + _PRIME * (np.frombuffer(noise, "<u4") >> 6).astype(np.int64))
 
 
 def names_in(total: Integers) -> list[str]:

@@ -174,7 +174,7 @@ def _stepped_curves(
         for group, rows in enumerate(groups.rows)
     ]
     marks = round_times(grid.value(max(each.end for each in tables) - 1))
-    pairs = zip(tables, groups.names, hidden, strict=True)
+    pairs = zip(tables, groups.names, map(bool, hidden), strict=True)
     return [each.curve(name, grid, marks, is_hidden=flag) for each, name, flag in pairs], marks
 
 

@@ -235,7 +235,7 @@ def stratified_order(strata: np.ndarray, random: np.random.Generator) -> np.ndar
     order = order[np.argsort(strata[order], kind="stable")]
     ranks = np.arange(len(order)) - np.repeat(np.cumsum(sizes) - sizes, sizes)
     positions = (ranks + np.repeat(random.random(len(sizes)), sizes)) / np.repeat(sizes, sizes)
-    return order[np.argsort(positions)]
+    return np.asarray(order[np.argsort(positions)])
 
 
 def layers_of(model: Any) -> Any:

@@ -39,7 +39,7 @@ def load(base: str) -> tuple[Any, Any]:
         base, id2label=dict(enumerate(PARTS)), ignore_mismatched_sizes=True
     )
     model.base_model.requires_grad_(False)
-    return model, AutoImageProcessor.from_pretrained(base)  # type: ignore[no-untyped-call]
+    return model, AutoImageProcessor.from_pretrained(base)
 
 
 def create_mesh(directory: Path, base: str = BASE, **mesh: Any) -> list[Path]:

@@ -71,7 +71,8 @@ def request_with(kind: str, **options: Any) -> Request:
     dictionary = options.get("dictionary") or {}
     try:
         plain = dictionary if isinstance(dictionary, Mapping) else read_dictionary(dictionary)
-        return Request(kind, **options | numbers | lists | {"dictionary": dict(plain)})
+        given: dict[str, Any] = {**options, **numbers, **lists, "dictionary": dict(plain)}
+        return Request(kind, **given)
     except InputError as error:
         raise UserError(str(error)) from None
 

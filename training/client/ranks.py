@@ -87,5 +87,6 @@ def _new_group() -> distributed.ProcessGroup | None:
     if "nccl" in distributed.get_backend_config():
         return None
     # The other ranks wait for as long as rank 0 waits for its node.
-    group: distributed.ProcessGroup = distributed.new_group(timeout=timedelta(days=365))
+    group = distributed.new_group(timeout=timedelta(days=365))
+    assert isinstance(group, distributed.ProcessGroup), "every rank is in it"
     return group

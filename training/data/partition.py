@@ -95,7 +95,7 @@ def _whole_groups(
 ) -> list[list[int]]:
     """Give each group, in random order, to the member that has the fewest rows."""
     parts: list[list[int]] = [[] for _ in range(members)]
-    for number in random.permutation(len(groups)):
+    for number in random.permutation(len(groups)).tolist():
         min(parts, key=len).extend(groups[number])
     return parts
 

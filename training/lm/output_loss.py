@@ -70,9 +70,7 @@ def summed_loss(
     trained = [each for each in head.parameters() if each.requires_grad]
     # Check this here, because gradients are always disabled inside an autograd function.
     needs_gradient = torch.is_grad_enabled() and (hidden.requires_grad or bool(trained))
-    total: torch.Tensor = _SummedLoss.apply(  # type: ignore[no-untyped-call]
-        head, labels, rows, needs_gradient, hidden, *trained
-    )
+    total: torch.Tensor = _SummedLoss.apply(head, labels, rows, needs_gradient, hidden, *trained)
     return total
 
 

@@ -105,7 +105,7 @@ class Records:
         label there, so no data of another record enters the row.
         """
         lengths = np.array([*map(len, parts)])
-        is_own = np.arange(max(2, lengths.max())) < lengths[:, None]
+        is_own = np.arange(lengths.max(initial=2)) < lengths[:, None]
         indices = np.array([each[0] for each in parts])[:, None].repeat(is_own.shape[1], 1)
         indices[is_own] = np.concatenate(parts)
         tokens = self._tokens[indices].astype(np.int64)

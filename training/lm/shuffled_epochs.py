@@ -106,7 +106,11 @@ class ShuffledEpochs:
         """Yield the windows that have a token to predict, epoch after epoch."""
         for epoch in count():
             order = np.random.default_rng((*seed, epoch)).permutation(len(self._windows.begins))
-            windows = (each for each in map(self._window, order) if has_targets(self._marks, each))
+            windows = (
+                each
+                for each in map(self._window, map(int, order))
+                if has_targets(self._marks, each)
+            )
             if (first := next(windows, None)) is None:
                 raise TrainingError(
                     f"{self._corpus.source}: the training data has no token to predict; "

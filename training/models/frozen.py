@@ -83,9 +83,7 @@ class FrozenLinear(torch.nn.Linear):
 
     def product(self, inputs: torch.Tensor) -> torch.Tensor:
         """Return the product, converting the weights only for its duration."""
-        product: torch.Tensor = _Product.apply(  # type: ignore[no-untyped-call]
-            inputs, self.weights, self.bias
-        )
+        product: torch.Tensor = _Product.apply(inputs, self.weights, self.bias)
         return product
 
     def weights(self, dtype: torch.dtype) -> Iterator[torch.Tensor]:

@@ -69,11 +69,12 @@ class SentenceModules:
         return vectors.float()
 
     def _read_settings(self) -> None:
-        text, model = (
-            json.loads(self._read(name)) if (self._directory / name).is_file() else {}
-            for name in (TEXT_SETTINGS, MODEL_SETTINGS)
-        )
-        self.max_length, self.is_lowercase = text.get("max_seq_length"), text.get("do_lower_case")
+        def settings(name: str) -> Any:
+            return json.loads(self._read(name)) if (self._directory / name).is_file() else {}
+
+        text, model = settings(TEXT_SETTINGS), settings(MODEL_SETTINGS)
+        self.max_length = text.get("max_seq_length")
+        self.is_lowercase = bool(text.get("do_lower_case"))
         prompts = model.get("prompts") or {}
         default = prompts.get(model.get("default_prompt_name")) or ""
         passage = next(filter(None, map(prompts.get, PASSAGE_PROMPTS)), default)

@@ -67,7 +67,7 @@ class _Layer:
             return type(self._module).forward(self._module, inputs)
         found = {each: it for each in self.siblings if (it := each._frozen(inputs, dtype))}
         layers = self, *found
-        results = _Adapted.apply(  # type: ignore[no-untyped-call]
+        results = _Adapted.apply(
             inputs.reshape(-1, self.width).to(dtype),
             (own, *found.values()),
             self._scale,

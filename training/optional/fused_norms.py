@@ -32,7 +32,7 @@ def _is_plain_and_frozen(layer: Any) -> bool:
 def _forward(layer: Any, inputs: torch.Tensor, *args: Any, **kwargs: Any) -> Any:
     if args or kwargs or inputs.dtype != torch.float32:
         return type(layer).forward(layer, inputs, *args, **kwargs)
-    return _Norm.apply(inputs, layer.weight, layer.variance_epsilon)  # type: ignore[no-untyped-call]
+    return _Norm.apply(inputs, layer.weight, layer.variance_epsilon)
 
 
 class _Norm(torch.autograd.Function):

@@ -44,7 +44,7 @@ class Products(NamedTuple):
 
     def __call__(self, rows: torch.Tensor) -> torch.Tensor:
         """Return x W^T, with a gradient for x."""
-        product: torch.Tensor = _Differentiable.apply(rows, self)  # type: ignore[no-untyped-call]
+        product: torch.Tensor = _Differentiable.apply(rows, self)
         return product
 
 
