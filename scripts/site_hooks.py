@@ -80,11 +80,13 @@ def on_page_markdown(markdown: str, page: Page, config: MkDocsConfig, files: Fil
 
 @event_priority(100)
 def on_config(config: MkDocsConfig) -> None:
-    """Give mkdocstrings a copy of the package, since it does not follow the links in src/shoal."""
+    """Give mkdocstrings a copy of the package, since it skips folders without `__init__.py`."""
     place = Path(tempfile.mkdtemp(prefix="shoal-docs-"))
     atexit.register(shutil.rmtree, place)
     ignored = shutil.ignore_patterns("__pycache__")
     shutil.copytree(ROOT / "src" / "shoal", place / "shoal", ignore=ignored)
+    for folder in place.glob("shoal/**/"):
+        (folder / "__init__.py").touch()
     config.plugins["mkdocstrings"].config["handlers"]["python"]["paths"] = [str(place)]
 
 
