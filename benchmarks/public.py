@@ -14,7 +14,7 @@ but stay out of the table. The nodes' logs and last status stay in the work dire
 processes can share a results file if each has its own rows and work directory.
 
 FedAvg needs Flower, which pins other versions of protobuf and typer than Shoal does. Its strategy
-works without them: pip install --no-deps flwr==1.41.0 pycryptodome iterators tomli tomli-w
+works without them: pip install --no-deps flwr==1.42.0 pycryptodome iterators tomli tomli-w
 """
 
 import argparse

@@ -72,7 +72,9 @@ def main() -> int:
     (Path(own) / "all_else.pth").write_text(f"import site; site.addsitedir({here!r})\n")
     uv_pip("install", "--quiet", "--python", python, "--no-deps", *other_versions())
     # Older libraries emit warnings that newer ones have fixed.
-    how = ("-q", "--durations", "10", "-W", "default")
+    how: tuple[str, ...] = ("-q", "--durations", "10", "-W", "default")
+    # The plugins of the newer libraries in .venv may not exist in the older ones.
+    how += ("--disable-plugin-autoload", "-p", "timeout", "-p", "xdist")
     tested = subprocess.run([python, "-m", "pytest", *how, *TESTS], cwd=HOME)
     # wandb 0.26 leaves an empty file where it runs.
     (HOME / "tea_debug.log").unlink(missing_ok=True)

@@ -11,9 +11,9 @@ from typing import Any
 import torch
 from transformers.cache_utils import DynamicCache, DynamicLayer
 
-KEYS_AND_VALUES = "past_key_values"
+KEYS_AND_VALUES = "cache"
 # The names of a model's state in its inputs and outputs.
-MEMORIES = (KEYS_AND_VALUES, "cache_params", "state")
+MEMORIES = (KEYS_AND_VALUES, "state")
 
 
 def remembers_keys_and_values(module: torch.nn.Module) -> bool:

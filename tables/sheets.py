@@ -15,4 +15,5 @@ def visible_sheets(calamine: Any, path: Path) -> Iterator[tuple[str, list[list[A
     for sheet in book.sheets_metadata:
         is_table = sheet.typ == calamine.SheetTypeEnum.WorkSheet
         if is_table and sheet.visible == calamine.SheetVisibleEnum.Visible:
-            yield sheet.name, book.get_sheet_by_name(sheet.name).to_python(skip_empty_area=False)
+            cells = book.get_sheet_by_name(sheet.name, load_merged_cells=False)
+            yield sheet.name, cells.to_python(skip_empty_area=False)

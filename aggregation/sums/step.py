@@ -72,8 +72,9 @@ def nearest_levels(part: Array, mean: float) -> Levels:
     """Round each value to the nearest level, if `mean` becomes m_t."""
     border = 2 * HALF_LEVEL * mean
     # There is no level for 0, so an all-zero tensor alternates between the two nearest levels.
-    levels = np.digitize(part, (-border, 0.0, border)) if mean else 1 + np.arange(len(part)) % 2
-    return levels.astype(np.uint8)
+    if not mean > 0:
+        return (1 + np.arange(len(part)) % 2).astype(np.uint8)
+    return np.digitize(part, (-border, 0.0, border)).astype(np.uint8)
 
 
 def encode_magnitudes(means: Sequence[float], schema: ModelSchema) -> Magnitudes:

@@ -28,7 +28,7 @@ def _entry(name: bytes, cells: int) -> tuple[list[int], Integers]:
     digest, part = hashlib.sha256(name).digest(), cells // _COPIES
     places = [n * part + int.from_bytes(digest[4 * n : 4 * n + 4]) % part for n in range(_COPIES)]
     content = len(name).to_bytes(2) + name.ljust(NAME_BYTES_MAX, b"\0") + digest[-_CHECK_BYTES:]
-    return places, np.append(1, np.frombuffer(content, ">u2")).astype(np.int64)
+    return places, np.append(1, np.frombuffer(content, ">u2").astype(np.int64))
 
 
 def table_of(names: Iterable[str], length: int, secret: bytes) -> Integers:

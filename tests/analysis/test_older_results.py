@@ -49,7 +49,9 @@ def test_an_older_result_gives_the_same_numbers(tmp_path, name):
     case, result = CASES[name], opened(name, tmp_path)
     for table, expected in case["tables"].items():
         found = result.tables()[table][0]
-        assert {key: found[key] for key in expected} == pytest.approx(expected, rel=1e-12)
+        for key, value in expected.items():
+            close = pytest.approx(value, rel=1e-12) if isinstance(value, float) else value
+            assert found[key] == close, key
     assert result.text().splitlines()[:2] == case["heading"]
     assert type(result).from_json(result.to_json()) == result
     if not result.fit:

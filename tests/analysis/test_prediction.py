@@ -199,7 +199,8 @@ AWKWARD = {
 def registry(count=900, seed=0):
     rows, random = cohort(count, seed), np.random.default_rng(seed + 9)
     for name, first, span in (("born", "1950-01-01", 9000), ("seen", "2020-01-01", 400)):
-        rows[name] = (np.datetime64(first) + random.integers(0, span, count)).astype(str)
+        days = random.integers(0, span, count).astype("timedelta64[D]")
+        rows[name] = (np.datetime64(first) + days).astype(str)
     rows["grade"] = random.choice(["-", "1+", "2+"], count)
     rows["code"], rows["arm"] = random.choice([10, 20, 30], count), random.choice([*"AB"], count)
     rows["ward"] = [f"w{each % 3 if each > 39 else each}" for each in rows.index]

@@ -94,7 +94,7 @@ def test_the_ridge_penalty_is_that_of_scikit_learn_on_standardised_columns(tmp_p
     standard = (columns - columns.mean()) / columns.std(ddof=0)
     for outcome, family, model in (
         ("pressure", "gaussian", Ridge(50)),
-        ("ill", "binomial", LogisticRegression(C=1 / 50, tol=1e-12, solver="newton-cholesky")),
+        ("ill", "binomial", LogisticRegression(alpha=50, tol=1e-12, solver="newton-cholesky")),
     ):
         found = coefficients(fitted(rows, tmp_path, f"{outcome} ~ age + dose", family, ridge=50))
         expected = model.fit(standard, rows[outcome]).coef_.ravel() / columns.std(ddof=0)

@@ -1,4 +1,4 @@
-"""Give a CPU build of torch a device `cuda:0` that computes real numbers on the CPU.
+"""Give any build of torch a device `cuda:0` that computes real numbers on the CPU.
 
     emulated_gpu.install()                              # before the first backward pass
     python -m tests.support.emulated_gpu run DIRECTORY        # any shoal command
@@ -21,6 +21,7 @@ import sys
 import tempfile
 import types
 from collections import Counter
+from functools import partial
 from pathlib import Path
 
 import torch
@@ -96,9 +97,9 @@ def install() -> None:
     _kept.extend((shim, kernels))
     for full in torch._C._dispatch_get_all_op_names():
         space, _, name = full.partition("::")
-        if space == "aten" and (
-            name in FURTHER or torch._C._dispatch_has_kernel_for_dispatch_key(full, "CPU")
-        ):
+        # A CUDA build has kernels that the CPU lacks, and none of them may run.
+        has_kernel = partial(torch._C._dispatch_has_kernel_for_dispatch_key, full)
+        if space == "aten" and (name in FURTHER or has_kernel("CPU") or has_kernel("CUDA")):
             base, _, overload = name.partition(".")
             operation = getattr(getattr(torch.ops.aten, base), overload or "default")
             kernels.impl(name, _kernel(base, operation), "CUDA")
@@ -221,11 +222,11 @@ def _kernel(name: str, operation: torch._ops.OpOverload):
 def _attention(query, key, value, mask=None, dropout=0.0, causal=False, **further):
     """Fused, without dropout; in single steps where CUDA has no fused kernel for the type."""
     is_unusual = query.ndim != 4 or (mask is not None and mask.requires_grad)
-    if is_unusual or (query.dtype == torch.bfloat16 and card.capability < (8, 0)):
-        steps = torch.ops.aten.scaled_dot_product_attention.default.decompose
-        return steps(query, key, value, mask, dropout, causal, **further)
     if mask is not None and mask.dtype == torch.bool:
         mask = torch.where(mask, 0.0, -torch.inf).to(query.dtype)
+    if is_unusual or (query.dtype == torch.bfloat16 and card.capability < (8, 0)):
+        steps = torch.ops.aten._scaled_dot_product_attention_math
+        return steps(query, key, value, mask, dropout, causal, **further)[0]
     return torch.ops.aten._scaled_dot_product_flash_attention_for_cpu(
         query, key, value, 0.0, causal, attn_mask=mask, scale=further.get("scale")
     )[0]

@@ -23,6 +23,7 @@ def remove_linux() -> None:
     """Remove these calls and directories from this process, and make forking an error."""
     for name in LINUX_ONLY:
         vars(os).pop(name, None)
+    os.process_cpu_count = os.cpu_count
     del mmap.MADV_REMOVE
     symbol, is_directory, access = ctypes.CDLL.__getitem__, os.path.isdir, os.access
     ctypes.CDLL.__getitem__ = lambda self, name: symbol(self, "-" if name in GLIBC_ONLY else name)

@@ -5,6 +5,7 @@ members need the same reference, whenever they join, or they would optimise diff
 """
 
 from collections.abc import Mapping
+from copy import copy
 from typing import Any
 
 import torch
@@ -44,6 +45,13 @@ def align_reference(trainer: Any, genesis: GenesisFiles) -> None:
             return
         elif is_precomputed:
             problem = "was used by precompute_ref_log_probs, but differs from"
+        elif not reference and all(".lora_" in name for name in names):
+            # TRL makes no reference adapter while the program's own is still zero.
+            config = trainer.model.peft_config[trainer.model.active_adapter]
+            trainer.model.add_adapter(REFERENCE_ADAPTER, copy(config))
+            added = _tensors(trainer.model, is_reference=True)
+            _load(added, ranks.on_first(lambda: _differing(added, model, genesis)), genesis, ranks)
+            return
         elif ranks.on_first(lambda: all(_is_copy(reference.get(n), model[n]) for n in names)):
             _load(reference, names, genesis, ranks)
             return

@@ -155,13 +155,16 @@ def continued(
 def _state_after(module: Any, prefix: torch.Tensor, count: int) -> dict[str, Any]:
     """Return the arguments with which `generate` reuses the KV cache of `prefix` in `count` rows,
     or {} if the model has no such cache."""
-    from transformers import DynamicCache
+    from transformers.cache_utils import DynamicCache, LinearAttentionCacheLayerMixin
 
-    state = getattr(module(input_ids=prefix), "past_key_values", None)
+    state = getattr(module(input_ids=prefix), "cache", None)
     if not isinstance(state, DynamicCache):
         return {}
+    # The state of a recurrent layer cannot be repeated.
+    if any(isinstance(layer, LinearAttentionCacheLayerMixin) for layer in state.layers):
+        return {}
     state.batch_repeat_interleave(count)
-    return {"past_key_values": state}
+    return {"cache": state}
 
 
 def prompt(tokenizer: Tokenizer, messages: list[Message]) -> list[int]:

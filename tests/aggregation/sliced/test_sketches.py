@@ -6,6 +6,7 @@ import pytest
 from shoal.aggregation.rules.sliced import EXCESSIVE
 from shoal.aggregation.sliced.blur import amplitude, level_of
 from shoal.aggregation.sliced.limits import LENGTH_FACTOR, WEIGHT_BITS
+from shoal.aggregation.sliced.scale import Mean, Scale
 from shoal.aggregation.weighting.screening import STRIKES, Result, doubted
 from shoal.gossip.terms import Restored
 from tests.aggregation.sliced.test_rounds import Mesh
@@ -21,6 +22,14 @@ def send(mesh, updates):
 
 def noise(mesh):
     return mesh.numbers.normal(0, 1e-2, (len(mesh.senders), len(mesh.values)))
+
+
+def test_a_sum_that_is_zero_wherever_it_is_sampled_keeps_its_unit():
+    model = Mesh(size=SIZE, weights=[5] * 4).anchor
+    dense, sparse = np.ones(SIZE, np.uint32), np.zeros(SIZE, np.uint32)
+    sparse[1] = 7
+    units = [Mean(each, 20, model, Scale()).unit(model.schema.layout) for each in (dense, sparse)]
+    assert units[0] == units[1] > 0
 
 
 def test_a_sum_with_an_enlarged_update_is_discarded_and_an_honest_sender_scales_down():

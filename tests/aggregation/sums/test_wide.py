@@ -89,7 +89,7 @@ def test_the_weight_is_kept_in_range(weight, sent):
 @pytest.mark.parametrize("value", [np.nan, np.inf])
 def test_values_that_are_not_finite_are_refused(value):
     with pytest.raises(NonFiniteError):
-        quantize(np.append(ONES[1:], value), 1, model_of(ONES))
+        quantize(np.append(ONES[1:], np.float32(value)), 1, model_of(ONES))
 
 
 def test_a_frame_round_trips_and_must_match_the_model():

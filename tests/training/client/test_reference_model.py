@@ -31,7 +31,7 @@ def build(base, *, has_adapters):
         (False, "", False),
         (False, "own reference", True),
         (False, "precomputed", True),
-        (True, "peft_config", True),
+        (True, "peft_config", False),
     ],
 )
 def test_the_first_loss_is_ln_2(tmp_path, caplog, has_adapters, variant, is_warned):
@@ -63,7 +63,7 @@ def test_the_first_loss_is_ln_2(tmp_path, caplog, has_adapters, variant, is_warn
     weights = {name: torch.from_numpy(each) for name, each in GenesisFiles(node).initial_weights()}
     with fake_node(node, weights):
         trainer.train()
-    assert ("reference model" in caplog.text) == is_warned
+    assert ("the trainer's reference model" in caplog.text) == is_warned
     assert (
         math.isclose(trainer.state.log_history[0]["loss"], math.log(2), abs_tol=1e-4) != is_warned
     )

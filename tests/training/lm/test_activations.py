@@ -143,9 +143,9 @@ def test_a_corpus_that_is_too_large_is_not_cached(monkeypatch, tmp_path):
 
 
 def test_models_that_need_all_layers_are_detected(tmp_path):
-    # OPT counts positions from the start of a sequence and ignores position ids.
+    # BLOOM takes no position ids, so packed documents see each other.
     with pytest.warns(FallbackWarning, match="does not support"):
-        _, model, feed = tuned(tmp_path / "opt", "opt")
+        _, model, feed = tuned(tmp_path / "bloom", "bloom")
     assert model.activations is None and feed.data.windows is None
     assert "does not support the activation cache" in feed.status["lower_layers"]
     _, model, feed = tuned(tmp_path / "all", layers=(0, 1))

@@ -53,8 +53,9 @@ def test_loss_and_gradient_are_those_of_the_documents_alone(name):
 
 
 @pytest.mark.parametrize("name", ["biogpt", "falcon", "granitemoehybrid", "opt"])
-def test_a_model_that_ignores_position_ids_gets_a_mask_and_one_pass(name):
+def test_a_model_that_derives_no_mask_gets_one_and_needs_one_pass(name):
     model, (_, batch) = model_of(name), conversations([6, 20, 5, 7], 48)
+    model.derives_mask = False
     assert model.separates
     passes = []
     model.module.register_forward_pre_hook(lambda *_: passes.append(1))

@@ -26,7 +26,7 @@ def test_placeholders_have_the_scale_and_the_rank_of_random_weights(auto_class, 
     assert large and placeholders.keys() == drawn.keys()
     for name in large:
         values, matrix = placeholders[name].flatten(), placeholders[name].flatten(1)[:1024]
-        assert values.std() == pytest.approx(drawn[name].std(), rel=0.05)
+        assert float(values.std()) == pytest.approx(float(drawn[name].std()), rel=0.05)
         assert torch.linalg.matrix_rank(matrix) > 0.9 * min(matrix.shape)
 
 

@@ -59,7 +59,7 @@ def test_the_schedule_turns_it_on_for_the_a_matrices_only(tmp_path):
     is_a = torch.cat([torch.full([each.numel()], "lora_A" in n) for n, each in tensors.items()])
     plain, whitened = (train(each)[1] for each in sessions)
     assert 0 < whitened[is_a].norm() < 0.9 * plain[is_a].norm()
-    assert whitened[~is_a].norm() == pytest.approx(plain[~is_a].norm(), rel=0.05)
+    assert float(whitened[~is_a].norm()) == pytest.approx(float(plain[~is_a].norm()), rel=0.05)
 
 
 def test_a_divergence_is_still_reported_as_such(tmp_path):
