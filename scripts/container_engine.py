@@ -196,7 +196,7 @@ def make_stand_in() -> Path:
     """Return a tar archive of a minimal Debian with Python, made on the first run."""
     default = Path.home() / ".cache" / "shoal-compose-test"
     cache = Path(os.environ.get("SHOAL_COMPOSE_TEST_DIR") or default).resolve()
-    archive = cache / "base-forky-1.tar"
+    archive = cache / "base-testing-1.tar"
     if archive.exists():
         return archive
     if os.geteuid() != 0:
@@ -204,9 +204,10 @@ def make_stand_in() -> Path:
     need_program("debootstrap", "debootstrap")
     cache.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix="shoal-base-") as folder:
+        # Stable Debian has no Python 3.14.
         packages = "--include=ca-certificates,python3-pip,python3-venv"
         try:
-            run("debootstrap", "--variant=minbase", packages, "forky", folder, timeout_s=1800)
+            run("debootstrap", "--variant=minbase", packages, "testing", folder, timeout_s=1800)
         finally:
             # An interrupted debootstrap leaves these mounted, and removing the folder would descend
             # into them.

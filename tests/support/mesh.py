@@ -99,7 +99,11 @@ def found_mesh(
         (folder := text.with_name(text.name.format(index=index))).mkdir(parents=True)
         for number in range(40):
             (folder / f"{number}.txt").write_text(f"Story {40 * index + number}. " + TEXT * 20)
-    defaults = {"local_steps": 2, "rounds_per_checkpoint": 2, "budget": budget_for(256, nodes)}
+    defaults: dict[str, Any] = {
+        "local_steps": 2,
+        "rounds_per_checkpoint": 2,
+        "budget": budget_for(256, nodes),
+    }
     # With every parameter set, none is replaced by a default for fine-tuning or for DP-SGD.
     parameters = asdict(MeshParameters(**defaults | mesh))
     if privacy is not None and privacy.secure_aggregation:
