@@ -136,9 +136,6 @@ class Jobs:
         """
         return dataset_log.forget(self.site, job)
 
-    # Its earlier name, which programs may still use.
-    forget_release = forget_disclosure
-
     def list(self) -> Listing:
         """Return the jobs, oldest first."""
         jobs = listing(Standing(self.site))

@@ -26,5 +26,5 @@ def test_a_disclosure_is_remembered_until_the_operator_forgets_it(tmp_path):
         directory = sites.directories[1]
         assert "job first on dataset table, in a" in say("job", "show", directory, "second")
         assert "sums of a" in say("dataset", "log", directory, "table")
-        assert other.forget_release("first")["forgotten"]
+        assert other.forget_disclosure("first")["forgotten"]
         assert proposer.stats(dataset="again", job="third", columns=["a"]).rows_used == 399
