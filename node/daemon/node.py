@@ -338,6 +338,10 @@ class Node:
         )
 
     @property
+    def has_budget(self) -> bool:
+        return self._genesis.privacy is not None and self._genesis.privacy.has_budget
+
+    @property
     def slow_wait_s(self) -> float:
         return self._settings.train.slow_wait_s
 

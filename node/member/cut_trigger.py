@@ -116,11 +116,12 @@ def watch_for_cuts(
         cut_history.note_pending(now, model.height, has_pending=count > 0)
         # In synchronous rounds, all members are silent while they wait for one of them.
         quiet_s = max(QUIET_S, 4 * training.round_s) + model.mesh_now.round_wait_s
-        if model.mesh_now.ends and tally.awaited(liveness.dead):
-            # A slower member would otherwise miss every secure sum of the run.
-            quiet_s = max(quiet_s, min(training.slow_wait_s, SLOWDOWN_MAX * (since - committed_at)))
-        elif training.lockstep_wait_s and tally.awaited(liveness.dead):
-            quiet_s = max(quiet_s, training.lockstep_wait_s)
+        if (model.mesh_now.ends or training.has_budget) and tally.awaited(liveness.dead):
+            # A slower member would otherwise miss every secure sum of the run, and the others could
+            # spend their privacy budgets on sums with too few updates to be unmasked.
+            slow_s = min(training.slow_wait_s, SLOWDOWN_MAX * (since - committed_at))
+            lockstep_s = 0.0 if model.mesh_now.ends else training.lockstep_wait_s
+            quiet_s = max(quiet_s, slow_s, lockstep_s)
         quiet = quiet_s if now - since > quiet_s else None
         why = tally.why_due(model.mesh_now, pending_of, quorum, liveness.dead, quiet)
         if not why and model.rule.is_open and (span := run_span(model, replica)).end:

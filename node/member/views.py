@@ -59,6 +59,10 @@ class Training(Protocol):
         """The other members that have reported that they do not train."""
 
     @property
+    def has_budget(self) -> bool:
+        """Whether a privacy budget limits each member's steps."""
+
+    @property
     def slow_wait_s(self) -> float:
         """The longest wait for a slower member in a finite run."""
 

@@ -166,5 +166,9 @@ class StoredAnchor:
                     piece[...] = piece.view("<f4") * np.float32(2.0**tensor.fraction_bits)
         positions = self._rounded["position"]
         rounded = self._rounded[(start <= positions) & (positions < end)]
-        values[rounded["position"] - np.uint64(start)] = rounded["value"]
+        places, exact = rounded["position"] - np.uint64(start), rounded["value"]
+        # A damaged weight stays as it is, so that the model's root shows the damage.
+        with np.errstate(all="ignore"):
+            is_intact = values[places] == exact.astype("<f4").astype("<i4")
+        values[places[is_intact]] = exact[is_intact]
         return values.view(np.uint8).data

@@ -22,7 +22,16 @@ def first_due(monkeypatch):
     """Return the second at which a checkpoint is first due, given each member's arrival times."""
 
     def run_with(
-        arrivals, *, length, start=0, committed=0, dead=(), round_s=60.0, wait_s=0.0, awaited=()
+        arrivals,
+        *,
+        length,
+        start=0,
+        committed=0,
+        dead=(),
+        round_s=60.0,
+        wait_s=0.0,
+        awaited=(),
+        has_budget=False,
     ):
         monkeypatch.setattr(cut_trigger, "run_span", lambda *_: Span(start, start + length))
         members, pending, sent = [*arrivals], [], Counter()
@@ -31,7 +40,7 @@ def first_due(monkeypatch):
         model.index.pending_of.return_value, model.tally.deltas_per_cut.return_value = 0, 8
         model.tally.why_due = lambda *arguments: "quiet" if arguments[-1] and pending else ""
         model.mesh_now.round_wait_s, model.tally.awaited.return_value = wait_s, awaited
-        model.rule.is_open = not awaited
+        model.rule.is_open, model.mesh_now.ends = not awaited, bool(length)
         ledger, validators = Mock(members=members, height=0), Mock(keys=members, quorum=1)
         ledger.contributors, ledger.last_restore.number, model.terms.restored.number = members, 0, 0
         run, due = Procedures(), []
@@ -40,7 +49,9 @@ def first_due(monkeypatch):
                 run,
                 me=ME,
                 model=model,
-                training=Mock(round_s=round_s, slow_wait_s=600.0, lockstep_wait_s=0.0),
+                training=Mock(
+                    round_s=round_s, slow_wait_s=600.0, lockstep_wait_s=0.0, has_budget=has_budget
+                ),
                 replica=Mock(ledger=ledger, validators=validators),
                 liveness=Mock(dead=dead),
                 cut_history=CutHistory(dict),
@@ -117,3 +128,9 @@ def test_a_secure_sum_waits_a_limited_time_for_a_slower_member(first_due, sent_s
     found = first_due({ME: [sent_s]}, length=1000, round_s=1.0, awaited=[SLOW])
     # The trigger may notice a delta one second late.
     assert sent_s + wait_s <= found <= sent_s + min(600, wait_s + SLOWDOWN_MAX) + 3
+
+
+@pytest.mark.parametrize(("has_budget", "wait_s"), [(True, 600), (False, cut_trigger.QUIET_S)])
+def test_a_privacy_budget_is_not_spent_while_the_others_still_load(first_due, has_budget, wait_s):
+    found = first_due({ME: [20]}, length=0, round_s=0.5, awaited=[SLOW], has_budget=has_budget)
+    assert found == pytest.approx(20 + wait_s, abs=3)

@@ -79,7 +79,9 @@ class Starting:
             rows={},
             boot=1,
             model=self.model,
-            training=SimpleNamespace(sequence=3, round_s=1.0, is_busy=True, lockstep_wait_s=0.0),
+            training=SimpleNamespace(
+                sequence=3, round_s=1.0, is_busy=True, lockstep_wait_s=0.0, has_budget=False
+            ),
             is_private=is_private,
             rng=random.Random(0),
         )

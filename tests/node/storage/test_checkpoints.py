@@ -146,6 +146,16 @@ def test_a_restore_refuses_weights_that_a_user_has_edited(tmp_path):
         read_anchor(tmp_path, SCHEMA, 1)
 
 
+def test_the_remainder_does_not_hide_a_damaged_weight(tmp_path):
+    store = CheckpointStore(tmp_path / "checkpoints")
+    last = np.frombuffer(write(store, 1).anchor, "<i4")[SIZE - 1]
+    assert int(np.float32(last)) != last, "the remainder has this weight"
+    path = store.path(1) / TRAINED
+    path.write_bytes(path.read_bytes()[:-4] + np.float32(0.5).tobytes())
+    with pytest.raises(GossipError, match="differs from the certified root"):
+        read_anchor(tmp_path, SCHEMA, 1)
+
+
 def test_deltas_that_are_not_all_here_are_not_written(tmp_path: Path) -> None:
     store = CheckpointStore(tmp_path / "checkpoints")
     write(store, 1, deltas=None)
