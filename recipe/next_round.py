@@ -82,7 +82,8 @@ class MeshView:
     is_secure: bool = False
     # The exact rounds that the mesh has completed.
     rounds: int = 0
-    # Whether members spend their privacy budgets in lockstep (`privacy.full_batch`).
+    # Whether members have privacy budgets, and spend them in lockstep (`privacy.full_batch`).
+    has_budget: bool = False
     is_full_batch: bool = False
     # A classifier's number of labels, and the members' dominant ones; None if they are private.
     labels: int = 0
@@ -151,7 +152,7 @@ def next_round(recipe: Recipe, view: MeshView) -> RoundPlan:
 
 def _waits(view: MeshView, mesh: MeshParameters) -> Wait:
     waits = Wait.BEHIND if view.is_full_batch else Wait.NOBODY
-    if view.is_secure and (view.span.end or view.is_full_batch):
+    if view.is_secure and (view.span.end or view.has_budget):
         return waits | Wait.SUM
     # Only a finite run has a fixed number of steps that members compete for.
     waits |= Wait.SLOWER if view.span.end else Wait.NOBODY

@@ -339,7 +339,7 @@ class Node:
 
     @property
     def has_budget(self) -> bool:
-        return self._genesis.privacy is not None and self._genesis.privacy.has_budget
+        return self._genesis.budget is not None
 
     @property
     def slow_wait_s(self) -> float:

@@ -99,7 +99,7 @@ class Publisher:
         def still_trains() -> bool:
             state, end = self.facts.state, length()
             is_over = self.model.terms.tokens >= end if end else state == "finished"
-            is_spent = self.facts.epsilon > 0 and not self.facts.steps_left
+            is_spent = self.facts.has_spent_budget(self.model.mesh_now.local_steps)
             has_stopped = self.facts.is_withheld or state.startswith("failed")
             return trains and not (is_over or is_spent or has_stopped)
 

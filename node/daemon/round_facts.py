@@ -68,3 +68,7 @@ class RoundFacts:
         if self.tokens_per_second and trained < SETTLING_ROUNDS * per_round:
             return 1 / (self.tokens_per_second * members)
         return (now - self.resumed_at) / trained if trained > 0 else 0.0
+
+    def has_spent_budget(self, round_steps: int) -> bool:
+        """Whether the node has a privacy budget, and what is left of it covers no round."""
+        return self.epsilon > 0 and self.steps_left < round_steps

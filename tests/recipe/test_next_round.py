@@ -173,7 +173,13 @@ def test_the_rate_of_a_stored_mesh_falls_with_the_data_down_to_its_least_share()
         (MESH, {"is_secure": True}, Wait.NOBODY),
         (SHORT, {"is_secure": True, "span": RUN}, Wait.SUM),
         (MESH, {"is_full_batch": True}, Wait.BEHIND),
-        (MESH, {"is_full_batch": True, "is_secure": True}, Wait.BEHIND | Wait.SUM),
+        (
+            MESH,
+            {"is_full_batch": True, "has_budget": True, "is_secure": True},
+            Wait.BEHIND | Wait.SUM,
+        ),
+        (MESH, {"has_budget": True, "is_secure": True}, Wait.SUM),
+        (MESH, {"has_budget": True}, Wait.NOBODY),
     ],
 )
 def test_whom_a_member_waits_for(mesh, view, waits):

@@ -308,13 +308,15 @@ class RoundLoop(ABC):
         if self._state.awaits_restore():
             return False
         is_over, budget = self._is_over(), self._state.genesis.budget
-        if is_over or budget is None or not budget.full_batch:
+        if is_over or budget is None:
             return is_over
         model, steps = self._model, self._model.mesh_now.local_steps
-        share = self._train.reserved_share if len(model.terms.members) == 1 else 0.0
-        reserved = int(share * budget.steps / steps) * steps
         # A member that has missed a secure sum has steps left when the others finish.
         is_left_over = model.terms.tokens > 0 and model.tally.lacks_senders()
+        if not budget.full_batch:
+            return is_left_over and not self.facts.has_spent_budget(steps)
+        share = self._train.reserved_share if len(model.terms.members) == 1 else 0.0
+        reserved = int(share * budget.steps / steps) * steps
         return is_left_over or self.facts.steps_left - reserved < steps
 
     async def _idle(self) -> None:

@@ -114,12 +114,14 @@ class OpenLoop(RoundLoop):
 
 
 class SummedLoop(OpenLoop):
-    """With secure aggregation. If the run has an end, each round waits for the previous sum."""
+    """With secure aggregation. With an end or a budget, each round waits for the last sum."""
 
     def _is_due(self, plan: RoundPlan) -> bool:
         if Wait.SUM not in plan.waits:
             return super()._is_due(plan)
-        return not self._orders.in_flight and self._sender.can_send(self._model.terms)
+        # The trainer reports the end of the budget in place of a round, which needs no mask.
+        is_spent = self.facts.has_spent_budget(self._model.mesh_now.local_steps)
+        return not self._orders.in_flight and (is_spent or self._sender.can_send(self._model.terms))
 
     def _on_change(self, change: Change) -> None:
         if isinstance(change, Summed) and change.sign > 0:

@@ -49,6 +49,7 @@ class Orders:
             outer_rate=model.terms.alpha,
             is_secure=genesis.is_secure,
             rounds=model.terms.rounds or 0,
+            has_budget=genesis.budget is not None,
             is_full_batch=genesis.is_full_batch,
             labels=len(genesis.workload.labels),
             dominant_labels=state.labels_of_members(),
