@@ -43,6 +43,13 @@ def address(tmp_path: Path) -> Iterator[str]:
         yield address
 
 
+def posts_of(page):
+    """Collect the JSON of a page's POST requests. That for its icon can come at any time."""
+    posted = []
+    page.on("request", lambda it: it.method == "POST" and posted.append(it.post_data_json))
+    return posted
+
+
 def test_a_conversation_on_a_phone(address: str, browser: Browser) -> None:
     watched = Watched(browser, address, viewport={"width": 390, "height": 800})
     page = watched.page
@@ -54,15 +61,13 @@ def test_a_conversation_on_a_phone(address: str, browser: Browser) -> None:
     expect(question).to_be_focused()
     expect(page).to_have_title("Shoal: the fish")
     expect(page.locator("#height")).to_have_text("checkpoint 5")
-    asked: list[list[str]] = []
-    page.on(
-        "request", lambda each: asked.append([m["role"] for m in each.post_data_json["messages"]])
-    )
+    posted = posts_of(page)
     for answers in (1, 2):
         page.keyboard.type(EVIL)
         page.keyboard.press("Enter")
         expect(page.locator("#talk .model")).to_have_count(answers)
         expect(page.get_by_role("log")).to_have_attribute("aria-busy", "false")
+    asked = [[message["role"] for message in each["messages"]] for each in posted]
     assert asked == [["user"], ["user", "assistant", "user"]]
     expect(page.locator("#talk .you").filter(has_text=EVIL)).to_have_count(2)
     expect(page.locator("#talk .model small").first).to_have_text("cut off here")
@@ -83,19 +88,14 @@ def test_models_answer_beside_each_other(tmp_path: Path, browser: Browser) -> No
         page = watched.page
         question, busy = page.get_by_label("Your question"), page.get_by_role("log")
         expect(page.get_by_role("checkbox")).to_have_count(2)
-        asked: list[tuple[str, int]] = []
-        page.on(
-            "request",
-            lambda each: asked.append(
-                (each.post_data_json["model"], len(each.post_data_json["messages"]))
-            ),
-        )
+        posted = posts_of(page)
         for answers in (2, 3):
             question.fill("Where are you?")
             page.keyboard.press("Enter")
             expect(page.locator("#talk .model")).to_have_count(answers)
             expect(busy).to_have_attribute("aria-busy", "false")
             page.get_by_role("checkbox", name="shoal").uncheck()
+        asked = [(each["model"], len(each["messages"])) for each in posted]
         assert sorted(asked) == [("older", 1), ("older", 3), ("shoal", 1)]
         expect(page.locator("#talk .name").first).to_have_text("shoal, checkpoint 5: ")
         left, right = (page.locator("#talk .model").nth(index).bounding_box() for index in (0, 1))
