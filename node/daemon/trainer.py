@@ -314,6 +314,11 @@ class TrainerProcess:
         if self.ready.get("is_program"):
             self._send({"cmd": "rest"})
 
+    def resume(self) -> None:
+        """Take back `rest`."""
+        if self.ready.get("is_program"):
+            self._send({"cmd": "resume"})
+
     def warn(self, text: str, *, is_fatal: bool = False) -> None:
         """Show a text in the status, and pass it to a user program as a warning or an error."""
         if text not in self.fallbacks:

@@ -196,7 +196,7 @@ def test_a_member_that_cancels_the_others_progress_is_named_and_can_be_set_aside
     for node in lab.nodes[:4]:
         assert shoal_command("retrain", node, "--without", "node4").returncode == 0
     for index in range(4):
-        lab.until(lambda it: it.restore.height and not it.run.done, index)
+        lab.until(lambda it: it.restore.height and "your program" in it.training.state, index)
     with ThreadPoolExecutor(4) as pool:
         # In the round after the restore, each member sends only a share of its update.
         assert all(4 * 0.98**17 < it < 4 * 0.98**14 for it in pool.map(descend, lab.nodes, [1] * 4))

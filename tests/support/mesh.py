@@ -162,6 +162,8 @@ class MadeUpTraining:
     def rest(self) -> None:
         """Do nothing."""
 
+    resume = rest
+
     def warn(self, text: str, *, is_fatal: bool = False) -> None:
         del is_fatal
         self.fallbacks.append(text)

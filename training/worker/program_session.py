@@ -192,6 +192,10 @@ class ProgramSession:
         self._shared[:] = self._weights
         self._server.set_done(True)
 
+    def resume(self) -> None:
+        """Make a program that connects wait for the next round, which may be ordered much later."""
+        self._server.set_done(False)
+
     def close(self) -> None:
         """Disconnect the program."""
         self._server.close()
@@ -252,7 +256,7 @@ class _Stopped(Exception):
 
 
 class ProgramLoop(CommandLoop):
-    """Adds the commands `warn`, `stop` and `rest`, which is sent when the run has ended."""
+    """Adds the commands `warn` and `stop`, and `rest` and `resume` for the end of the run."""
 
     def __init__(
         self, session: ProgramSession, vectors: SharedVectors, inbox: Inbox, outbox: Outbox
@@ -267,6 +271,9 @@ class ProgramLoop(CommandLoop):
 
     def _rest(self) -> None:
         self._program.rest()
+
+    def _resume(self) -> None:
+        self._program.resume()
 
     def _warn(self, text: str, is_fatal: bool) -> None:
         self._program.warn(text, is_fatal)

@@ -325,6 +325,7 @@ class RoundLoop(ABC):
         await self._finish()
         while self._run_is_complete:
             await self._publisher.wait_for_change()
+        self._trainer.resume()
         facts = self.facts
         facts.state = "training"
         facts.began_at += self._loop.time() - facts.ended_at

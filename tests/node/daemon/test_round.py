@@ -56,6 +56,8 @@ class Trainer:
     def rest(self) -> None:
         """Nobody waits for that."""
 
+    resume = rest
+
 
 class Model(SimpleNamespace):
     """A shared model that others add to."""

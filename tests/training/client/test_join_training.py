@@ -3,6 +3,7 @@
 import sys
 import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from pathlib import Path
 
@@ -130,6 +131,18 @@ def test_a_module_is_trained_and_moved(
     for report, delta in found:
         assert (report.steps, report.tokens, report.loss) == (2, 10, 0.25)
         assert_allclose(delta, [0, 0, 0, 0, 0, 0, -2, -2], atol=1e-5)
+
+
+def test_a_program_waits_for_the_first_round_of_a_resumed_run(session, tmp_path):
+    session.rest()
+    session.resume()
+    with ThreadPoolExecutor(1) as pool:
+        joining = pool.submit(shoal.join_training, tmp_path, torch.nn.Linear(3, 2))
+        session._server.await_program(lambda: None)
+        with rounds(session, 1), joining.result(20) as mesh:
+            assert not mesh.done
+            while not mesh.done:
+                mesh.step()
 
 
 def test_checkpoints_are_measured_by_the_program(session: ProgramSession, tmp_path: Path) -> None:
