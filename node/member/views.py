@@ -64,7 +64,7 @@ class Training(Protocol):
 
     @property
     def slow_wait_s(self) -> float:
-        """The longest wait for a slower member in a finite run."""
+        """The longest wait for a slower member in a run with an end or a privacy budget."""
 
     @property
     def lockstep_wait_s(self) -> float:

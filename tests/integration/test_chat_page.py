@@ -44,7 +44,7 @@ def address(tmp_path: Path) -> Iterator[str]:
 
 
 def posts_of(page):
-    """Collect the JSON of a page's POST requests. That for its icon can come at any time."""
+    """Collect the JSON bodies of POST requests. The browser may fetch the icon at any time."""
     posted = []
     page.on("request", lambda it: it.method == "POST" and posted.append(it.post_data_json))
     return posted

@@ -256,7 +256,7 @@ class _Stopped(Exception):
 
 
 class ProgramLoop(CommandLoop):
-    """Adds the commands `warn` and `stop`, and `rest` and `resume` for the end of the run."""
+    """Adds the commands `warn`, `stop`, `rest` (the run has ended) and `resume` (it goes on)."""
 
     def __init__(
         self, session: ProgramSession, vectors: SharedVectors, inbox: Inbox, outbox: Outbox

@@ -114,7 +114,7 @@ class OpenLoop(RoundLoop):
 
 
 class SummedLoop(OpenLoop):
-    """With secure aggregation. With an end or a budget, each round waits for the last sum."""
+    """Secure rounds. If the run has an end or a privacy budget, each awaits the previous sum."""
 
     def _is_due(self, plan: RoundPlan) -> bool:
         if Wait.SUM not in plan.waits:
