@@ -168,10 +168,14 @@ def _train(mesh: Mesh, experiment: Experiment, row: Row, data: str, options: lis
         "--host", "127.0.0.1", "--port", ports[0],
         "--data", data, *learner.init_options(), *labels, *options,
     )  # fmt: skip
-    if row.start != FOUNDER:
-        mesh.finish([mesh.node(first.parent, "run", first.parent, "--until-done")])
     if row.start == TOGETHER:
+        mesh.finish([mesh.node(first.parent, "run", first.parent, "--until-done")])
         return
+    if row.start == LATE:
+        # With --until-done, a node without peers can exit before its last status has been read.
+        alone = mesh.node(first.parent, "run", first.parent)
+        mesh.wait(lambda: (status := mesh.status(alone)) is not None and status["run"]["done"])
+        alone.stop()
     # A node whose run is over must stay up without --until-done, so that others can join it.
     host = mesh.node(first, "run", first, *([] if row.start == LATE else ["--until-done"]))
     mesh.wait(lambda: mesh.status(host) is not None)

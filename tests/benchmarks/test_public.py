@@ -258,8 +258,7 @@ def test_real_nodes_train_a_row(experiment, monkeypatch, start):
     result = run_shoal(experiment, row, "shoal", 0, ["--epochs=2", "--set=train.nice=0"])
     assert result["bytes"] > 0 and result["height"] >= 1
     assert 0 < json.loads(json.dumps(result))["value"] <= 1
-    # The first member's run alone can end before it has answered a single request.
-    assert len(result["trained"]) in (4, 4 + (start == LATE))
+    assert len(result["trained"]) == 4 + (start == LATE)
     assert not any(experiment.work.glob("shoal-*/*/node0"))
 
 
