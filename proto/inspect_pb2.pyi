@@ -1024,6 +1024,7 @@ class Training(_message.Message):
     CONTINUED_WITHOUT_FIELD_NUMBER: _builtins.int
     STRATEGY_FIELD_NUMBER: _builtins.int
     MESH_ROUNDS_FIELD_NUMBER: _builtins.int
+    SUM_AWAITS_FIELD_NUMBER: _builtins.int
     state: _builtins.str
     """starting, training, finished, disabled, failed: MESSAGE; other"""
     device: _builtins.str
@@ -1066,6 +1067,8 @@ class Training(_message.Message):
     """how updates are combined, such as fedavg or delta-log"""
     mesh_rounds: _builtins.int
     """the exact rounds that the mesh has completed"""
+    sum_awaits: _builtins.str
+    """the online members whose updates a secure sum still lacks"""
     @_builtins.property
     def metrics(self) -> _containers.RepeatedCompositeFieldContainer[Global___Metric]:
         """this node's newest metrics other than the loss; at most 16"""
@@ -1107,10 +1110,11 @@ class Training(_message.Message):
         continued_without: _builtins.str = ...,
         strategy: _builtins.str = ...,
         mesh_rounds: _builtins.int = ...,
+        sum_awaits: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_metrics_height", b"_metrics_height", "metrics_height", b"metrics_height", "trend", b"trend"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_metrics_height", b"_metrics_height", "by_program", b"by_program", "computing_share", b"computing_share", "continued_without", b"continued_without", "device", b"device", "dominant_label", b"dominant_label", "fallbacks", b"fallbacks", "local_steps", b"local_steps", "loss", b"loss", "max_rounds", b"max_rounds", "mesh_rounds", b"mesh_rounds", "metrics", b"metrics", "metrics_height", b"metrics_height", "parameters", b"parameters", "residual_norm", b"residual_norm", "round", b"round", "round_steps", b"round_steps", "rounds_per_checkpoint", b"rounds_per_checkpoint", "shard_tokens", b"shard_tokens", "state", b"state", "steps", b"steps", "strategy", b"strategy", "tokens", b"tokens", "tokens_per_second", b"tokens_per_second", "trend", b"trend", "unit", b"unit", "waiting_for", b"waiting_for"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_metrics_height", b"_metrics_height", "by_program", b"by_program", "computing_share", b"computing_share", "continued_without", b"continued_without", "device", b"device", "dominant_label", b"dominant_label", "fallbacks", b"fallbacks", "local_steps", b"local_steps", "loss", b"loss", "max_rounds", b"max_rounds", "mesh_rounds", b"mesh_rounds", "metrics", b"metrics", "metrics_height", b"metrics_height", "parameters", b"parameters", "residual_norm", b"residual_norm", "round", b"round", "round_steps", b"round_steps", "rounds_per_checkpoint", b"rounds_per_checkpoint", "shard_tokens", b"shard_tokens", "state", b"state", "steps", b"steps", "strategy", b"strategy", "sum_awaits", b"sum_awaits", "tokens", b"tokens", "tokens_per_second", b"tokens_per_second", "trend", b"trend", "unit", b"unit", "waiting_for", b"waiting_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__metrics_height: _TypeAlias = _typing.Literal["metrics_height"]  # noqa: Y015
     _WhichOneofArgType__metrics_height: _TypeAlias = _typing.Literal["_metrics_height", b"_metrics_height"]  # noqa: Y015

@@ -174,6 +174,7 @@ def _training(state: NodeState) -> inspect_pb2.Training:
         round_steps=state.trainer.steps_done if state.trainer is not None else 0,
         fallbacks=state.trainer.fallbacks if state.trainer is not None else (),
         waiting_for=named(awaited, state.names) or _lacking(state),
+        sum_awaits=named(unsent, state.names),
         strategy=state.genesis.recipe.strategy,
         mesh_rounds=state.model.terms.rounds or 0,
         continued_without=named(facts.skipped, state.names),

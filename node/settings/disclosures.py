@@ -108,7 +108,7 @@ DISCLOSURES = (
         {
             "status.training": "state device parameters round max_rounds local_steps "
             "tokens_per_second tokens computing_share steps rounds_per_checkpoint round_steps "
-            "by_program unit waiting_for continued_without strategy mesh_rounds",
+            "by_program unit waiting_for continued_without strategy mesh_rounds sum_awaits",
             "status.run": "tokens length done rounds seconds_left checkpoint_seconds epochs "
             "stage_start",
             "status.validation": "stage mesh_members absent_members",

@@ -156,9 +156,9 @@ def why_late(reply: StatusReply) -> str:
         return ""
     if not consensus.view_active:
         return f"the validators are changing their leader (view {consensus.view})"
-    # The validators of a private mesh wait for slower members, although deltas are pending.
-    is_held = reply.HasField("privacy") and (training.waiting_for or training.state == "starting")
-    if pending and not is_held:
+    if training.sum_awaits:
+        return f"the secure sum is waiting for an update from {training.sum_awaits}"
+    if pending:
         if waits := _waiting_for(reply):
             # The first checkpoint has no typical interval to compare with, and the second has only
             # the time until the first.

@@ -16,7 +16,7 @@ def seen(
     reply.checkpoints.add(height=41, tokens=more.get("tokens", 0))
     reply.training.state = more.get("training", "training")
     reply.training.round, reply.training.round_steps = more.get("round", 7), 2
-    reply.training.local_steps = 5
+    reply.training.local_steps, reply.training.sum_awaits = 5, more.get("sum_awaits", "")
     reply.gossip.pending_deltas = more.get("pending", 0)
     reply.training.rounds_per_checkpoint = more.get("rounds", 1)
     reply.consensus.validators, reply.consensus.quorum = 4, 3
@@ -67,6 +67,11 @@ def seen(
             {"silent_s": 200.0, "pending": 9},
             False,
             "no checkpoint for 3 min 20 s: 9 deltas are pending, but the 4 validators cannot agree",
+        ),
+        (
+            {"silent_s": 200.0, "pending": 9, "sum_awaits": "node2"},
+            False,
+            "no checkpoint for 3 min 20 s: the secure sum is waiting for an update from node2",
         ),
         # Which is nobody's fault.
         (
