@@ -44,7 +44,8 @@ from shoal.node.common.addresses import INSPECT_PORT_ABOVE
 from shoal.node.common.errors import INTERNAL, OK, UserError
 from shoal.node.common.terminal import make_console
 from shoal.node.storage.checkpoint_heights import checkpoint_directories
-from shoal.node.telemetry.status_client import open_channel
+from shoal.node.storage.checkpoints import model_file
+from shoal.node.telemetry.status_client import newest_height, open_channel
 
 # Fits into three minutes on two slow cores, including the solo runs.
 ROUNDS = 16
@@ -204,7 +205,7 @@ async def _train(
                         show=show,
                         what="training",
                     )
-            _save_final_state(plan, run)
+            _save_final_state(plan, watched, run)
             if not problem:
                 with run.phase("join"):
                     problem = await _join(plan, console, run)
@@ -225,7 +226,7 @@ def _show_log_tail(node: Path, console: Console) -> None:
         console.print(f"  {line}", markup=False)
 
 
-def _save_final_state(plan: DemoPlan, run: Run) -> None:
+def _save_final_state(plan: DemoPlan, watched: Sequence[Watched], run: Run) -> None:
     """Copy the last checkpoint: the mesh continues with one more node and deletes old ones."""
     kept = [checkpoint_directories(node) for node in plan.node_directories]
     newest = max(kept, key=lambda found: max(found, default=0))
@@ -234,7 +235,9 @@ def _save_final_state(plan: DemoPlan, run: Run) -> None:
         run.checkpoint = plan.directory / f"checkpoint{height}"
         # Checkpoint files never change, so hard links are enough.
         shutil.copytree(checkpoint, run.checkpoint, copy_function=os.link)
-    run.anchor_files = tuple(map(_anchor_digest, plan.node_directories))
+    # Some nodes may have written a further checkpoint since they last replied.
+    reported = max((newest_height(each.reply) for each in watched if each.reply), default=0)
+    run.anchor_files = tuple(_weights_digest(node, reported) for node in plan.node_directories)
 
 
 async def _join(plan: DemoPlan, console: Console, run: Run) -> str:
@@ -304,19 +307,13 @@ def _leave_running(plan: DemoPlan, addresses: Sequence[str], console: Console) -
     console.print(f"stop:   shoal demo --stop --directory {plan.directory}")
 
 
-def _anchor_digest(node: Path) -> str:
-    """SHA-256 over the chunks of the newest checkpoint's anchor, sorted by name; "" if none."""
-    found = checkpoint_directories(node)
-    if not found:
-        return ""
-    digest = hashlib.sha256()
+def _weights_digest(node: Path, height: int) -> str:
+    """SHA-256 of a checkpoint's weights file; "" if the node does not have it."""
     try:
-        chunks = sorted((found[max(found)] / "chunks").iterdir())
-        for chunk in chunks:
-            digest.update(chunk.read_bytes())
-    except OSError:
+        weights = model_file(checkpoint_directories(node)[height]).read_bytes()
+    except KeyError, OSError:
         return ""
-    return digest.hexdigest()
+    return hashlib.sha256(weights).hexdigest()
 
 
 def _environment() -> dict[str, str | int]:

@@ -40,7 +40,7 @@ class Outcome:
 
     # The last reply of each node, ordered by name.
     replies: tuple[StatusReply, ...]
-    # SHA-256 of the last checkpoint's anchor on each node's disk; "" if missing.
+    # SHA-256 of the last checkpoint's weights on each node's disk; "" if missing.
     anchor_files: tuple[str, ...]
     rounds_planned: int
     # From the start of `shoal join` to the first delta; None if there was none.
@@ -105,7 +105,7 @@ def roots_by_height(replies: Sequence[StatusReply]) -> dict[int, set[str]]:
 
 def anchors_equal(replies: Sequence[StatusReply], anchor_files: Sequence[str]) -> bool:
     """Whether all nodes have the same model: one root per height, the last height rebuilt
-    everywhere, and identical anchor files."""
+    everywhere, and identical weights files."""
     roots = roots_by_height(replies)
     if not roots or any(len(different) != 1 for different in roots.values()):
         return False

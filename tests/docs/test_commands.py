@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.timeout(600), pytest.mark.xdist_group("docs")]
 # Not typed here: why, and who types it instead.
 ELSEWHERE = {
     "make install": "it has made what these tests run in; tests/deploy/test_install.py",
-    "make demo": "minutes; tests/cli/demo/test_demo_run.py runs the same demo, smaller",
+    "make demo": "CI, before this suite",
     "shoal doctor --accelerator": "needs a GPU; tests/accelerator runs it on an emulated one",
     "make test": "this very suite",
     "make check": "CI, before this suite",
