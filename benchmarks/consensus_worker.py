@@ -140,6 +140,13 @@ def make_origins(validator: int, validators: int) -> list[Origin]:
     return [Origin(validator, number) for number in range(count)]
 
 
+class ValidatorsVoting(Voting):
+    """Keeps the timeouts of a small mesh, although each origin of operations is a member."""
+
+    def _stretch(self) -> float:
+        return 1.0
+
+
 class Worker:
     """One validator."""
 
@@ -208,7 +215,7 @@ class Worker:
         )
         config = AttestorConfig(validators=replica.validators, me=self._me)
         attestor = Attestor(config, rows, sign=self._identity.sign, verify=verify)
-        self._voting = Voting(replica, attestor, rows)
+        self._voting = ValidatorsVoting(replica, attestor, rows)
         return Driver(
             self._step, worker=self, database=self._database, links=self._links, meters=self._meters
         )
