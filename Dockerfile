@@ -8,8 +8,9 @@ ARG BUILDER_BASE=${BASE}
 FROM ${BUILDER_BASE} AS builder
 # The PyTorch build, as `sh scripts/torch_build.sh` prints it for a machine: cpu, or for GPUs cu132
 # (also called cuda), cu126, rocm7.14 or xpu, which take gigabytes more. PyTorch publishes each in an
-# index of its own; TORCH_INDEX names another place.
-ARG VARIANT=cpu
+# index of its own; TORCH_INDEX names another place. Without VARIANT the image gets the CPU build, or
+# the default index's build if that cannot be downloaded.
+ARG VARIANT=
 ARG TORCH_INDEX=
 # Libraries for adapters, differential privacy, all data formats, and llama.cpp: the names under
 # [project.optional-dependencies]. On GPUs bitsandbytes may be of use too.
@@ -19,26 +20,19 @@ WORKDIR /build
 RUN python3 -m venv /opt/shoal
 
 # The dependencies first and by themselves: this layer of a gigabyte stays cached while the code
-# changes. Torch comes first and alone from its own index: that has few versions of what torch needs,
-# and seldom those of constraints.txt. A build that PyTorch has dropped comes in its last version.
-# Its C++ tests and headers, 150 MB, are of no use to a node.
-COPY pyproject.toml constraints.txt ./
+# changes. The C++ tests and headers of torch, 150 MB, are of no use to a node.
+COPY pyproject.toml constraints.txt scripts/install_torch.sh ./
 RUN python3 -c "import sys, tomllib; \
 project = tomllib.load(open('pyproject.toml', 'rb'))['project']; \
 extras = [project['optional-dependencies'][name] for name in sys.argv[1:]]; \
 print(*project['dependencies'], *sum(extras, []), sep='\n')" ${EXTRAS} > requirements.txt \
     && case "${VARIANT}" in \
-        cpu | cu1* | rocm* | xpu) builds=${VARIANT} ;; \
-        cuda) builds=cu132 ;; \
+        "" | cpu | cu1* | rocm* | xpu) asked=${VARIANT} ;; \
+        cuda) asked=cu132 ;; \
         *) echo "VARIANT is cpu, cuda, cu132, cu126, rocm7.14 or xpu, not ${VARIANT}" >&2; exit 2 ;; \
     esac \
-    && index="${TORCH_INDEX:-https://download.pytorch.org/whl/${builds}}" \
+    && SHOAL_TORCH_BUILD=${asked} sh install_torch.sh /opt/shoal cpu "${TORCH_INDEX}" \
     && sed -i 's/^torch==/torch<=/' constraints.txt \
-    && /opt/shoal/bin/pip install --no-deps --constraint constraints.txt \
-        --index-url "${index}" torch \
-    && if [ "${builds}" != cpu ]; then \
-        /opt/shoal/bin/pip install --constraint constraints.txt --extra-index-url "${index}" torch; \
-    fi \
     && /opt/shoal/bin/pip install --constraint constraints.txt --requirement requirements.txt \
     && rm -rf /opt/shoal/lib/python3.*/site-packages/torch/test \
         /opt/shoal/lib/python3.*/site-packages/torch/include

@@ -3,6 +3,7 @@
 PYTHON ?= $(shell command -v python$$(cat .python-version) || echo python3)
 VENV := .venv
 BIN := $(VENV)/bin
+INSTALL_SCRIPTS := scripts/install.sh scripts/install_torch.sh
 PROTOS := $(notdir $(wildcard proto/*.proto))
 SEED ?= 1
 SCHEDULES ?= 5000
@@ -29,12 +30,12 @@ install: $(VENV)/.installed ## create .venv with Shoal and LoRA support (with th
 install-dev: $(VENV)/.installed-dev ## add all extras and the development tools to .venv
 
 # The import checks the installation, and compiles the modules that every node loads.
-$(VENV)/.installed: pyproject.toml constraints.txt scripts/install.sh
+$(VENV)/.installed: pyproject.toml constraints.txt $(INSTALL_SCRIPTS)
 	PYTHON=$(PYTHON) sh scripts/install.sh $(VENV) lora
 	$(BIN)/python -c 'import peft, shoal.cli.main, shoal.training.worker.__main__'
 	touch $@
 
-$(VENV)/.installed-dev: pyproject.toml constraints.txt scripts/install.sh
+$(VENV)/.installed-dev: pyproject.toml constraints.txt $(INSTALL_SCRIPTS)
 	PYTHON=$(PYTHON) sh scripts/install.sh $(VENV) dev,lora,bitsandbytes,docs
 	touch $@ $(VENV)/.installed
 

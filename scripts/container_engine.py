@@ -252,7 +252,6 @@ def build_arguments(base: str) -> dict[str, str]:
         wheels = [wheel for link in found for wheel in link.glob("torch-*-cp314-*.whl")]
         if wheels:
             report("torch comes from a wheel on this machine, not from the index of its CPU builds")
-            arguments["TORCH_INDEX"] = index or "https://pypi.org/simple"
             for wheel in wheels:
                 shutil.copy(wheel, folder)
             lines += ["COPY *.whl /wheels/", "ENV PIP_FIND_LINKS=/wheels"]

@@ -3,21 +3,12 @@
 #
 # Packages are installed with uv, which is much faster than pip. If uv cannot be installed or fails,
 # pip takes over. SHOAL_INSTALLER=pip or SHOAL_INSTALLER=uv allows only that installer.
-#
-# On Linux a plain `pip install torch` downloads gigabytes of CUDA libraries, even without a GPU.
-# So torch is installed first and alone, in the build that torch_build.sh or SHOAL_TORCH_BUILD names.
-# Its dependencies come from the default index, because PyTorch's indexes rarely have the versions
-# in constraints.txt. A build that PyTorch has dropped is installed in its last version.
 set -eu
 venv=${1:-.venv}
 project=".${2:+[$2]}"
 installer=${SHOAL_INSTALLER:-auto}
 python=${PYTHON:-python3}
-torch_indexes=${SHOAL_TORCH_INDEXES:-https://download.pytorch.org/whl}
-torch_cpu_index=${SHOAL_TORCH_CPU_INDEX:-$torch_indexes/cpu}
 build=${SHOAL_TORCH_BUILD:-$(sh "$(dirname "$0")/torch_build.sh")}
-torch=$(sed -n 's/^torch==//p' constraints.txt)
-constraints=constraints.txt
 
 fail() {
     echo "$*" >&2
@@ -51,11 +42,6 @@ with_uv() {
     fi
     "$uv" pip install --quiet --python "$venv/bin/python" --constraint "$constraints" "$@"
 }
-has_torch() {
-    "$venv/bin/python" -c '
-import importlib.metadata, sys
-sys.exit(importlib.metadata.version("torch").split("+")[0] != sys.argv[1])' "$torch" 2>/dev/null
-}
 
 # Report progress in one line at a time. pip keeps its downloads in TMPDIR until it unpacks them.
 megabytes() { awk '{ kilobytes += $1 } END { printf "%d MB", kilobytes / 1000 }'; }
@@ -77,28 +63,10 @@ trap 'kill $reporter 2>/dev/null; rm -rf "$TMPDIR"' EXIT
 trap 'exit 130' INT
 trap 'exit 143' TERM
 
-if has_torch; then
-    echo "1/2 torch $torch is already installed"
-elif [ "$build" = cu132 ] || [ "$build" = macos ]; then
-    echo "1/2 torch $torch (default build; on Linux it needs several GB of CUDA libraries)"
-    pip --no-deps torch || fail "could not install torch; fix the error above and try again"
-elif [ "$build" != cpu ]; then
-    echo "1/2 torch $torch or earlier ($build build, several GB)"
-    constraints=$TMPDIR/constraints.txt
-    sed 's/^torch==/torch<=/' constraints.txt >"$constraints"
-    # Some libraries of these builds are only in PyTorch's index.
-    { pip --no-deps --upgrade --index-url "$torch_indexes/$build" torch &&
-        pip --extra-index-url "$torch_indexes/$build" torch; } ||
-        fail "could not install torch from $torch_indexes/$build; try again, or set" \
-            "SHOAL_TORCH_BUILD=cpu"
-else
-    echo "1/2 torch $torch (CPU build, about 200 MB)"
-    # An index or folder in pip's configuration may have the CPU build too.
-    pip --no-deps "torch==$torch+cpu" 2>/dev/null ||
-        pip --no-deps --index-url "$torch_cpu_index" torch ||
-        fail "could not download a CPU build of torch $torch from $torch_cpu_index; try again, or set" \
-            "SHOAL_TORCH_CPU_INDEX to an index that has one"
-fi
+sh "$(dirname "$0")/install_torch.sh" "$venv" "$build"
+# The installed torch stays, even if it is the last version of a build that PyTorch has dropped.
+constraints=$TMPDIR/constraints.txt
+sed 's/^torch==/torch<=/' constraints.txt >"$constraints"
 echo "2/2 Shoal and its dependencies"
 if [ "$installer" != pip ]; then
     with_uv --editable "$project" && exit

@@ -2,6 +2,7 @@
 
 import os
 import shutil
+import socket
 import subprocess
 import sys
 import venv
@@ -169,11 +170,41 @@ def test_uv_installs_the_extras_from_the_index_of_pip(clone: Clone) -> None:
     assert installer.read_text().strip() == "uv"
 
 
-def test_without_a_cpu_build_it_says_what_to_do_and_brings_no_cuda(clone: Clone) -> None:
+def test_a_build_that_was_asked_for_is_not_replaced_by_the_cuda_build(clone: Clone) -> None:
+    clone.environment["SHOAL_TORCH_BUILD"] = "cpu"
     done = clone.install()
     assert done.returncode == 1
-    assert "set SHOAL_TORCH_CPU_INDEX to an index" in done.stderr.splitlines()[-1]
+    assert "set SHOAL_TORCH_INDEXES to a mirror" in done.stderr.splitlines()[-1]
     assert clone.installed() == {}
+
+
+def replacement_notice(clone):
+    """Install, which must end with the default index's build; returns the line that says so."""
+    done = clone.install()
+    assert (done.returncode, done.stderr) == (0, "")
+    assert clone.installed() == {**WANTED, "torch": "2.13.0", "nvidia_cublas": "13.0"}
+    (line,) = (line for line in done.stdout.splitlines() if "could not download" in line)
+    assert "taking the default index's build" in line
+    return line
+
+
+def test_without_pytorchs_index_the_default_build_is_installed(clone):
+    assert "runs on the CPU too" in replacement_notice(clone)
+
+
+def test_an_index_that_never_answers_is_given_up_whatever_pips_timeout_is(clone):
+    # It accepts connections, as some firewalls do, and sends nothing.
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        address = f"http://127.0.0.1:{silent.getsockname()[1]}/cpu"
+        clone.environment |= {"SHOAL_TORCH_CPU_INDEX": address, "PIP_DEFAULT_TIMEOUT": "3600"}
+        assert address in replacement_notice(clone)
+
+
+def test_a_gpu_build_whose_libraries_are_missing_is_replaced_whole(clone):
+    (clone.place / "bin" / "xpu-smi").write_text("#!/bin/sh\necho 'Device Name: Arc'\n")
+    index(clone.place / "builds" / "xpu", {"torch": {"2.13.0+xpu": ["triton_xpu"]}})
+    clone.environment["SHOAL_TORCH_INDEXES"] = (clone.place / "builds").as_uri()
+    assert "will not use this GPU" in replacement_notice(clone)
 
 
 @pytest.mark.parametrize(
