@@ -1,6 +1,7 @@
 """The result of an analysis, which all sites compute and certify."""
 
 from dataclasses import dataclass
+from pkgutil import resolve_name
 from typing import TYPE_CHECKING
 
 from shoal.analysis.columns.cohort import FlowStep
@@ -8,13 +9,17 @@ from shoal.analysis.json_form import JsonForm
 from shoal.analysis.models.regression import Fit
 from shoal.analysis.presentation import display, tables
 from shoal.analysis.presentation.private_display import private_summary_sections
+from shoal.analysis.presentation.tables import Row
 from shoal.analysis.request import Limits, Request
 from shoal.analysis.summaries.summary import Summary
 from shoal.analysis.summaries.survival import Survival
 from shoal.tables.optional import library
 
 if TYPE_CHECKING:
-    import pandas
+    from pandas import DataFrame
+else:
+    # An alias is evaluated on demand, so `inspect.signature` works without pandas.
+    type DataFrame = resolve_name("pandas:DataFrame")
 
 
 @dataclass(frozen=True)
@@ -41,7 +46,7 @@ class Result(JsonForm):
     # computed again from their stored sums.
     format: int = 2
 
-    def tables(self) -> dict[str, list[tables.Row]]:
+    def tables(self) -> dict[str, list[Row]]:
         """Return the rows of each table as JSON values. `hidden` names a row's hidden values."""
         found = {
             **(tables.of_summary(self.summary) if self.summary else {}),
@@ -52,7 +57,7 @@ class Result(JsonForm):
         }
         return {name: rows for name, rows in found.items() if rows}
 
-    def frames(self) -> dict[str, pandas.DataFrame]:
+    def frames(self) -> dict[str, DataFrame]:
         """Return `tables` as data frames."""
         frame = library("pandas", "stats", "a data frame").DataFrame
         return {name: frame(rows) for name, rows in self.tables().items()}

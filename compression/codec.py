@@ -8,7 +8,7 @@ frame.py, the compressed streams in streams.py, the choice of values in select.p
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -32,9 +32,7 @@ from shoal.compression.streams import (
     gaps_to_bytes,
     planes_to_codes,
 )
-
-if TYPE_CHECKING:
-    import torch
+from shoal.compression.vectors import Tensor
 
 __all__ = ["SparseDelta", "decode", "encode", "expand", "max_frame_bytes"]
 
@@ -62,7 +60,7 @@ class SparseDelta:
             found[piece] = values
         return found
 
-    def add_to(self, vector: NDArray[Any] | torch.Tensor, table: NDArray[Any]) -> None:
+    def add_to(self, vector: NDArray[Any] | Tensor, table: NDArray[Any]) -> None:
         """At each position, add the entry of a table [T, 4] for the value's tensor and code.
 
         vector: [P], an array, or a tensor on any device. Positions are distinct, so no two

@@ -6,16 +6,20 @@ rounds identically in both.
 
 import math
 from collections.abc import Iterator
+from pkgutil import resolve_name
 from typing import TYPE_CHECKING
 
 import numpy as np
 from numpy.typing import NDArray
 
 if TYPE_CHECKING:
-    import torch
+    from torch import Tensor as Tensor
+else:
+    # An alias is evaluated on demand, so `inspect.signature` works without torch.
+    type Tensor = resolve_name("torch:Tensor")
 
 type Array = NDArray[np.float32]
-type Vector = Array | torch.Tensor
+type Vector = Array | Tensor
 
 # The number of values that are processed at a time, so that temporary arrays fit the CPU cache.
 BLOCK = 1 << 15

@@ -17,20 +17,17 @@ In exact rounds (rule/exact.py), the same 32-bit words hold float32 values inste
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from shoal.compression.codec import SparseDelta
 from shoal.compression.frame import Frame
-from shoal.compression.vectors import Vector, blocks
+from shoal.compression.vectors import Tensor, Vector, blocks
 from shoal.gossip.chunks.tree import LEAF_BYTES, bind_root, leaves_of
 from shoal.gossip.errors import DeltaError
 from shoal.gossip.schema import FLOAT32, ITEM_BYTES, ModelSchema, TensorSchema
-
-if TYPE_CHECKING:
-    import torch
 
 # The largest magnitude in an attested anchor, half of what int32 can hold.
 MAGNITUDE_MAX = 1 << 30
@@ -72,7 +69,7 @@ class Anchor:
     torch, so nodes and followers run without it. The frozen values must not change.
     """
 
-    def __init__(self, schema: ModelSchema, values: NDArray[np.int32] | torch.Tensor) -> None:
+    def __init__(self, schema: ModelSchema, values: NDArray[np.int32] | Tensor) -> None:
         assert values.shape == (schema.layout.total,), "an anchor is one flat vector"
         self.schema = schema
         self._values = values
@@ -88,7 +85,7 @@ class Anchor:
         assert values.dtype == np.int32, "an anchor is int32"
 
     @property
-    def values(self) -> torch.Tensor:
+    def values(self) -> Tensor:
         """The values as a tensor; not a copy."""
         if isinstance(self._values, np.ndarray):
             import torch
@@ -116,7 +113,7 @@ class Anchor:
         return cls(schema, np.zeros(schema.layout.total, np.int32))
 
     @classmethod
-    def from_weights(cls, schema: ModelSchema, weights: torch.Tensor) -> Anchor:
+    def from_weights(cls, schema: ModelSchema, weights: Tensor) -> Anchor:
         """Round float32 [P] half to even; raises ValueError if a weight does not fit."""
         assert weights.shape == (schema.layout.total,), "weights are one flat vector"
         import torch
@@ -155,7 +152,7 @@ class Anchor:
         schema = replace(self.schema, tensors=(*self.schema.tensors, *state), state=len(names))
         return Anchor(schema, np.pad(self.array, (0, size * len(names))) if names else self.array)
 
-    def to_weights(self) -> torch.Tensor:
+    def to_weights(self) -> Tensor:
         """The weights as a tensor: float32 [P] on the anchor's device."""
         import torch
 

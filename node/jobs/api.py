@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
+from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any, Literal
 
 from shoal.node.common.errors import UserError
@@ -49,6 +50,11 @@ if TYPE_CHECKING:
     from shoal.analysis.result import Result
     from shoal.node.creation.request import MeshRequest
     from shoal.node.creation.user_weights import Model
+else:
+    # An alias is evaluated on demand, so `inspect.signature` works and imports nothing.
+    type Result = resolve_name("shoal.analysis.result:Result")
+    type MeshRequest = resolve_name("shoal.node.creation.request:MeshRequest")
+    type Model = resolve_name("shoal.node.creation.user_weights:Model")
 
 POLL_S, ENDS_S = 0.1, 30.0
 Facts = dict[str, Any]

@@ -10,7 +10,6 @@ import inspect
 import json
 import pkgutil
 import subprocess
-from annotationlib import Format
 from collections.abc import Iterator
 from pathlib import Path
 from unittest.mock import MagicMock
@@ -137,7 +136,7 @@ def test_documented_imports_accept_their_released_arguments(name):
     found = pkgutil.resolve_name(name)
     if not (released := NAMES["python"][name]):
         return
-    signature = inspect.signature(found, annotation_format=Format.STRING)
+    signature = inspect.signature(found)
     # As in a signature, the names after "*" are keyword-only.
     positional = released[: released.index("*")] if "*" in released else released
     keywords = dict.fromkeys(released[len(positional) + 1 :])

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Mapping
 from pathlib import Path
+from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any, overload
 
 from shoal.training.client.arrays import ArrayTraining, MeasureArrays
@@ -11,6 +12,11 @@ if TYPE_CHECKING:
     from torch.nn import Module
 
     from shoal.training.client.modules import Measure, ModuleTraining
+else:
+    # An alias is evaluated on demand, so `inspect.signature` works and imports nothing.
+    type Module = resolve_name("torch.nn:Module")
+    type Measure = resolve_name("shoal.training.client.modules:Measure")
+    type ModuleTraining = resolve_name("shoal.training.client.modules:ModuleTraining")
 
 
 @overload
