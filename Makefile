@@ -17,10 +17,14 @@ JOBS ?= 2
 N ?= 20
 TARGET ?= all
 MINUTES ?= 15
+TESTS ?= tests
+# Four workers keep two cores busy, since many tests wait for nodes. Each file goes to one worker,
+# so that its tests share their meshes.
+PYTEST = $(BIN)/python -m pytest -n 4 --dist loadfile --no-loadscope-reorder --durations 20 -rfEs $(TESTS)
 # The installation compiles no bytecode, so each module must be allowed to cache its own.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help install install-dev proto proto-check configuration format check test lowest fuzz sim sim-members sim-consensus sim-long mutants chaos demo docs bench detector compose-test damaged-files clean
+.PHONY: help install install-dev proto proto-check configuration format check test test-slow test-all lowest fuzz sim sim-members sim-consensus sim-long mutants chaos demo docs bench detector compose-test damaged-files clean
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /|/' | awk -F'|' '{printf "  %-14s %s\n", $$1, $$2}'
@@ -59,9 +63,14 @@ check: install-dev proto-check ## lint, format, types, tidy, stub freshness
 	$(BIN)/mypy
 	$(BIN)/python -m pytest -q tests/test_tidy.py
 
-# Three workers keep two cores busy, since many tests wait for nodes.
-test: install-dev ## run the whole test suite
-	$(BIN)/python -m pytest -n 3 --dist loadgroup --durations 20 -rfEs
+test: install-dev ## the quick tests, and each feature once with real processes (under ten minutes)
+	$(PYTEST) --tier quick
+
+test-slow: install-dev ## the tests that `make test` leaves out
+	$(PYTEST) --tier slow
+
+test-all: install-dev ## all tests, or those of one package: make test-all TESTS=tests/consensus
+	$(PYTEST)
 
 lowest: install-dev ## test the lowest versions of libraries that pyproject.toml allows
 	$(BIN)/python scripts/lowest_versions.py

@@ -1,5 +1,6 @@
 """For the whole suite: one server that forks its processes, and how long each part took."""
 
+import asyncio
 import gc
 import os
 import shutil
@@ -12,7 +13,8 @@ from uuid import uuid4
 import pytest
 
 from shoal.node.common.grpc_environment import configure_grpc
-from tests.support.forks.server import forking_python
+from tests.support import virtual_clock
+from tests.support.forks.server import REAL_CHILDREN, forking_python
 
 # Models are tiny and tests run side by side, so further threads would only spin.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
@@ -47,6 +49,22 @@ def _new_budgets(factory):
     """Tests train on the same data again and again, and must not touch the user's own record."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("XDG_STATE_HOME", str(factory.getbasetemp() / f"state-{uuid4().hex}"))
+        yield
+
+
+@pytest.fixture(scope="module")
+def real_children():
+    """Nodes start their jobs as they do outside tests, so that a test can signal them."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv(REAL_CHILDREN, "1")
+        yield
+
+
+@pytest.fixture(scope="module")
+def virtual_time():
+    """`asyncio.run` skips the time in which the nodes of this process only wait."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(asyncio.events, "new_event_loop", virtual_clock.new_event_loop)
         yield
 
 

@@ -11,6 +11,8 @@ import pytest
 
 from tests.abuse.bombs import BOMBS
 
+pytestmark = pytest.mark.slow
+
 CPU_MS_MAX = 50.0
 GROWTH_MIB_MAX = 64.0
 

@@ -78,6 +78,7 @@ async def besieged(
 
 
 @pytest.mark.timeout(300)
+@pytest.mark.slow
 def test_every_attempt_is_refused_and_the_others_go_on(tmp_path: Path) -> None:
     async def story() -> None:
         async with besieged(found_mesh(tmp_path)) as (nodes, evil, me):
@@ -114,6 +115,7 @@ def _refused(node: RunningNode, reasons: set[str]) -> int:
     return sum(counts[reason] for reason in reasons if reason in counts)
 
 
+@pytest.mark.slow
 def test_a_stale_delta_and_a_replayed_one_are_counted(tmp_path: Path) -> None:
     async def story() -> None:
         async with besieged(found_mesh(tmp_path, staleness=1)) as (nodes, evil, me):

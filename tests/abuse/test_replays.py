@@ -12,6 +12,8 @@ from tests.abuse.test_hostile_member import besieged
 from tests.support.hostile import Hostile
 from tests.support.mesh import RunningNode, found_mesh, until
 
+pytestmark = pytest.mark.slow
+
 ROUNDS = 16
 FRAME_MESSAGES = 64
 

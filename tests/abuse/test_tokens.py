@@ -215,6 +215,7 @@ CASES: dict[str, MemberState] = {
 
 
 @pytest.mark.parametrize("name", CASES)
+@pytest.mark.slow
 def test_who_becomes_a_member(name: str, tmp_path: Path) -> None:
     async def story() -> None:
         async with town(tmp_path) as here:

@@ -9,7 +9,6 @@ import json
 import math
 import sys
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 import torch
@@ -23,6 +22,7 @@ from shoal.node.common.free_ports import free_ports
 from shoal.node.daemon.daemon import worker_configuration
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.genesis import load_genesis
+from shoal.node.verify.verify import Proof
 from shoal.serving import serve, serve_task
 from shoal.serving.open_text import TextOpener
 from shoal.serving.sampling import Sampling
@@ -38,6 +38,7 @@ from shoal.training.user.installed_tasks import task_config
 from tests.node.serving_fixtures import ENDLESS, certify
 from tests.serving.test_compact_base import write_rounded
 from tests.support import emulated_gpu
+from tests.support.fakes import fake
 from tests.support.forks.python import PYTHON
 from tests.support.mesh import TEXT, found_mesh
 from tests.support.processes import (
@@ -266,7 +267,7 @@ def test_built_in_tasks_train_evaluate_and_serve(tmp_path, monkeypatch, name, ta
     train(session, 16)
     assert session.model.loss(session.data.train).item() < before
     place, base = member.written(), tmp_path / "base"
-    served = serve_task.open_predictor(base, device, [SimpleNamespace(directory=place)], None)
+    served = serve_task.open_predictor(base, device, [fake(Proof, directory=place)], None)
     assert served.answer(member.input)
 
 

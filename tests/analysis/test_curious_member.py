@@ -32,6 +32,8 @@ from tests.analysis.planted import (
     twisted,
 )
 
+pytestmark = pytest.mark.slow
+
 FIRST, LAST = map(int, os.environ.get("SHOAL_CURIOUS_SEEDS", "0-7").split("-"))
 PAIRS = 8
 WIDE = "marker ~ sex + hiv + stage + treated + age"

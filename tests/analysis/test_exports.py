@@ -16,6 +16,8 @@ from shoal.analysis.request import Request
 from shoal.tables.toml_text import toml_line
 from tests.analysis.cohort import coefficients
 
+pytestmark = pytest.mark.slow
+
 SEEDS = range(int(os.environ.get("SHOAL_TEST_EXPORTS", 40)))
 GRADES = (["-", "1+", "2+"], ["Aa", "AA", "B"], ["EU", "NA", "SA"], ["Part", "Sub", "Total"])
 YES_NO = (("0", "1"), ("no", "yes"), ("N", "Y"), ("FALSE", "TRUE"), ("nein", "ja"))

@@ -6,6 +6,7 @@ import json
 import os
 import subprocess
 import sys
+from collections import Counter
 from pathlib import Path
 
 import numpy as np
@@ -102,6 +103,7 @@ def test_the_shared_arithmetic_avoids_blas_and_the_c_library(name):
 
 
 @pytest.mark.filterwarnings("ignore::RuntimeWarning")
+@pytest.mark.slow
 def test_false_sums_end_in_a_result_or_a_message(recorded):
     random = np.random.default_rng(0)
 
@@ -120,9 +122,13 @@ def test_false_sums_end_in_a_result_or_a_message(recorded):
         )
         json.dumps(found.to_json(), allow_nan=False)
 
+    answered = Counter()
     for result, record in recorded * 12:
         with contextlib.suppress(AnalysisError):
             replay(result, record)
+            answered[REQUESTS.index(result.request)] += 1
+    assert len(answered) == len(REQUESTS), "each request has results, and not only messages"
+    assert answered.total() < 12 * len(REQUESTS), "some false sums are noticed"
 
 
 def test_reals_add_up_within_the_range_of_an_answer():

@@ -70,6 +70,7 @@ def test_scenarios_expand_and_mistakes_are_refused():
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="the benchmark needs Linux")
+@pytest.mark.slow
 def test_a_real_mesh_is_measured_and_a_signal_ends_all_its_processes(tmp_path):
     results = Results(tmp_path / "results.jsonl")
     options = ["--round=1", "--period=1", f"--results={results.path}", f"--work={tmp_path}"]

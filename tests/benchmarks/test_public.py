@@ -250,8 +250,13 @@ def test_a_terminated_benchmark_cleans_up():
 
 
 @pytest.mark.parametrize("start", [TOGETHER, FOUNDER, LATE])
+@pytest.mark.slow
 def test_real_nodes_train_a_row(experiment, monkeypatch, start):
-    monkeypatch.setattr(processes, "SHOAL", SHOAL)
+    def forked(log, *words, program):
+        assert program == processes.SHOAL
+        return processes.Process(log, *words, program=SHOAL)
+
+    monkeypatch.setattr("benchmarks.federated.nodes.Process", forked)
     # A whole run of this tiny model can be shorter than the usual pause between two statuses.
     monkeypatch.setattr("benchmarks.federated.nodes.STATUS_S", 0.1)
     row = Row("things", experiment.workload, "iid", start=start)

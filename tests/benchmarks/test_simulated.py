@@ -2,6 +2,8 @@
 
 from dataclasses import replace
 
+import pytest
+
 from benchmarks.simulated import Mesh, Run, isolated, read_texts
 from shoal.aggregation.weighting.contribution_trust import FLOOR_PERMILLE
 from shoal.gossip.terms import FULL_PERMILLE
@@ -9,6 +11,7 @@ from shoal.gossip.terms import FULL_PERMILLE
 RUN = Run(members=8, hidden=24, batch=2)
 
 
+@pytest.mark.slow
 def test_a_mesh_beats_isolated_training():
     mesh = Mesh(RUN)
     assert mesh.train() < isolated(RUN) - 0.1
@@ -32,6 +35,7 @@ def test_attackers_lose_their_weight_by_the_first_cut_and_the_honest_keep_theirs
     assert trust == [FULL_PERMILLE] * 6 + [FLOOR_PERMILLE] * 2
 
 
+@pytest.mark.slow
 def test_each_member_has_its_own_text():
     texts, held_out = read_texts(70)
     assert len({tuple(text[:200].tolist()) for text in texts}) == len(texts) == 70

@@ -19,7 +19,7 @@ from tests.chaos.schedule import FORGETFUL
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.xdist_group("chaos")
+@pytest.mark.slow
 def test_four_nodes_live_through_every_kind_of_fault(tmp_path: Path) -> None:
     # With this seed, no fault hides a node from its peers while a copy of it runs.
     plan = Plan(tmp_path / "run", seed=6, seconds=90, recovery_s=150, gap_s=60, gives_way=True)

@@ -87,6 +87,7 @@ def test_init_summarises_what_is_read_skipped_and_held_out(
     assert "holds out 1 of the conversations" in lines[2]
 
 
+@pytest.mark.slow
 def test_text_is_shown_under_an_ascii_locale(chats: Path) -> None:
     locale = {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}
     argv = [sys.executable, "-m", "shoal.node", "data", chats, "--examples", "1"]

@@ -18,6 +18,7 @@ def evaluated(capsys, checkpoint, data, *options):
 
 
 @pytest.mark.parametrize(("name", "task"), USUAL)
+@pytest.mark.slow
 def test_every_built_in_task_is_scored_on_all_examples(tmp_path, capsys, name, task):
     result = evaluated(capsys, Member(tmp_path, name, task).written(), tmp_path / "data")
     assert (result["count"], result["unit"]) == (len(PHRASES), "examples")

@@ -18,8 +18,6 @@ from shoal.node.settings.node_settings import load_settings, node_directories
 from tests.support.mesh import found_mesh
 from tests.support.processes import SHOAL, materialised_height, run_node, wait_until
 
-pytestmark = pytest.mark.xdist_group("processes")
-
 
 def write_nodes(directory, **hosts):
     for name, host in hosts.items():
@@ -56,6 +54,7 @@ def stopped_nodes(command):
 
 
 @pytest.mark.parametrize("module", ["shoal.node", "tests.support.like_macos"])
+@pytest.mark.slow
 def test_forked_and_spawned_nodes_train_with_several_threads_and_stop(tmp_path, module):
     with training(tmp_path, "train.threads=2", program=(sys.executable, "-m", module)) as command:
         assert command.stop() == 0

@@ -260,6 +260,7 @@ def test_version(shoal: Shoal) -> None:
         ),
     ],
 )
+@pytest.mark.slow
 def test_expected_errors_end_in_one_line(
     shoal: Shoal,
     monkeypatch: pytest.MonkeyPatch,
@@ -322,6 +323,7 @@ def test_a_traceback_without_room_for_a_file_is_printed(
         (["leave", "no"], "torch transformers"),
     ],
 )
+@pytest.mark.slow
 def test_what_only_asks_a_node_never_loads_torch(words, heavy) -> None:
     program = (
         "import sys; from shoal.cli.main import main; main(sys.argv[2:]); "

@@ -71,6 +71,7 @@ def story(mesh: Mesh, victim: int, crash_at: int | None) -> int:
 
 
 @pytest.mark.parametrize("victim", [0, 1, 3])
+@pytest.mark.slow
 def test_a_crash_before_any_single_effect_is_safe(victim: int) -> None:
     total = story(Mesh(4), victim, None)
     assert total > 40

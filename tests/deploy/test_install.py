@@ -127,6 +127,7 @@ def clone(tmp_path: Path, empty: Path) -> Clone:
     return Clone(tmp_path, empty)
 
 
+@pytest.mark.slow
 def test_torch_alone_comes_from_the_index_of_cpu_builds(clone: Clone) -> None:
     # Which has one version of what torch needs, and not the pinned one.
     builds: dict[str, dict[str, list[str]]] = {
@@ -149,6 +150,7 @@ def test_torch_alone_comes_from_the_index_of_cpu_builds(clone: Clone) -> None:
     assert clone.installed() == WANTED
 
 
+@pytest.mark.slow
 def test_a_cpu_build_that_pip_finds_anyway_needs_no_other_index(clone: Clone) -> None:
     wheel(clone.place / "wheels", "torch", "2.13.0+cpu", ["filelock"])
     clone.environment["PIP_FIND_LINKS"] = str(clone.place / "wheels")
@@ -192,6 +194,7 @@ def test_without_pytorchs_index_the_default_build_is_installed(clone):
     assert "runs on the CPU too" in replacement_notice(clone)
 
 
+@pytest.mark.slow
 def test_an_index_that_never_answers_is_given_up_whatever_pips_timeout_is(clone):
     # It accepts connections, as some firewalls do, and sends nothing.
     with socket.create_server(("127.0.0.1", 0)) as silent:
@@ -240,6 +243,7 @@ def test_the_build_follows_the_card_and_its_driver(tmp_path, tool, output, build
 
 
 @pytest.mark.parametrize("last", ["2.13.0+xpu", "2.12.1+xpu"])
+@pytest.mark.slow
 def test_a_gpu_build_gets_its_last_tested_version_and_its_own_libraries(clone, last):
     versions = ("2.11.0+xpu", last, "2.14.0+xpu")
     builds: dict[str, dict[str, list[str]]] = {

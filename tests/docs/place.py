@@ -46,7 +46,8 @@ case "$1" in
     init) unless_given --port "$FIRST_PORT"; unless_given --host 127.0.0.1
           case "$given" in
               *" --no-model "*|*" --dataset "*) ;;
-              *" --strategy "*) unless_given --model small/config.json ;;
+              *" --strategy "*) unless_given --model small/config.json
+                                more="$more --set mesh.local_steps=10" ;;
               *) unless_given --model small/config.json; unless_given --preset small/mesh.toml ;;
           esac
           case "$given" in *" runs/chat "*) unless_given --epochs 0.2 ;; esac ;;

@@ -16,14 +16,17 @@ from tests.docs.blocks import LANGUAGES, PAGES, ROOT, Block, read_blocks, withou
 from tests.docs.reader import Reader
 from tests.support.consortium import write_table
 
-pytestmark = [pytest.mark.timeout(600), pytest.mark.xdist_group("docs")]
+pytestmark = pytest.mark.timeout(600)
 
 # Not typed here: why, and who types it instead.
 ELSEWHERE = {
     "make install": "it has made what these tests run in; tests/deploy/test_install.py",
-    "make demo": "CI, before this suite",
+    "make demo": "CI; tests/cli/demo/test_real_demo.py runs its command",
     "shoal doctor --accelerator": "needs a GPU; tests/accelerator runs it on an emulated one",
-    "make test": "this very suite",
+    **dict.fromkeys(
+        ("make test", "make test-slow", "make test-all", "make test-all TESTS=tests/consensus"),
+        "this very suite",
+    ),
     "make check": "CI, before this suite",
     "make sim-consensus SEED=7 SCHEDULES=1000 MODE=core": "CI, with other seeds",
     "make sim-members SEED=7": "CI, with fewer schedules",
@@ -92,11 +95,17 @@ def reader(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Reader]:
     somebody.close()
 
 
-@pytest.mark.parametrize("page", [page for page in PAGES if page not in UNTYPED])
+@pytest.mark.feature("Basic use", "Fine-tune a model", "Analyse tables")
+def test_the_readme_does_what_it_says(reader: Reader) -> None:
+    for block in read_blocks(PAGES[0]):
+        reader.follow(block)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("page", [page for page in PAGES[1:] if page not in UNTYPED])
 def test_a_page_does_what_it_says(reader: Reader, page: str) -> None:
-    if page != PAGES[0] and not reader.typed:
-        for block in read_blocks(PAGES[0]):
-            reader.follow(block)
+    if not reader.typed:
+        test_the_readme_does_what_it_says(reader)
     for block in read_blocks(page):
         reader.follow(block)
 
@@ -149,6 +158,7 @@ def test_what_an_untyped_page_says_of_shoal_exists(page: str) -> None:
         [("toml", "[node]\nlissten = 1")],
     ],
 )
+@pytest.mark.slow
 def test_a_page_that_is_wrong_is_found_out(tmp_path: Path, blocks: list[tuple[str, str]]) -> None:
     reader = Reader(tmp_path, ELSEWHERE)
     *before, wrong = (Block("made-up.md", 1, language, "", text) for language, text in blocks)

@@ -19,7 +19,7 @@ from tests.docs.reader import Reader, Terminal
 from tests.support.processes import status, wait_until
 from tests.training.tasks.tiny import PHRASES, pretrained
 
-pytestmark = [pytest.mark.timeout(600), pytest.mark.xdist_group("consortium")]
+pytestmark = pytest.mark.timeout(600)
 
 PAGE = "docs/consortium.md"
 SITES = ("north/node0", "south", "west")
@@ -80,6 +80,7 @@ def operators(tmp_path: Path) -> Iterator[Operators]:
     sites.close()
 
 
+@pytest.mark.slow
 def test_three_sites_get_from_nothing_to_their_second_experiment(operators: Operators) -> None:
     for block in read_blocks(PAGE):
         operators.follow(block)

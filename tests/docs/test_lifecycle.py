@@ -19,7 +19,7 @@ from tests.docs.reader import Reader
 from tests.support.processes import status, wait_until
 from tests.training.tasks.tiny import PHRASES, pretrained
 
-pytestmark = [pytest.mark.timeout(1200), pytest.mark.xdist_group("lifecycle")]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
 
 PAGE = "docs/lifecycle.md"
 SITES = [f"sites/node{index}" for index in range(4)]

@@ -14,7 +14,7 @@ import pytest
 from shoal.cli import main
 from tests.docs.blocks import PAGES, ROOT, Block, read_blocks, without_comment
 
-pytestmark = [pytest.mark.timeout(300), pytest.mark.xdist_group("docs")]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 # What a browser fetches without being asked.
 LOADS = {

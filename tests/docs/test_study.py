@@ -9,8 +9,8 @@ from examples.stroke.exports import SITES
 from shoal.analysis.request import Limits
 
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.timeout(600),
-    pytest.mark.xdist_group("study"),
     pytest.mark.filterwarnings("ignore:::lifelines"),
 ]
 

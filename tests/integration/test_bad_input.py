@@ -23,7 +23,7 @@ from tests.support.processes import (
     wait_until,
 )
 
-pytestmark = [pytest.mark.timeout(600), pytest.mark.xdist_group("bad-input")]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 
 def shoal(*words: str | Path) -> tuple[int, str]:

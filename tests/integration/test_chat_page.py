@@ -14,7 +14,7 @@ from tests.node.chat_model import MODEL, chat_files
 from tests.node.serving_fixtures import certify
 from tests.support.processes import command
 
-pytestmark = [pytest.mark.timeout(300), pytest.mark.xdist_group("processes")]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 KEY = "a key of more than sixteen characters"
 EVIL = "<img src=x onerror=document.title='owned'>"

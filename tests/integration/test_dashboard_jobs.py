@@ -22,7 +22,7 @@ from tests.support.processes import invite
 from tests.training.base_models import write_base
 from tests.training.tasks import tiny
 
-pytestmark = [pytest.mark.timeout(600), pytest.mark.xdist_group("dashboard")]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 EVIL = "<img src=x onerror=document.title='owned'>"
 # The consortium's program, with a validation loss.

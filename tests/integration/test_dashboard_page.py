@@ -19,13 +19,14 @@ from tests.node.telemetry.test_dashboard import dashboard
 from tests.support.mesh import found_mesh
 from tests.support.processes import SLOW, SLOW_STEPS, Process, run_node, status, wait_until
 
-pytestmark = [pytest.mark.timeout(600), pytest.mark.xdist_group("processes")]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 EVIL = "<img src=x onerror=document.title='owned'>"
 # What a person is promised is 5 s from the kill to the red square, and 10 s to the sentence.
 RED_S, YELLOW_S = 5.0, 10.0
 
 
+@pytest.mark.feature("Fine-tune a model")
 def test_the_page_follows_a_mesh_through_a_checkpoint_and_a_death(
     tmp_path: Path, browser: Browser
 ) -> None:

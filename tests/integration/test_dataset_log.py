@@ -5,6 +5,8 @@ import pytest
 import shoal
 from tests.support.consortium import Consortium, say
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.timeout(600)
 def test_a_disclosure_is_remembered_until_the_operator_forgets_it(tmp_path):

@@ -11,7 +11,7 @@ import shoal
 from shoal.node.jobs.propose import members_of
 from tests.support.consortium import Consortium, write_table
 
-pytestmark = [pytest.mark.timeout(900), pytest.mark.xdist_group("evaluations")]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 # Moves w toward the site's number, which is also what it measures w against.
 PROGRAM = """
@@ -74,6 +74,7 @@ def test_a_fit_is_scored_on_unseen_rows_and_travels_only_with_consent(sites):
     assert values(outcome["own"]["scores"]) == values(by_site["node2"]) == [pytest.approx(area)]
 
 
+@pytest.mark.feature("Releases")
 def test_a_program_is_compared_with_training_alone_and_with_its_parent(sites):
     first, second, third = sites.jobs
     weights, options = {"w": np.zeros(1, np.float32)}, {"dataset": "number", "sites": ["node1"]}

@@ -18,7 +18,7 @@ from shoal.node.storage.checkpoint_dirs import best_height, newest_checkpoint
 from shoal.node.verify.verify import verify_checkpoint
 from tests.support.processes import CONSENT, Process, command, invite, run_node, status, wait_until
 
-pytestmark = [pytest.mark.timeout(300), pytest.mark.xdist_group("processes")]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 # Large enough to be stored as a file, and with scales that fixed-point numbers cannot hold.
 SCALES = {"wide": (60_000, 1.0), "tiny": (5, 1e-9), "huge": (3, 1e7)}
@@ -79,6 +79,7 @@ def add(mesh, amount):
 
 
 @pytest.mark.parametrize("secure", [False, True], ids=["plain", "secure"])
+@pytest.mark.feature("Strategies")
 def test_diloco_equals_its_formula_at_any_scale_and_can_be_audited(lab, secure):
     model = {name: np.full(size, scale) for name, (size, scale) in SCALES.items()}
     lab.create(3, model | CONSTANTS, strategy="diloco", rounds=4, secure_aggregation=secure)

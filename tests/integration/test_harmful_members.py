@@ -17,7 +17,7 @@ from tests.integration.test_exact_rounds import add, lab  # noqa: F401 - a fixtu
 from tests.support.processes import command, wait_until
 
 # ruff: noqa: F811
-pytestmark = [pytest.mark.timeout(120), pytest.mark.xdist_group("processes")]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
 
 TARGET, RATES = np.array([3.0, -2.0, 1.0, 5.0]), np.array([0.3, 0.2, 0.1, 0.05])
 
@@ -79,6 +79,7 @@ def test_a_different_program_stays_in_until_the_validators_set_it_aside(lab):
 
 
 @pytest.mark.parametrize("fault", FAULTS)
+@pytest.mark.feature("Harmful members")
 def test_a_harmful_program_is_suspended_and_leaves_no_trace(lab, fault):
     lab.create(4, rounds=16)
     lab.start()

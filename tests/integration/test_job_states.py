@@ -23,7 +23,7 @@ from shoal.proto.inspect_pb2 import ListJobsRequest
 from shoal.proto.inspect_pb2_grpc import InspectStub
 from tests.support.consortium import Consortium, say
 
-pytestmark = [pytest.mark.timeout(600), pytest.mark.xdist_group("job states")]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 SEED, SITES, WITHIN_S = 112, range(3), 30
 # The file `fault` in the job's directory says what goes wrong.
@@ -48,7 +48,7 @@ AUTOMATIC = ("--set", "policy.accept_jobs=program,analysis")
 
 
 @pytest.fixture(scope="module")
-def sites(tmp_path_factory):
+def sites(tmp_path_factory, real_children):
     place = tmp_path_factory.mktemp("states")
     (program := place / "faulty.py").write_text(PROGRAM)
     made = Consortium.create(place, len(SITES), *AUTOMATIC)

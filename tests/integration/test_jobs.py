@@ -29,7 +29,7 @@ from shoal.proto.inspect_pb2_grpc import InspectStub
 from tests.support.consortium import Consortium, say, write_table
 from tests.training.base_models import write_base
 
-pytestmark = [pytest.mark.timeout(600), pytest.mark.xdist_group("jobs")]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 
 @pytest.fixture(scope="module")
@@ -73,6 +73,7 @@ def fetch(sites, caller, job, name):
     return call_as(sites, caller, 0, lambda channel: read(sites, channel, job, name))
 
 
+@pytest.mark.feature("Jobs")
 def test_the_sites_that_accepted_end_with_one_model(sites, first):
     roots = sites.roots(3, "first")
     assert len(roots) == 3 and len({*roots}) == 1
@@ -213,6 +214,7 @@ def test_adapters_need_a_base_model_that_the_operator_allows_and_budgets_add_up(
     assert sites.json("generate", other, "--job", "private", "--prompt", "Site", "--tokens", 2)
 
 
+@pytest.mark.feature("Statistics on tables")
 def test_an_analysis_equals_the_pooled_fit_and_can_be_verified_offline(sites, tmp_path):
     formula = "y ~ a + b + sex"
     options = {"dataset": "table", "formula": formula, "family": "binomial"}
@@ -237,6 +239,7 @@ def test_an_analysis_equals_the_pooled_fit_and_can_be_verified_offline(sites, tm
     assert "result-signatures" in say("verify", copy, code=4)
 
 
+@pytest.mark.feature("Privacy")
 def test_a_private_summary_spends_the_budget_and_hides_a_fault(sites, tmp_path):
     (dictionary := tmp_path / "study.toml").write_text('a = { type = "number", range = [-5, 5] }')
     for index in range(4):

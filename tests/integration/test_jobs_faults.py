@@ -12,14 +12,14 @@ from shoal.node.common.free_ports import free_ports
 from shoal.node.settings.presets import Preset, apply_preset
 from tests.support.consortium import Consortium, say, write_table
 
-pytestmark = [pytest.mark.timeout(600), pytest.mark.xdist_group("job faults")]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 AUTOMATIC = ("--set", "policy.accept_jobs=program,analysis")
 RELEASED = Path(__file__).parents[1] / "data" / "released" / "meshes.tar.xz"
 
 
 @pytest.fixture(scope="module")
-def sites(tmp_path_factory):
+def sites(tmp_path_factory, real_children):
     with Consortium.create(tmp_path_factory.mktemp("faults"), 4, *AUTOMATIC) as running:
         yield running
 

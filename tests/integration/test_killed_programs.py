@@ -18,7 +18,7 @@ from shoal.node.storage.checkpoint_dirs import newest_checkpoint
 from tests.support.forks.python import PYTHON
 from tests.support.processes import materialised_height, run_node, wait_until
 
-pytestmark = [pytest.mark.timeout(600), pytest.mark.xdist_group("processes")]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 KILLS = int(os.environ.get("KILLS", "6"))
 EXAMPLES = 7

@@ -14,7 +14,7 @@ from shoal.node.common.free_ports import free_ports
 from shoal.node.settings.node_settings import load_settings
 from tests.support.processes import CONSENT, Process, command, invite, run_node, wait_until
 
-pytestmark = [pytest.mark.timeout(600), pytest.mark.xdist_group("processes")]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 # Every process lists its imports on stderr.
 PYTHON = (sys.executable, "-X", "importtime")

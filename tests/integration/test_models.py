@@ -38,7 +38,7 @@ from tests.training.base_models import adapters_of, write_base
 from tests.training.tasks.tiny import COLOURS, examples, init
 from tests.training.worker_process import TINY_MODEL
 
-pytestmark = [pytest.mark.timeout(600), pytest.mark.xdist_group("processes")]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 # Of both members together: enough for a loss that has clearly fallen.
 TOKENS = 20_000
@@ -155,6 +155,7 @@ def run_command(*words: str | Path) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command(*words), capture_output=True, text=True, timeout=120, check=False)
 
 
+@pytest.mark.feature("Fine-tuning")
 def test_two_members_learn_each_others_labels_and_serve_them(tmp_path):
     for index in (0, 1):
         examples(tmp_path / f"data{index}", SORT, COLOURS[index : index + 2])

@@ -15,7 +15,7 @@ from shoal.training.lm.model import LanguageModel
 from tests.node.certified import CertifiedMesh
 from tests.node.chat_model import MODEL, chat_files
 
-pytestmark = [pytest.mark.timeout(600), pytest.mark.xdist_group("processes")]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 
 def certify_who_writes_letters(directory: Path) -> None:

@@ -24,6 +24,7 @@ from tests.training.worker_process import TINY_MODEL
 F_FULLFSYNC = 51
 
 
+@pytest.mark.slow
 def test_a_node_trains_without_fork_and_without_the_calls_that_only_linux_has(tmp_path):
     write_base(tmp_path, {**TINY_MODEL, "num_hidden_layers": 2})
     (tmp_path / "chats.csv").write_text(

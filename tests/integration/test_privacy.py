@@ -21,6 +21,8 @@ from tests.support.mesh import QUICK, RunningNode, found_mesh, until
 from tests.support.processes import SLOW, run_node, status, wait_until
 from tests.training.base_models import write_base
 
+pytestmark = pytest.mark.slow
+
 KILLS = int(os.environ.get("SHOAL_TEST_KILLS", "1"))
 PRIVACY = Privacy(epsilon=6.0, delta=1e-3, lot=8, steps=60 * KILLS)
 # Of the 40 text files of the mesh, some are held out.
@@ -41,6 +43,7 @@ SETTINGS = PATIENT if MEMBERS > 4 else ()
 HOSPITALS = Path(__file__).parents[2] / "examples" / "hospitals" / "run.py"
 
 
+@pytest.mark.feature("Privacy")
 def test_a_killed_node_never_reports_less_than_it_spent_and_stops_at_the_limit(tmp_path) -> None:
     directories = found_mesh(tmp_path, nodes=2, privacy=PRIVACY, local_steps=2)
     address = load_settings(directories[0]).node.inspect_listen

@@ -34,9 +34,10 @@ from tests.support.watching import WatchedMesh
 
 # One of them works as on a GPU, and loads its libraries by itself.
 WITH_GPU = (sys.executable, "-m", "tests.integration.node_with_gpu")
-pytestmark = [pytest.mark.timeout(600), pytest.mark.xdist_group("processes")]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 
+@pytest.mark.feature("Fault tolerance")
 def test_a_mesh_of_processes_lives_through_a_kill_and_a_join(tmp_path: Path) -> None:
     directories = found_mesh(tmp_path / "mesh", local_steps=SLOW_STEPS, rounds_per_checkpoint=2)
     addresses = [load_settings(directory).node.inspect_listen for directory in directories]

@@ -33,7 +33,7 @@ from tests.support.processes import SHOAL, invite
 from tests.training.base_models import write_base
 from tests.training.tasks import tiny
 
-pytestmark = [pytest.mark.timeout(600), pytest.mark.xdist_group("releases")]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 # Trains any model, by scaling its weights.
 PROGRAM = """
@@ -97,6 +97,7 @@ def sites(tmp_path_factory):
         yield running
 
 
+@pytest.mark.feature("Releases")
 def test_a_release_outlives_its_job_and_reaches_a_site_without_the_files(sites):
     sites.propose("program")
     sites.finish("program")

@@ -13,7 +13,7 @@ from shoal.training.models.config import default_config
 from tests.support.mesh import found_mesh
 from tests.support.processes import command, run_node, wait_until
 
-pytestmark = [pytest.mark.timeout(600), pytest.mark.xdist_group("processes")]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 HEIGHTS = 3
 
@@ -39,6 +39,7 @@ def converse(url: str) -> set[int]:
 
 
 @pytest.mark.parametrize("engine", ["llama.cpp", "torch"])
+@pytest.mark.feature("Serving")
 def test_no_request_fails_while_checkpoints_come(tmp_path: Path, engine: str) -> None:
     if engine == "llama.cpp":
         pytest.importorskip("xllamacpp", reason="the extra `serve` is not installed")

@@ -27,7 +27,7 @@ from tests.support.consortium import Consortium, say
 from tests.support.forks.python import PYTHON
 from tests.support.processes import run_node
 
-pytestmark = [pytest.mark.timeout(300), pytest.mark.xdist_group("processes")]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 FIRST = np.random.default_rng(0).normal(0, 0.1, 2 * PARAMETERS_MIN).astype(np.float32)
 CHANGES = np.random.default_rng(1).normal(0, 0.01, (6, len(FIRST))).astype(np.float32)

@@ -14,7 +14,7 @@ from shoal.training.tasks.dataset import read_examples
 from tests.support.processes import command
 from tests.training.tasks.tiny import examples, init
 
-pytestmark = [pytest.mark.timeout(900), pytest.mark.xdist_group("processes")]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 
 def train(nodes, *options):

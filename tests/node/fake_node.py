@@ -5,13 +5,15 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from pathlib import Path
 from typing import Any
 
 import grpc
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 
 from shoal.proto import inspect_pb2, inspect_pb2_grpc
+from tests.support.fakes import StandIn
+
+FINAL_HEIGHT = 3
 
 
 def example_reply(**changes: Any) -> inspect_pb2.StatusReply:
@@ -134,7 +136,7 @@ def example_explanation() -> inspect_pb2.ExplainReply:
     )
 
 
-class FakeInspect(inspect_pb2_grpc.InspectServicer):
+class FakeInspect(inspect_pb2_grpc.InspectServicer, StandIn, real=inspect_pb2_grpc.InspectServicer):
     """Answers with what it was given; a watch ends after two answers, as a node that stops."""
 
     def __init__(self, reply: inspect_pb2.StatusReply, lasting: bool) -> None:
@@ -187,18 +189,15 @@ def fake_node(
         server.stop(None).wait()
 
 
-def serve_finished_node(directory: Path, address: str, rounds: int) -> None:
+def serve_finished_node(address: str, name: str, rounds: int) -> None:
     """Be a node of the demo that has made all its rounds, until SIGTERM ends the process."""
-    reply = example_reply(node=directory.name)
+    reply = example_reply(node=name)
     reply.training.round = rounds
     reply.training.state = "finished"
     reply.gossip.pending_deltas = 0
     del reply.checkpoints[:]
-    reply.checkpoints.extend(example_checkpoint(height) for height in (1, 2, 3))
+    reply.checkpoints.extend(example_checkpoint(height + 1) for height in range(FINAL_HEIGHT))
     reply.checkpoints[-1].round = rounds
-    newest = directory / "checkpoints" / "3"
-    newest.mkdir(parents=True, exist_ok=True)
-    (newest / "model.safetensors").write_bytes(b"the same everywhere")
     with fake_node(reply, address=address):
         print("serving", flush=True)
         threading.Event().wait()

@@ -162,6 +162,7 @@ def behaviour(directory, kind):
 
 
 @pytest.mark.parametrize(("kind", "name"), ALL)
+@pytest.mark.slow
 def test_what_a_model_says_and_where_it_stops_is_as_it_was(tmp_path, tokenizer, text, kind, name):
     base = write_base(tmp_path / "base", kind, name, tokenizer)
     checkpoint = checkpoint_of(found(tmp_path / "mesh", base, text), text)
@@ -220,6 +221,7 @@ def test_the_manual_names_these_architectures():
 
 
 @pytest.mark.parametrize(("kind", "name"), ALL)
+@pytest.mark.slow
 def test_a_base_in_bfloat16_trains_default_adapters_and_keeps_its_logits(
     tmp_path, tokenizer, text, monkeypatch, kind, name
 ):

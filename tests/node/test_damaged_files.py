@@ -6,7 +6,7 @@ import pytest
 
 from tests.support.damage import outcomes, require_recovery
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 
 def test_a_damaged_file_is_repaired_or_named_with_a_way_back(tmp_path: Path) -> None:

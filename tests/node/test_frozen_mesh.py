@@ -23,6 +23,8 @@ from shoal.training.scores import LabelCounts, Score
 from tests.support.mesh import MadeUpTraining, running, until, until_rebuilt
 from tests.training.tasks.tiny import examples, pretrained
 
+pytestmark = pytest.mark.usefixtures("virtual_time")
+
 SECURE = ("--set", "privacy.mode=none", "--set", "privacy.secure_aggregation=true")
 DONE = ("collected", "exchanged")
 
@@ -38,6 +40,7 @@ def create(place, *options, nodes=3):
 
 
 @pytest.mark.parametrize("options", [(), SECURE], ids=["clear", "secure"])
+@pytest.mark.slow
 def test_a_run_ends_with_frozen_tensors_unchanged_and_passes_the_audit(tmp_path, options):
     directories = create(tmp_path, *options)
 
@@ -89,6 +92,7 @@ def test_with_privacy_a_classifier_does_not_choose_by_its_own_loss(tmp_path, mon
 
 
 @pytest.mark.parametrize("sums", [True, False])
+@pytest.mark.slow
 def test_with_secure_aggregation_the_final_metrics_cover_all_members(tmp_path, monkeypatch, sums):
     scores, unused = {}, [(0.0, 10), (0.5, 20), (1.0, 70)]
 
@@ -118,6 +122,7 @@ def test_with_secure_aggregation_the_final_metrics_cover_all_members(tmp_path, m
     assert {*map(best_height, directories)} == {own.checkpoints[-1].height}
 
 
+@pytest.mark.slow
 def test_all_members_of_a_secure_run_have_the_same_best_checkpoint(tmp_path, monkeypatch):
     # Each member's own loss is lowest at another height, and the mean of three at height 5. The
     # fourth never finishes its full evaluation.
@@ -151,6 +156,7 @@ def test_all_members_of_a_secure_run_have_the_same_best_checkpoint(tmp_path, mon
         assert each.best_validation.metrics[0].value == losses[best]
 
 
+@pytest.mark.slow
 def test_the_final_evaluation_waits_until_the_last_sum_is_unmasked(tmp_path, monkeypatch):
     owes_keys = MaskedSender.owes_keys
     # The keys that unmask the last sum are those of members that no longer train.
@@ -175,6 +181,7 @@ def test_the_final_evaluation_waits_until_the_last_sum_is_unmasked(tmp_path, mon
 
 
 @pytest.mark.parametrize("restarts", [True, False])
+@pytest.mark.slow
 def test_a_finished_run_with_secure_aggregation_continues_with_more_epochs(tmp_path, restarts):
     directories = create(tmp_path, *SECURE, "--epochs", 2)
 

@@ -72,6 +72,7 @@ def leave(node: RunningNode) -> None:
     node.node.driver.submit(operation_bytes(signed))
 
 
+@pytest.mark.slow
 def test_one_node_grows_to_seven_validators_and_shrinks_to_four(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -33,6 +33,8 @@ from tests.support.processes import CONSENT
 from tests.training.base_models import write_base
 from tests.training.tasks import tiny
 
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("virtual_time")]
+
 SHRINK = f"--set=mesh.stage_shrink={STAGE_SHRINK}"
 
 
@@ -41,17 +43,14 @@ class Classifier(MadeUpTraining):
 
     def __init__(self, schema, seed, label, size):
         super().__init__(schema.trainable.layout.total, seed)
-        self.ready["dominant_label"], self._size = label, size
+        self.ready["dominant_label"], self.size = label, size
         self._weights = np.zeros(schema.layout.total, np.float32)
-
-    async def shard_tokens(self):
-        return self._size
 
     async def weights_slot(self, used=None):
         return self._weights
 
-    async def evaluate(self, tag, weights, *, full=False):
-        return await super().evaluate(tag, None, full=full)
+    def _read(self, weights):
+        return super()._read(None)
 
 
 def create(place, monkeypatch, later, *options):

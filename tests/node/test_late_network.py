@@ -33,6 +33,7 @@ class Machine:
 
 
 @pytest.mark.parametrize("why", [Port.NOT_OURS, Port.UNKNOWN_NAME])
+@pytest.mark.slow
 def test_nodes_train_until_it_comes_and_then_commit(
     why: Port, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -19,6 +19,8 @@ from shoal.node.telemetry.mesh_state import mesh_state
 from tests.support.mesh import MadeUpTraining, found_mesh, running, until
 from tests.training.tasks import tiny
 
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("virtual_time")]
+
 STEPS = 6
 
 

@@ -3,6 +3,7 @@
 import asyncio
 from dataclasses import replace
 
+import pytest
 from structlog.testing import capture_logs
 
 from shoal.node.storage.audit import audit_checkpoint
@@ -22,6 +23,7 @@ def sums_at(node: RunningNode) -> list[frozenset[bytes]]:
     return found
 
 
+@pytest.mark.slow
 def test_a_newcomer_gets_into_the_sums_and_an_audit_follows_them(tmp_path) -> None:
     def with_all_five() -> int:
         """The first checkpoint that took a sum of five updates; 0 if there is none yet."""
@@ -67,6 +69,7 @@ def test_a_weighted_sum_reveals_the_mean_rounded_size_and_passes_an_audit(tmp_pa
     assert audit.reproduced, audit.problems
 
 
+@pytest.mark.slow
 def test_wrong_shares_close_a_sum_and_not_the_mesh(tmp_path, monkeypatch) -> None:
     async def story() -> None:
         async with running(

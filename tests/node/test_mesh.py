@@ -59,6 +59,23 @@ def test_four_nodes_commit_checkpoints_with_equal_roots(tmp_path: Path) -> None:
     asyncio.run(story())
 
 
+def test_members_report_the_size_of_their_data_and_screen_each_other(tmp_path):
+    async def story():
+        async with running(found_mesh(tmp_path, screening=True), rounds=0) as nodes:
+            await until(lambda: all(each.training.tested for each in nodes), nodes)
+            await until_rebuilt(nodes, 2)
+            sizes = {
+                it.node_id: it.shard_tokens for it in nodes[0].node.state.genesis.initial_members
+            }
+            assert min(sizes.values()) > 10_000
+            for each in nodes:
+                assert each.node.status().training.shard_tokens == sizes[each.id]
+                assert each.node.state.shards() == sizes and not each.node.state.findings()
+
+    asyncio.run(story())
+
+
+@pytest.mark.slow
 def test_the_mesh_goes_on_without_one_and_takes_it_back(tmp_path: Path) -> None:
     async def story() -> None:
         directories = found_mesh(tmp_path)
@@ -80,6 +97,7 @@ def test_the_mesh_goes_on_without_one_and_takes_it_back(tmp_path: Path) -> None:
     asyncio.run(story())
 
 
+@pytest.mark.slow
 def test_a_node_with_a_slow_disk_writes_only_what_it_will_keep(tmp_path, monkeypatch) -> None:
     write, newest, is_over = worker.write_checkpoint, [0], threading.Event()
 
@@ -128,6 +146,7 @@ def test_a_node_that_comes_back_reads_on_where_it_stopped(tmp_path: Path) -> Non
     asyncio.run(story())
 
 
+@pytest.mark.slow
 def test_a_fifth_joins_by_address_and_its_deltas_count(tmp_path: Path) -> None:
     async def story() -> None:
         async with running(found_mesh(tmp_path / "mesh"), rounds=0) as nodes:
@@ -223,6 +242,7 @@ def test_a_member_can_inspect_another_one_from_anywhere(tmp_path: Path) -> None:
     asyncio.run(story())
 
 
+@pytest.mark.slow
 def test_a_mesh_lives_through_new_leaves_of_all_its_nodes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -258,6 +278,7 @@ def test_a_long_first_round_lengthens_the_pause_that_causes_a_checkpoint(tmp_pat
 
 
 @pytest.mark.timeout(180)
+@pytest.mark.slow
 def test_a_slow_node_makes_short_rounds_and_publishes_with_the_others(tmp_path: Path) -> None:
     async def story() -> None:
         async with running(found_mesh(tmp_path, local_steps=8), rounds=0) as nodes:

@@ -3,6 +3,8 @@
 import asyncio
 from pathlib import Path
 
+import pytest
+
 from shoal.node.common.addresses import is_wildcard
 from shoal.node.common.free_ports import free_ports
 from shoal.node.settings.node_settings import load_settings
@@ -51,6 +53,7 @@ def test_the_log_says_where_a_node_has_moved_and_the_others_dial_it_there(tmp_pa
     asyncio.run(story())
 
 
+@pytest.mark.slow
 def test_a_mesh_that_moved_finds_itself_by_the_peers_of_one_node(tmp_path: Path) -> None:
     async def story() -> None:
         directories = found_mesh(tmp_path)

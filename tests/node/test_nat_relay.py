@@ -82,6 +82,7 @@ def records(heard: bytes) -> int:
     return count
 
 
+@pytest.mark.slow
 def test_validators_that_only_dial_out_commit_through_the_one_that_does_not(tmp_path: Path) -> None:
     directories = found_mesh(tmp_path / "mesh")
     for directory in directories[1:]:
@@ -114,6 +115,7 @@ def test_validators_that_only_dial_out_commit_through_the_one_that_does_not(tmp_
     asyncio.run(story())
 
 
+@pytest.mark.slow
 def test_another_member_carries_when_one_dies(tmp_path: Path) -> None:
     directories = found_mesh(tmp_path / "mesh", nodes=5)
     for directory in directories[2:]:

@@ -69,6 +69,7 @@ def recomputed_terms(
 
 
 @for_each_mesh
+@pytest.mark.slow
 def test_every_checkpoint_verifies_and_is_reproduced(name, mesh):
     node, expected = mesh / "node0", MESHES[name]
     for height, root in enumerate(expected["roots"], 1):
@@ -130,13 +131,10 @@ class RecordingTraining(MadeUpTraining):
 
     def __init__(self, node: Path, parameters: int, seed: int) -> None:
         super().__init__(parameters, seed)
-        session, self._size = open_session(node)
+        session, self.size = open_session(node)
         self.ready |= {"step_tokens": session.step_tokens, **session.status, "questions": []}
         self.step_seconds = 0.02
         self.orders: list[dict[str, Any]] = []
-
-    async def shard_tokens(self) -> int:
-        return self._size
 
     def order_round(self, number: int, **order: Any) -> None:
         # `tokens_done` depends on which deltas have arrived.
@@ -220,11 +218,13 @@ def test_local_training_keeps_its_switches(name, mesh):
 
 
 @for_each_mesh
+@pytest.mark.slow
 def test_a_mesh_begins_with_the_released_orders(name, mesh):
     assert asyncio.run(first_orders(reset_to_genesis(mesh))) == released(name, "orders_at_genesis")
 
 
 @for_each_mesh
+@pytest.mark.slow
 def test_a_mesh_continues_with_the_released_orders(name, mesh):
     expected = MESHES[name]
 

@@ -40,6 +40,7 @@ def test_one_command_gives_a_single_voter_two_others(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "options", [{}, {"nodes": 3, "privacy": MASKED, **MESH}], ids=["open", "needs-approval"]
 )
+@pytest.mark.slow
 def test_a_lost_voter_is_replaced_with_one_command_on_each_side(tmp_path: Path, options) -> None:
     async def story() -> None:
         async with running(found_mesh(tmp_path / "mesh", **options), rounds=0) as nodes:

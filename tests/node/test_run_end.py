@@ -13,6 +13,8 @@ from shoal.training.scores import Score
 from tests.node.settings.test_mesh_parameters_story import joined
 from tests.support.mesh import MadeUpTraining, RunningNode, found_mesh, running, until
 
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("virtual_time")]
+
 # Of the 130,000 tokens that two initial members have.
 EPOCHS = 0.02
 

@@ -21,7 +21,10 @@ from tests.node.test_frozen_mesh import SECURE, create
 from tests.node.test_run_end import EPOCHS, is_done
 from tests.support.mesh import found_mesh, running, until
 
+pytestmark = pytest.mark.usefixtures("virtual_time")
 
+
+@pytest.mark.slow
 def test_a_member_that_starts_alone_leaves_a_slower_one_its_share_of_the_run(tmp_path):
     async def story():
         homes = found_mesh(tmp_path / "mesh", nodes=2, ends=True, epochs=EPOCHS)
@@ -41,6 +44,7 @@ def test_a_member_that_starts_alone_leaves_a_slower_one_its_share_of_the_run(tmp
     assert not (fast.waiting_for or fast.continued_without)
 
 
+@pytest.mark.slow
 def test_a_run_continues_without_a_member_that_has_stopped_training_and_reports_it(tmp_path):
     async def story():
         homes = found_mesh(tmp_path / "mesh", nodes=2, ends=True, epochs=EPOCHS / 2)
@@ -54,6 +58,7 @@ def test_a_run_continues_without_a_member_that_has_stopped_training_and_reports_
     assert "Note: training continued without node1," in asyncio.run(story())
 
 
+@pytest.mark.slow
 def test_members_that_missed_each_others_deltas_do_not_wait_for_each_other(tmp_path, monkeypatch):
     heard = Lead.heard
 
@@ -74,6 +79,7 @@ def test_members_that_missed_each_others_deltas_do_not_wait_for_each_other(tmp_p
     assert not any(each.continued_without for each in trainings)
 
 
+@pytest.mark.slow
 def test_secure_sums_include_a_slower_member(tmp_path):
     homes, sums = create(tmp_path, *SECURE, "--set=mesh.local_steps=1", "--epochs", 100), []
 

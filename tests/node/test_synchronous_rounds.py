@@ -2,7 +2,11 @@
 
 import asyncio
 
+import pytest
+
 from tests.support.mesh import ROUND_SECONDS, found_mesh, running, until
+
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("virtual_time")]
 
 
 def test_fast_members_wait_for_a_slow_one(tmp_path):

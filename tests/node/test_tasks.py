@@ -88,7 +88,7 @@ class OwnSteps(MadeUpTraining):
         newer = [self.delta_tensor(done) for done in self._done if done > number]
         self.session.rebase(self._start_in, newer)
 
-    async def evaluate(self, tag: str, weights: Path) -> Evaluated:
+    async def evaluate(self, tag: str, weights: Path, *, full: bool = False) -> Evaluated:
         await super().evaluate(tag, weights)
         return Evaluated(self.session.evaluate(self._slots[3]), 0.0)
 
@@ -107,6 +107,7 @@ def found(
     return [node.directory for node in created.plan.nodes]
 
 
+@pytest.mark.slow
 def test_four_nodes_learn_to_read_digits(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     directories = found(tmp_path)
     genesis = genesis_of(directories[2])

@@ -38,6 +38,7 @@ async def go_on(nodes: list[RunningNode]) -> None:
     assert not nodes[0].node.member.replica.ledger.departed
 
 
+@pytest.mark.slow
 def test_a_copied_directory_ends_and_the_original_keeps_its_place(tmp_path: Path) -> None:
     async def story() -> None:
         async with running(found_mesh(tmp_path), rounds=0) as nodes:

@@ -12,7 +12,10 @@ from tests.node.test_run_end import is_done
 from tests.support.mesh import MadeUpTraining, running, until, until_rebuilt
 from tests.training.tasks import tiny
 
+pytestmark = pytest.mark.usefixtures("virtual_time")
 
+
+@pytest.mark.slow
 def test_a_large_member_gets_most_of_the_run_and_checkpoints_pass_the_audit(tmp_path, monkeypatch):
     sizes = [8000, 1000, 1000]
 

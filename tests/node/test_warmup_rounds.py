@@ -17,8 +17,11 @@ from tests.node.test_run_end import is_done
 from tests.support.mesh import MadeUpTraining, running, until, until_rebuilt
 from tests.training.tasks import tiny
 
+pytestmark = pytest.mark.usefixtures("virtual_time")
+
 
 @pytest.mark.parametrize(("members", "first"), [(3, (4, 8)), (1, (5, 32))])
+@pytest.mark.slow
 def test_several_members_warm_up_until_the_first_checkpoint(tmp_path, monkeypatch, members, first):
     orders, order_round = defaultdict(list), MadeUpTraining.order_round
 

@@ -12,16 +12,17 @@ from shoal.serving.answers import Origin
 from shoal.serving.chat import Conversation
 from shoal.serving.errors import RequestError
 from shoal.serving.sampling import Sampling
-from shoal.serving.scheduler import ChatFormat, Scheduler, Served, ServerContext
+from shoal.serving.scheduler import ChatFormat, Engine, Scheduler, Served, ServerContext
 from shoal.serving.text_format import Piece, TextFormat
 from shoal.training.lm.chat_template import plain_chat
 from shoal.training.lm.generation_settings import GenerationSettings
 from shoal.training.lm.tokenizer import ByteTokenizer
 from tests.node.chat_model import MODEL, chat_files
 from tests.node.serving_fixtures import certify
+from tests.support.fakes import StandIn
 
 
-class Parrot:
+class Parrot(StandIn, real=Engine):
     """An engine that says "and", an escape sequence, and how long the prompt was."""
 
     def __init__(self) -> None:

@@ -1,14 +1,14 @@
 """Classifiers give the same answers with NumPy as with PyTorch."""
 
-from types import SimpleNamespace
-
 import pytest
 import torch
 import transformers as hf
 
+from shoal.node.verify.verify import Proof
 from shoal.serving.answers import Origin
 from shoal.serving.encoder import can_classify, open_classifier
 from shoal.serving.serve_task import open_predictor
+from tests.support.fakes import fake
 from tests.training.tasks import tiny
 from tests.training.tasks.test_builtin_tasks import Member
 from tests.training.tasks.test_table_tasks import member_of
@@ -20,7 +20,7 @@ TEXTS = ("my red tent", "The [PAD] zebra", "a blue kayak " * 300)
 
 def require_same(place, task, inputs, base=None):
     assert can_classify(place, task)
-    proofs = [SimpleNamespace(directory=place)]
+    proofs = [fake(Proof, directory=place)]
     own = open_classifier(task, base, proofs, ORIGIN)
     reference = open_predictor(base, torch.device("cpu"), proofs, ORIGIN)
     assert (own.task, own.function) == (reference.task, reference.function)

@@ -1,16 +1,16 @@
 """A classifier that a program trained is served like one of a built-in task."""
 
-from types import SimpleNamespace
-
 import pytest
 import torch
 
 import shoal
 from shoal.node.common.errors import UserError
+from shoal.node.verify.verify import Proof
 from shoal.serving.answers import Origin
 from shoal.serving.serve_task import open_predictor
 from tests.node.certified import certified_in
 from tests.node.creation.test_user_models import with_lora
+from tests.support.fakes import fake
 from tests.training.client.models import CLASSIFIER, bert, saved, tokenizer
 
 pytestmark = pytest.mark.filterwarnings("ignore")
@@ -18,7 +18,7 @@ pytestmark = pytest.mark.filterwarnings("ignore")
 
 def predictor(directory, model, base=None, **arguments):
     (node,) = shoal.create_mesh(directory / "mesh", model, **arguments)
-    proof = SimpleNamespace(directory=certified_in(node))
+    proof = fake(Proof, directory=certified_in(node))
     return open_predictor(base, torch.device("cpu"), [proof], Origin(height=1, root="", mesh=""))
 
 

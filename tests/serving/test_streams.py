@@ -13,11 +13,12 @@ from starlette.testclient import TestClient
 
 from shoal.serving.answers import Answer, Origin
 from shoal.serving.api import make_app
-from shoal.serving.scheduler import ChatFormat, Scheduler, Served, ServerContext
+from shoal.serving.scheduler import ChatFormat, Engine, Scheduler, Served, ServerContext
 from shoal.serving.text_format import Piece, TextFormat
 from shoal.serving.tools import certain_text, split_calls
 from shoal.training.lm.generation_settings import GenerationSettings
 from shoal.training.lm.tokenizer import ByteTokenizer
+from tests.support.fakes import StandIn
 
 ORIGIN = Origin(height=1, root="", mesh="")
 TOOLS = frozenset(["weather"])
@@ -48,7 +49,7 @@ async def pieces(texts):
     yield Piece("", len(texts), 0, "stop")
 
 
-class ScriptedEngine:
+class ScriptedEngine(StandIn, real=Engine):
     """Writes a fixed text, one character at a time."""
 
     def __init__(self, text):

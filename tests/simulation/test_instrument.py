@@ -75,6 +75,7 @@ def test_a_calm_plan_has_no_trouble_in_it() -> None:
         ("buried", {"rotten": 1}),
     ],
 )
+@pytest.mark.slow
 def test_each_trouble_happens_when_it_is_switched_on(
     trouble: str, change: dict[str, object]
 ) -> None:
@@ -87,6 +88,7 @@ def test_each_trouble_happens_when_it_is_switched_on(
 
 
 @pytest.mark.parametrize("behaviour", BEHAVIOURS)
+@pytest.mark.slow
 def test_each_attacker_does_what_it_is_there_for(behaviour: Behaviour) -> None:
     seen: Counter[str] = Counter()
     for seed in range(12):
@@ -192,6 +194,7 @@ def test_a_failure_says_how_to_repeat_it() -> None:
     assert failure_of(Plan.from_json(line)) == str(caught.value).split("\n")[0]
 
 
+@pytest.mark.slow
 def test_the_number_of_processes_changes_nothing() -> None:
     one, two = (run_all(share_out("all", 12), 1, jobs) for jobs in (1, 2))
     assert [(t.mode, t.schedules, t.events) for t in one] == [

@@ -31,6 +31,7 @@ def regressions() -> list[tuple[str, str]]:
 
 
 @pytest.mark.parametrize(("mode", "seeds"), BATCHES, ids=[f"{m}-{s[0]}" for m, s in BATCHES])
+@pytest.mark.slow
 def test_schedules_are_safe_and_live(mode: Mode, seeds: range) -> None:
     for seed in seeds:
         outcome = simulate(draw_plan(mode, seed))
@@ -48,6 +49,7 @@ def test_what_once_found_something_is_run_for_ever(plan: str, what: str) -> None
 
 
 @pytest.mark.parametrize("mode", MODES)
+@pytest.mark.slow
 def test_the_same_seed_gives_the_same_run(mode: Mode) -> None:
     for seed in range(7, 12):
         first, second = (simulate(draw_plan(mode, seed)) for _ in range(2))

@@ -19,10 +19,12 @@ from shoal.node.common.counters import Meters
 from shoal.node.common.errors import PeerError
 from shoal.node.common.free_ports import free_ports
 from shoal.node.network.server import Server
+from shoal.node.network.server_backend import Backend, Serving
 from shoal.node.network.transfer_messages import Description, HeldChunks, Recalled
 from shoal.node.replication.chunk_store import ChunkDirectory
 from shoal.node.storage.checkpoints import as_list
 from shoal.proto.mesh_pb2_grpc import MeshStub
+from tests.support.fakes import StandIn
 from tests.support.tls import CLIENT, HOLDER, channel_to, make_links
 
 MESH_ID = b"m" * 32
@@ -64,8 +66,8 @@ class MadeUpCheckpoint:
         return pieces
 
 
-class Holder:
-    """One node that serves the checkpoint (server.Backend and server.Serving)."""
+class Holder(StandIn, real=(Backend, Serving), controls=("start", "stop")):
+    """One node that serves the checkpoint."""
 
     def __init__(self, checkpoint: MadeUpCheckpoint, *, has: Iterable[int] | None = None) -> None:
         """has: the chunks that it has, by number; None for all."""

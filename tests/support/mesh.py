@@ -24,7 +24,7 @@ from shoal.node.creation.request import MeshRequest
 from shoal.node.daemon.daemon import open_node
 from shoal.node.daemon.node import Node
 from shoal.node.daemon.shared_model import SharedModel
-from shoal.node.daemon.trainer import Evaluated, RoundResult
+from shoal.node.daemon.trainer import Evaluated, RoundResult, TrainerProcess
 from shoal.node.network.server import Server
 from shoal.node.settings.node_settings import Settings, load_settings
 from shoal.node.settings.presets import Preset
@@ -32,7 +32,8 @@ from shoal.node.storage.database import Database
 from shoal.recipe.choose import SECURE_PARAMETERS
 from shoal.training.models.checkpoint_values import read_checkpoint
 from shoal.training.privacy.settings import Privacy
-from shoal.training.scores import Score
+from shoal.training.scores import Score, ScreeningLoss
+from tests.support.fakes import StandIn
 
 TINY_MODEL: dict[str, Any] = {
     "model_type": "llama",
@@ -46,6 +47,7 @@ TINY_MODEL: dict[str, Any] = {
     "tie_word_embeddings": True,
 }
 ROUND_SECONDS = 0.5
+NEWCOMER_TOKENS = 1000
 # Differs from the seed of any node, which is one byte of its ID.
 COURSE_SEED = 256
 # Short timeouts, so that tests do not wait as long as a deployment would.
@@ -124,12 +126,14 @@ def found_mesh(
     return request.directories
 
 
-class MadeUpTraining:
+class MadeUpTraining(StandIn, real=TrainerProcess, controls=("delta_tensor",)):
     """Stands in for the training process: every round is a random step, made at once."""
 
     def __init__(self, parameters: int, seed: int) -> None:
         self.ready = {"device": "none", "step_tokens": 32}
         self.fallbacks: list[str] = []
+        # What `shard_tokens` reports; `RunningNode` sets it to the size of the node's data.
+        self.size = 0
         self.shares_text = False
         self.steps_done = 0
         self.in_last_step = False
@@ -152,12 +156,14 @@ class MadeUpTraining:
         self.times = 1
         self.steps: list[int] = []
         self.numbers: list[int] = []
+        # The heights at which screening has asked for a loss.
+        self.tested: set[int] = set()
         # Starting points that it was given, and the last one.
         self.starts = 0
         self.start = torch.zeros(parameters)
 
     async def shard_tokens(self) -> int:
-        return 1000
+        return self.size
 
     def rest(self) -> None:
         """Do nothing."""
@@ -171,10 +177,19 @@ class MadeUpTraining:
     def forget_training(self) -> None:
         """Do nothing, because there is no optimiser."""
 
-    async def screening_loss(self, *arguments: object, seed: int) -> tuple[None, float]:
-        """Give no opinion, because the updates are random."""
-        del arguments, seed
-        return None, 0.0
+    async def screening_loss(
+        self, weights: Path, step: Array | None, *, seed: int
+    ) -> tuple[ScreeningLoss | None, float]:
+        """Return a loss that depends on the weights and the step, and that random steps keep."""
+        self.tested.add(seed)
+        try:
+            values = self._read(weights)
+        except FileNotFoundError:
+            return None, 0.0
+        if step is not None:
+            values[: len(step)] += torch.from_numpy(step)
+        loss = 1.0 + float(values.square().mean())
+        return ScreeningLoss(loss, loss), 0.0
 
     async def started(self) -> None:
         return None
@@ -230,12 +245,16 @@ class MadeUpTraining:
         self.start = self._start_in.clone()
 
     async def evaluate(self, tag: str, weights: Path | None, *, full: bool = False) -> Evaluated:
+        loss = float(self._read(weights).square().mean())
+        return Evaluated(Score({"loss": loss}, count=1000 if full else 100), 0.0)
+
+    def _read(self, weights: Path | None) -> torch.Tensor:
+        """Return the weights of a checkpoint, or the last starting point."""
         if weights is None:
             self._slots[3].copy_(self.start)
         else:
             read_checkpoint(weights, self._slots[3])
-        loss = float(self._slots[3].square().mean())
-        return Evaluated(Score({"loss": loss}, count=1000 if full else 100), 0.0)
+        return self._slots[3]
 
     async def stop(self) -> None:
         return None
@@ -266,8 +285,15 @@ class RunningNode:
         self.model.on_pending.append(self.headers.append)
         total, seed = self.model.schema.layout.total, self.node.state.node_id[0]
         self.training = self.make_training(total, seed)
+        self.training.size = self.training.size or self._size_of_data()
         training: Any = self.training if train else None
         self._work = asyncio.create_task(self.node.run(training))
+
+    def _size_of_data(self) -> int:
+        """What the creation of the mesh has measured, or for a newcomer a size of its own."""
+        members = self.node.state.genesis.initial_members
+        measured = {each.node_id: each.shard_tokens for each in members}
+        return measured.get(self.id, NEWCOMER_TOKENS)
 
     def make_training(self, parameters: int, seed: int) -> MadeUpTraining:
         return MadeUpTraining(parameters, seed)

@@ -70,6 +70,7 @@ def worked_out() -> str:
     return f"{outcome.root.hex()} {terms}"
 
 
+@pytest.mark.slow
 def test_an_old_processor_attests_the_same() -> None:
     program = f"from {__name__} import worked_out; print(worked_out())"
     done = subprocess.run(

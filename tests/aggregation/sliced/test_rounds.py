@@ -344,6 +344,7 @@ def planted(seed, count, rounds):
 
 
 @pytest.mark.parametrize(("count", "rounds"), [(4, 60), (7, 40)])
+@pytest.mark.slow
 def test_no_lie_is_certified_and_no_honest_member_is_blamed(count, rounds):
     assert planted(count, count, rounds).keys() == LIES.keys()
 

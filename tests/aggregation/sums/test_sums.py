@@ -107,6 +107,7 @@ def tell_story(members: int, numbers: random.Random) -> bool:
 
 
 @pytest.mark.parametrize(("members", "rounds"), [(range(3, 8), 185), (range(8, 17), 9)])
+@pytest.mark.slow
 def test_a_thousand_random_groups_get_the_plain_sum(members, rounds) -> None:
     numbers = random.Random(members.start)
     opened = [tell_story(count, numbers) for count in members for _ in range(rounds)]

@@ -7,19 +7,23 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
+import numpy as np
 import pytest
 
 from shoal.cli.demo import demo
 from shoal.cli.demo.demo import DemoPlan, run_demo, stop_demo
 from shoal.cli.demo.processes import LOG_NAME, PID_NAME, NodeProcess, running_node
 from shoal.cli.demo.report import Losses
+from shoal.gossip.anchor import Anchor
 from shoal.node.common.errors import INTERNAL, OK, UserError
 from shoal.node.common.free_ports import free_ports
 from shoal.node.identity.identity import Identity
+from tests.node.certified import SCHEMA, CertifiedMesh
+from tests.node.fake_node import FINAL_HEIGHT
 
 SERVE = (
-    "import sys; from pathlib import Path; from tests.node.fake_node import serve_finished_node; "
-    "serve_finished_node(Path(sys.argv[1]), sys.argv[2], int(sys.argv[3]))"
+    "import sys; from tests.node.fake_node import serve_finished_node; "
+    "serve_finished_node(sys.argv[2], sys.argv[1].rpartition('/')[2], int(sys.argv[3]))"
 )
 DIE = "import sys; print('the disk is full'); sys.exit(4)"
 GOOD_LOSSES = Losses(mesh=2.1, solo=(2.5, 2.4, 2.6, 2.5), start=5.5)
@@ -38,12 +42,15 @@ def pretend_node(directory: Path, *, address: str, max_rounds: int, dies: bool) 
 def pretend(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
     """Replace what needs real nodes: making the mesh, starting one, measuring."""
 
-    def install(*, dead: str = "", losses: Losses = GOOD_LOSSES) -> None:
+    def install(*, dead: str = "", losses: Losses = GOOD_LOSSES, astray: str = "") -> None:
         def make_mesh(plan: DemoPlan) -> list[str]:
             for directory in plan.node_directories:
                 directory.mkdir()
                 Identity.create(directory / "identity.key")
                 (directory / "node.toml").touch()
+                weights = np.full(SCHEMA.layout.total, directory.name == astray, np.int32)
+                mesh = CertifiedMesh("abcd", anchor=Anchor(SCHEMA, weights), height=FINAL_HEIGHT)
+                mesh.write(directory)
             return [f"127.0.0.1:{port}" for port in free_ports(plan.nodes)]
 
         def start(directory: Path, *, address: str, max_rounds: int) -> NodeProcess:
@@ -83,6 +90,13 @@ def test_a_good_run_exits_with_0_and_leaves_a_report_and_no_process(
     assert nobody_is_left(plan)
     output = capsys.readouterr().out
     assert "bit for bit" in output and "8.5 s from `shoal join`" in output
+
+
+def test_a_node_whose_stored_weights_differ_fails_the_demo(tmp_path, pretend):
+    pretend(astray="node1")
+    plan = DemoPlan(directory=tmp_path / "demo", rounds=24)
+    assert asyncio.run(run_demo(plan)) == INTERNAL
+    assert json.loads((plan.directory / "report.json").read_text())["anchors_equal"] is False
 
 
 def test_a_demo_runs_again_over_the_one_before(

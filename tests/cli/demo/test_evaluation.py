@@ -3,18 +3,20 @@
 import asyncio
 from collections.abc import Mapping
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
+from shoal.aggregation.rules.mesh_parameters import MeshParameters
 from shoal.cli.demo import evaluation
 from shoal.cli.demo.evaluation import evaluate, evaluation_progress
 from shoal.cli.demo.report import Losses
 from shoal.node.common.errors import UserError
 from shoal.node.settings.node_settings import document_settings
+from shoal.node.storage.genesis import Genesis
+from tests.support.fakes import fake
 
-PARAMETERS = SimpleNamespace(
+PARAMETERS = MeshParameters(
     local_steps=8, learning_rate=0.002, muon_scale=4.0, warmup_tokens=100, schedule_tokens=1000
 )
 
@@ -23,7 +25,7 @@ PARAMETERS = SimpleNamespace(
 def nodes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[Path]:
     def prepare(node: Path, scratch: Path) -> tuple[Any, Path]:
         scratch.mkdir(exist_ok=True)
-        return SimpleNamespace(parameters=PARAMETERS, model_config={"a": 1}), scratch / "start"
+        return fake(Genesis, parameters=PARAMETERS, model_config={"a": 1}), scratch / "start"
 
     monkeypatch.setattr(evaluation, "_prepare", prepare)
     made = [tmp_path / f"node{index}" for index in range(4)]
@@ -70,6 +72,7 @@ def test_each_shard_alone_gets_its_nodes_text_seed_steps_and_learning_rates(
     assert sample.endswith("goes on")
 
 
+@pytest.mark.slow
 def test_a_comparison_that_fails_says_why_in_the_programs_own_words(
     nodes: list[Path], tmp_path: Path
 ) -> None:

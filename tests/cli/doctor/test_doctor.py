@@ -184,6 +184,7 @@ def silent(count: int) -> Iterator[list[str]]:
         yield [f"127.0.0.1:{server.getsockname()[1]}" for server in servers]
 
 
+@pytest.mark.slow
 @played_plainly
 async def test_members_that_never_answer_do_not_hold_it_up(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -264,6 +265,7 @@ async def test_without_a_directory_the_machine_is_looked_at(tmp_path: Path) -> N
     assert "shoal init" in found(nowhere, "configuration").fix
 
 
+@pytest.mark.slow
 def test_torch_is_never_loaded_into_the_command(tmp_path: Path) -> None:
     (home,) = found_mesh(tmp_path / "mesh", nodes=1)
     code = (

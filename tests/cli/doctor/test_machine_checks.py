@@ -223,6 +223,7 @@ def torch_that(tmp_path: Path, body: str, monkeypatch: pytest.MonkeyPatch) -> No
     monkeypatch.setenv("PYTHONPATH", ":".join(paths))
 
 
+@pytest.mark.slow
 def test_the_torch_of_this_machine() -> None:
     facts = torch_facts(120.0)
     assert facts.version and not facts.error

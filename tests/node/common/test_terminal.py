@@ -138,6 +138,7 @@ def completed(line: str) -> list[str]:
     return done.stdout.split()
 
 
+@pytest.mark.slow
 def test_bash_completes_commands_and_options() -> None:
     assert completed("shoal check") == ["checkpoints"]
     assert set(completed("shoal identity export --")) >= {"--passphrase-file", "--json"}

@@ -330,6 +330,7 @@ def test_a_masked_model_cannot_promise_privacy(tmp_path: Path) -> None:
         make(tmp_path / "mesh", model=tmp_path / "config.json", flags=PRIVATE)
 
 
+@pytest.mark.slow
 def test_a_promise_is_in_the_genesis_and_hides_the_amount_of_text(tmp_path: Path) -> None:
     make(tmp_path / "mesh", data=own_rows(tmp_path), flags=PRIVATE)
     genesis, _, _ = load_genesis(tmp_path / "mesh" / "node0" / "genesis")

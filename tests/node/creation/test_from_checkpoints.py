@@ -78,6 +78,7 @@ def test_a_local_head_is_not_made_up(tmp_path):
     assert "classifier.weight" not in load_file(second / "model.safetensors")
 
 
+@pytest.mark.slow
 def test_shoal_init_trains_a_programs_language_model_itself(tmp_path):
     first = checkpoint_of(tmp_path / "first", saved(tmp_path, llama(max_position_embeddings=64)))
     assert main(["init", str(tmp_path / "second"), "--nodes", "1", "--model", str(first)]) == 0

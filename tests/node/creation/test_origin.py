@@ -50,6 +50,7 @@ def claims_of(node):
     return proof.to_json(), "\n".join(proof.lines()), model_card(genesis_of(node), reply, [1])
 
 
+@pytest.mark.slow
 def test_private_adapters_of_a_plain_run_have_no_guarantee(tmp_path, init, capsys):
     first = init("first", saved(tmp_path, llama(max_position_embeddings=64)), "--lora")
     assert not genesis_of(first).origin

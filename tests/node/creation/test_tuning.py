@@ -130,6 +130,7 @@ def test_all_layers_get_adapters_unless_the_preset_names_some(tmp_path):
 
 
 @pytest.mark.parametrize(("top", "layers"), [(0, None), (1, [3]), (3, [1, 2, 3]), (9, None)])
+@pytest.mark.slow
 def test_the_user_chooses_the_number_of_adapted_layers(tmp_path, top, layers):
     write_base(tmp_path / "base", {**TINY_MODEL, "num_hidden_layers": 4})
     make(tmp_path / "mesh", nodes=1, model=tmp_path / "base", lora=True, layers=top)

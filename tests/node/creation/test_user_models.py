@@ -185,6 +185,7 @@ ADAPTED = {
 
 
 @pytest.mark.parametrize("case", ADAPTED)
+@pytest.mark.slow
 def test_adapters_are_shared_with_whatever_the_base_lacks(tmp_path, case):
     pretrained, build = ADAPTED[case]
     base = saved(tmp_path, pretrained())

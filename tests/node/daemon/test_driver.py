@@ -11,16 +11,20 @@ from shoal.consensus.ledger.records import Null
 from shoal.consensus.ledger.votes import VoteKind
 from shoal.consensus.pbft.effects import Decided, Persist, Received
 from shoal.node.common.counters import Meters
-from shoal.node.daemon.driver import INBOX_BYTES_MAX, Driver
+from shoal.node.daemon.driver import INBOX_BYTES_MAX, Driver, Worker
 from shoal.node.member.events import Halt, SendMessage, SendVote
+from shoal.node.member.member import Member
 from shoal.node.network.link_messages import ConsensusMessages
+from shoal.node.network.links import Links
+from shoal.node.storage.database import Database
+from tests.support.fakes import StandIn
 
 PROOF = Certificate(VoteKind.COMMIT, 0, 0, 1, bytes(32), (0,), (bytes(64),))
 DECIDED = Decided(1, Null(), b"", PROOF, Executed())
 A, B, C = (SendVote((b"peer",), each) for each in (b"A", b"B", b"C"))
 
 
-class Diary:
+class Diary(StandIn, real=(Member, Worker, Database, Links)):
     """Stands in for member, worker, database and links, and writes down what they are asked."""
 
     def __init__(self, steps=()):

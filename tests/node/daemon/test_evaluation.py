@@ -14,17 +14,18 @@ from shoal.gossip.schema import ModelSchema, TensorSchema
 from shoal.node.daemon.evaluation import Evaluation
 from shoal.node.daemon.questions import Questions
 from shoal.node.daemon.round_facts import RoundFacts
-from shoal.node.daemon.trainer import Evaluated
+from shoal.node.daemon.trainer import Evaluated, TrainerProcess
 from shoal.training.models.checkpoint_values import read_checkpoint
 from shoal.training.models.config import MODEL_WEIGHTS
 from shoal.training.scores import LabelCounts, Score
 from tests.node.certified import write_model
+from tests.support.fakes import StandIn
 
 SIZE = 5
 SCHEMA = ModelSchema((TensorSchema("weight", (SIZE,), 10),))
 
 
-class Trainer:
+class Trainer(StandIn, real=TrainerProcess):
     """Measures whatever it is given, and says that it took so long."""
 
     def __init__(self, seconds: float) -> None:
@@ -32,7 +33,7 @@ class Trainer:
         self.seconds = seconds
         self.measured: list[str] = []
 
-    async def evaluate(self, tag: str, weights: Path) -> Evaluated:
+    async def evaluate(self, tag: str, weights: Path, *, full: bool = False) -> Evaluated:
         """Remember what was asked for."""
         found = torch.zeros(SIZE)
         read_checkpoint(weights, found)
@@ -146,7 +147,7 @@ def test_a_checkpoint_waits_until_the_model_before_the_training_is_measured(tmp_
 
         busy = False
 
-        async def evaluate(self, tag: str, weights: Path | None) -> Evaluated:
+        async def evaluate(self, tag: str, weights: Path, *, full: bool = False) -> Evaluated:
             assert not self.busy
             self.busy = True
             asked.put_nowait(tag)

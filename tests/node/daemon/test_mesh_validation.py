@@ -12,16 +12,21 @@ from shoal.aggregation.weighting.basis import Weight
 from shoal.cli.main import main
 from shoal.node.common.errors import PeerError
 from shoal.node.daemon import mesh_validation
+from shoal.node.daemon.best_checkpoint import BestCheckpoint
 from shoal.node.daemon.member_scores import MemberScores, ScoreKey
 from shoal.node.daemon.mesh_validation import recent_drop, shown_checkpoint
+from shoal.node.daemon.node_state import NodeState
 from shoal.node.jobs.draft import job_address
+from shoal.node.network.links import Links
 from shoal.node.storage.checkpoint_dirs import CARD, best_height
+from shoal.node.storage.genesis import Genesis
 from shoal.node.telemetry.status_client import STATUSES, StatusReply
 from shoal.node.telemetry.validation_text import advice_to_continue, of_best, validation_scope
 from shoal.training.models.config import BUILTIN_TASK
 from shoal.training.privacy.settings import Privacy
 from shoal.training.scores import LabelCounts, Score
 from shoal.training.workloads import describe
+from tests.support.fakes import fake, mock
 from tests.support.mesh import found_mesh, running, until
 
 A, B = b"a", b"b"
@@ -29,7 +34,7 @@ CONFIG = {
     BUILTIN_TASK: "token-classification",
     "id2label": {"0": "O", "1": "B-DRUG", "2": "I-DRUG"},
 }
-GENESIS = SimpleNamespace(workload=describe(CONFIG))
+GENESIS = fake(Genesis, workload=describe(CONFIG))
 SCORE = Score(
     {"loss": 0.5, "accuracy": 0.75}, 40, {"DRUG": LabelCounts(9, 12, 15)}, weight=Weight(900, 3)
 )
@@ -102,6 +107,7 @@ def test_a_loss_that_recovers_from_a_rise_is_not_falling():
     assert recent_drop(losses, {2: 50, 3: 76, 4: 100}, 4) == 0
 
 
+@pytest.mark.slow
 def test_members_exchange_full_scores_and_can_extend_the_run(tmp_path):
     async def story():
         async with running(
@@ -128,6 +134,7 @@ def test_members_exchange_full_scores_and_can_extend_the_run(tmp_path):
     assert "on 3,000 validation tokens from 3 of 3" in (tmp_path / "node0" / CARD).read_text()
 
 
+@pytest.mark.slow
 def test_a_member_that_has_deleted_the_best_checkpoint_downloads_it(tmp_path):
     async def story():
         mesh = found_mesh(tmp_path, nodes=2, ends=True, epochs=0.02)
@@ -188,9 +195,9 @@ def test_a_peer_that_does_not_evaluate_is_asked_ever_more_rarely(monkeypatch):
 
     monkeypatch.setattr(mesh_validation, "ask_status", ask_status)
     monkeypatch.setattr(mesh_validation, "asyncio", SimpleNamespace(get_running_loop=lambda: clock))
-    state = MagicMock(neighbours=[A, B], scaled=lambda seconds: seconds)
-    state.genesis.privacy = None
-    state.links.channel, state.best.losses = lambda peer: peer, {}
+    state = mock(NodeState, neighbours=[A, B], scaled=lambda seconds: seconds)
+    state.genesis, state.best = mock(Genesis, privacy=None), mock(BestCheckpoint, losses={})
+    state.links = mock(Links, channel=lambda peer, address="": peer)
     validation = mesh_validation.MeshValidation(state, *[MagicMock()] * 4)
     for now in range(5, 200, 5):
         validation.news()

@@ -1,14 +1,17 @@
 """Whom a node talks to: members, those whose vote may be needed, and those who say goodbye."""
 
-from types import SimpleNamespace
 from typing import Any
 
+from shoal.consensus.ledger.ledger import Ledger
+from shoal.consensus.ledger.validators import Validators
+from shoal.consensus.replica import Replica
 from shoal.node.daemon.peer_selection import FAREWELL_S, PeerSelection
+from tests.support.fakes import StandIn, fake
 
 ME, ONE, TWO, TOLD = (bytes([number]) * 32 for number in range(4))
 
 
-class Situation:
+class Situation(StandIn, real=Replica, controls=("company",)):
     """A replica of which only the lists count."""
 
     def __init__(self) -> None:
@@ -17,7 +20,8 @@ class Situation:
 
     @property
     def ledger(self) -> Any:
-        return SimpleNamespace(
+        return fake(
+            Ledger,
             members=self.members,
             is_evicted=lambda peer: peer in self.evicted,
             sequence=frozenset(self.members),
@@ -25,7 +29,7 @@ class Situation:
 
     @property
     def validators(self) -> Any:
-        return SimpleNamespace(keys=tuple(self.voting), epoch=len(self.voting))
+        return fake(Validators, keys=tuple(self.voting), epoch=len(self.voting))
 
     def company(self) -> PeerSelection:
         replica: Any = self

@@ -3,7 +3,6 @@
 import asyncio
 import threading
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -11,15 +10,17 @@ from structlog.testing import capture_logs
 
 from shoal.node.common.counters import Meters
 from shoal.node.daemon import recorder
+from shoal.node.daemon.node_state import NodeState
 from shoal.node.daemon.recorder import Recorder, recording
 from shoal.node.identity.identity import Identity
-from shoal.node.telemetry.run_events import Evaluated, Row
+from shoal.node.telemetry.run_events import Evaluated, Row, Tracker
 from shoal.node.telemetry.run_store import Run, read_run, runs_of
 from tests.node.example_runs import began, round_done
+from tests.support.fakes import StandIn, fake
 from tests.support.mesh import found_mesh, running, until
 
 
-class Kept:
+class Kept(StandIn, real=Tracker):
     """A tracker that keeps what it is told."""
 
     def __init__(self) -> None:
@@ -60,6 +61,7 @@ async def run_of_two(directories: list[Path], run: int, trackers: dict[str, Any]
     return read_run(runs_of(directories[0])[-1])
 
 
+@pytest.mark.slow
 def test_a_run_is_kept_from_its_settings_to_its_end_whatever_becomes_of_the_trackers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -121,7 +123,7 @@ def test_who_fails_for_a_while_is_said_to_fail_once_and_to_work_again(tmp_path: 
                 raise OSError(28, "No space left on device")
 
     tracker = Full()
-    told = Recorder(SimpleNamespace(meters=Meters(), device="cpu"), {"run store": tracker})
+    told = Recorder(fake(NodeState, meters=Meters(), device="cpu"), {"run store": tracker})
     with capture_logs() as lines:
         told.tell(began())
         for number in range(1, 6):
@@ -134,7 +136,7 @@ def test_who_fails_for_a_while_is_said_to_fail_once_and_to_work_again(tmp_path: 
 
 def test_losses_on_private_text_stay_on_this_machine() -> None:
     here, elsewhere = Kept(), Kept()
-    state: Any = SimpleNamespace(meters=SimpleNamespace(sent_bytes={}), device="cpu")
+    state: Any = fake(NodeState, meters=fake(Meters, sent_bytes={}), device="cpu")
     told = Recorder(state, {"run store": here, "otel": elsewhere}, {"otel"})
     told.tell(round_done(1))
     told.tell(Evaluated(time_s=1.0, height=1, held_out_loss=2.0))

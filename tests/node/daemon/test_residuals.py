@@ -1,7 +1,6 @@
 """What a node does itself where its training process keeps the residual."""
 
 import asyncio
-from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -15,14 +14,18 @@ from shoal.aggregation.weighting.contributions import first_terms
 from shoal.compression.codec import decode
 from shoal.compression.select import select
 from shoal.gossip.anchor import Anchor
+from shoal.gossip.delta import DeltaHeader
+from shoal.gossip.relay.delta_index import DeltaIndex
 from shoal.gossip.schema import ModelSchema, TensorSchema
 from shoal.node.daemon.daemon import place_of_residual
 from shoal.node.daemon.rounds.loop import OWN_PENDING_MAX
 from shoal.node.daemon.trainer import RoundResult
 from shoal.node.settings.node_settings import TrainSettings
+from shoal.node.storage.genesis import Genesis
 from shoal.recipe.run_plan import RunPlan
 from tests.node.daemon import test_round
-from tests.node.daemon.test_round import Model, make_loop
+from tests.node.daemon.test_round import fake_model, make_loop
+from tests.support.fakes import fake
 
 KEPT = 64
 SCHEMA = ModelSchema((TensorSchema("one", (5000,), 10), TensorSchema("two", (3,), 10)))
@@ -65,14 +68,14 @@ async def one_round(place, pending=0, changes=()):
     async def add(delta, **how):
         published.append(delta)
 
-    model = Model(
+    model = fake_model(
         schema=SCHEMA,
         live=Anchor.zeros(SCHEMA),
         mesh=MeshParameters,
         is_warming_up=False,
         run_plan=RunPlan(),
         mesh_now=MeshParameters().worked_out(2),
-        index=SimpleNamespace(pending_of=lambda member: pending),
+        index=fake(DeltaIndex, pending_of=lambda member: pending),
         terms=TERMS,
         tokens=0,
         height=0,
@@ -93,7 +96,7 @@ async def one_round(place, pending=0, changes=()):
 def test_it_sends_what_was_chosen_and_puts_back_what_expired(tmp_path) -> None:
     chosen = select(ERROR, SCHEMA.layout, KEPT)
     scales = np.array([0.5, 1.0])
-    expired = [Expired(SimpleNamespace(sequence=1), chosen, scales)] * 2
+    expired = [Expired(fake(DeltaHeader, sequence=1), chosen, scales)] * 2
     (delta,), ((_, restored), said) = asyncio.run(one_round(tmp_path, changes=expired))
     assert np.array_equal(decode(delta.frame, SCHEMA.layout).indices, chosen.indices)
     expected = torch.zeros(SCHEMA.layout.total)
@@ -116,5 +119,5 @@ def test_a_mesh_that_cannot_commit_is_sent_nothing_more(tmp_path) -> None:
     ],
 )
 def test_where_whole_deltas_are_needed_the_node_keeps_it(train, rule, expected) -> None:
-    genesis = SimpleNamespace(rule=rule(schema=None, verify=None))
+    genesis = fake(Genesis, rule=rule(schema=None, verify=None))
     assert place_of_residual(TrainSettings(**train), genesis) == expected

@@ -3,7 +3,6 @@
 import asyncio
 from collections.abc import Callable
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -13,24 +12,29 @@ from shoal.aggregation.rules.mesh_parameters import MeshParameters
 from shoal.aggregation.rules.senders import ClearSender
 from shoal.gossip.anchor import Anchor
 from shoal.gossip.schema import ModelSchema, TensorSchema
-from shoal.gossip.terms import Restored
+from shoal.gossip.terms import DeltaTerms, Restored
+from shoal.node.daemon.node_state import NodeState
 from shoal.node.daemon.publisher import Publisher
 from shoal.node.daemon.round_facts import RoundFacts
 from shoal.node.daemon.rounds.loop import Hooks, RoundLoop
 from shoal.node.daemon.rounds.open_loops import OpenLoop
 from shoal.node.daemon.rounds.slow_members import Presence
-from shoal.node.daemon.trainer import RoundResult
+from shoal.node.daemon.shared_model import SharedModel
+from shoal.node.daemon.trainer import RoundResult, TrainerProcess
 from shoal.node.identity.identity import Identity
-from shoal.node.settings.node_settings import TrainSettings
+from shoal.node.settings.node_settings import NodeSettings, Settings, TrainSettings
+from shoal.node.storage.genesis import Genesis
 from shoal.recipe.recipe import Recipe
 from shoal.recipe.run_plan import RunPlan, Span
+from shoal.training.workloads import Description
 from tests.gossip.builders import header, member
+from tests.support.fakes import StandIn, fake
 
 SIZE = 5
 OTHER = header(member(1), 1)
 
 
-class Trainer:
+class Trainer(StandIn, real=TrainerProcess):
     """Is in one round until told to end."""
 
     def __init__(self, *, in_last_step: bool) -> None:
@@ -45,11 +49,11 @@ class Trainer:
         """Say that the budget is spent, which ends the loop."""
         await self.ended.wait()
 
-    async def weights_slot(self, used: int | None) -> np.ndarray:
+    async def weights_slot(self, used: int | None = None) -> np.ndarray:
         """Room for a starting point."""
         return np.zeros(SIZE, np.float32)
 
-    def rebase(self, number: int, *, keep: bool) -> None:
+    def rebase(self, number: int, *, keep: bool = False) -> None:
         """Count a starting point."""
         self.starts += 1
 
@@ -59,17 +63,17 @@ class Trainer:
     resume = rest
 
 
-class Model(SimpleNamespace):
-    """A shared model that others add to."""
+def fake_model(**attributes: Any) -> Any:
+    """A shared model that others add to, and that never makes its caller wait."""
 
-    async def wait_until_member(self, member: bytes) -> None:
-        """At once."""
+    async def admit(member: bytes) -> None:
+        pass
 
-    async def compute(self, work: Callable[[], Any]) -> Any:
-        """At once."""
+    async def compute(work: Callable[[], Any]) -> Any:
         return work()
 
-    compute_briefly = compute
+    at_once = {"wait_until_member": admit, "compute": compute, "compute_briefly": compute}
+    return fake(SharedModel, **at_once, **attributes)
 
 
 def make_loop(place: Path, model: Any, trainer: Any, **options: Any) -> RoundLoop:
@@ -77,23 +81,25 @@ def make_loop(place: Path, model: Any, trainer: Any, **options: Any) -> RoundLoo
     certain, identity = asyncio.Event(), Identity.create(place / "key")
     certain.set()
     sender = ClearSender(model, identity.node_id)
-    state = SimpleNamespace(
+    state = fake(
+        NodeState,
         node_id=identity.node_id,
         model=model,
         facts=RoundFacts(),
-        settings=SimpleNamespace(train=TrainSettings(), node=SimpleNamespace(directory=place)),
-        genesis=SimpleNamespace(
+        settings=fake(Settings, train=TrainSettings(), node=fake(NodeSettings, directory=place)),
+        genesis=fake(
+            Genesis,
             recipe=Recipe(),
             budget=None,
             is_secure=False,
             is_full_batch=False,
-            workload=SimpleNamespace(labels=range(options.get("labels", 0))),
+            workload=fake(Description, labels=range(options.get("labels", 0))),
         ),
-        run_span=options.get("span", Span),
-        shards=options.get("shards", dict),
-        labels_of_members=options.get("dominant_labels", tuple),
-        presence=Presence,
-        why_withheld=str,
+        run_span=options.get("span", lambda: Span()),
+        shards=options.get("shards", lambda: {}),
+        labels_of_members=options.get("dominant_labels", lambda: ()),
+        presence=lambda: Presence(),
+        why_withheld=lambda: "",
         awaits_restore=bool,
     )
 
@@ -104,9 +110,9 @@ def make_loop(place: Path, model: Any, trainer: Any, **options: Any) -> RoundLoo
     return OpenLoop(state, Publisher(identity, model, sender, state.facts, certain), trainer, hooks)
 
 
-def make_model() -> Model:
+def make_model() -> Any:
     schema = ModelSchema((TensorSchema("weight", (SIZE,), 10),))
-    return Model(
+    return fake_model(
         schema=schema,
         live=Anchor(schema, np.zeros(SIZE, np.int32)),
         mesh=MeshParameters,
@@ -114,7 +120,7 @@ def make_model() -> Model:
         is_warming_up=False,
         run_plan=RunPlan(),
         mesh_now=MeshParameters().worked_out(2),
-        terms=SimpleNamespace(members=(), tokens=0, alpha=1.0, rounds=None, restored=Restored()),
+        terms=fake(DeltaTerms, members=(), tokens=0, alpha=1.0, rounds=None, restored=Restored()),
         tokens=0,
         on_pending=[],
         on_anchor_change=[],

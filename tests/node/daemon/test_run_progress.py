@@ -3,21 +3,29 @@
 import asyncio
 import math
 from dataclasses import replace
-from unittest.mock import Mock
 
 import pytest
 
 from shoal.aggregation.rules.mesh_parameters import MeshParameters
+from shoal.aggregation.rules.rule import Rule
+from shoal.consensus.ledger.ledger import Ledger
+from shoal.consensus.replica import Replica
+from shoal.gossip.terms import DeltaTerms
 from shoal.node.common.free_ports import free_ports
 from shoal.node.daemon import status
 from shoal.node.daemon.node_state import NodeState
 from shoal.node.daemon.round_facts import RoundFacts
+from shoal.node.daemon.shared_model import SharedModel
+from shoal.node.daemon.trainer import TrainerProcess
 from shoal.node.member.cut_history import CutHistory
+from shoal.node.member.member import Member
 from shoal.node.settings.disclosures import Disclosed
 from shoal.node.settings.run_length import CHECKPOINT_S
+from shoal.node.storage.genesis import Genesis
 from shoal.recipe.run_plan import RunPlan, Span
 from shoal.training.privacy.settings import Privacy
 from tests.node.test_late_members import Classifier
+from tests.support.fakes import mock
 from tests.support.mesh import RunningNode, running, until
 from tests.training.tasks import tiny
 
@@ -29,19 +37,23 @@ def run_in_first_round(
         now, history = asyncio.get_running_loop().time(), CutHistory(dict)
         history.note_pending(now - (waited_s or 0), 0, has_pending=waited_s is not None)
         # Steps take 10 seconds, and three of this round's five are left.
-        state = Mock(run_tokens=lambda: 10_000, shards=lambda: {b"me": 1000})
-        state.member.cut_history, state.run_span = history, lambda: Span(stage_start, 10_000)
-        state.trainer = Mock(steps_done=2)
+        state = mock(NodeState, run_tokens=lambda: 10_000, shards=lambda: {b"me": 1000})
+        state.member = mock(Member, cut_history=history)
+        state.run_span = lambda: Span(stage_start, 10_000)
+        state.trainer = mock(TrainerProcess, steps_done=2)
         state.facts = RoundFacts(
             state="training", sequence=4, step_tokens=1, full_step_tokens=1, resumed_at=now - 220
         )
         state.facts = replace(state.facts, **facts)
-        state.model = Mock(tokens=20, has_committed=lambda _: False, run_plan=RunPlan())
+        state.model = mock(
+            SharedModel, tokens=20, has_committed=lambda _: False, run_plan=RunPlan()
+        )
         state.model.is_warming_up = warms_up
         state.model.mesh = lambda: MeshParameters(local_steps=10)
-        state.model.terms = Mock(tokens=15, members=[b"me"], rounds=closed)
-        state.model.mesh_now = Mock(local_steps=5, epochs=10, rounds=3)
-        state.model.rule.is_open, state.genesis.is_secure = not is_secure, is_secure
+        state.model.terms = mock(DeltaTerms, tokens=15, members=[b"me"], rounds=closed)
+        state.model.mesh_now = mock(MeshParameters, local_steps=5, epochs=10, rounds=3)
+        state.model.rule = mock(Rule, is_open=not is_secure)
+        state.genesis = mock(Genesis, is_secure=is_secure)
         return status._run(state, 0.0)
 
     return asyncio.run(estimate())
@@ -115,6 +127,9 @@ def test_the_expected_rounds_count_the_keys_of_secure_aggregation(tmp_path, monk
 
 @pytest.mark.parametrize(("privacy", "expected"), [(None, ["a", "b"]), (Privacy(), None)])
 def test_the_labels_of_current_members_are_known_only_without_privacy(privacy, expected):
-    state = Mock(dominant_labels={b"1": "a", b"2": "b", b"3": "c"}, disclosed=Disclosed(privacy))
-    state.member.replica.ledger.contributors = dict.fromkeys([b"1", b"2"])
+    state = mock(
+        NodeState, dominant_labels={b"1": "a", b"2": "b", b"3": "c"}, disclosed=Disclosed(privacy)
+    )
+    ledger = mock(Ledger, contributors=dict.fromkeys([b"1", b"2"]))
+    state.member = mock(Member, replica=mock(Replica, ledger=ledger))
     assert NodeState.labels_of_members(state) == expected

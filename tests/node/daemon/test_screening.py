@@ -27,7 +27,7 @@ SECONDS = 240.0
 pytestmark = pytest.mark.timeout(400)
 
 
-class Parabola(MadeUpTraining):
+class Parabola(MadeUpTraining, controls=("direction",)):
     """Loss |w - w*|^2 of points that differ from member to member; a round goes some way down."""
 
     # What a measurement is said to take.
@@ -40,7 +40,6 @@ class Parabola(MadeUpTraining):
         self._held_out = best + 0.002 * torch.randn(parameters, generator=own)
         self._target = best + 0.002 * torch.randn(parameters, generator=own)
         self.lies = False
-        self.tested: set[int] = set()
 
     def direction(self) -> torch.Tensor:
         return self.start - self._target
@@ -50,7 +49,7 @@ class Parabola(MadeUpTraining):
         self.delta_tensor(result.round).copy_((-5 if self.lies else 1) * RATE * self.direction())
         super()._finish(result, due)
 
-    async def evaluate(self, tag: str, weights: Path) -> Evaluated:
+    async def evaluate(self, tag: str, weights: Path, *, full: bool = False) -> Evaluated:
         await super().evaluate(tag, weights)
         return Evaluated(Score({"loss": self._loss()}), 0.0)
 
@@ -110,6 +109,7 @@ async def started(
 
 
 @pytest.mark.parametrize(("members", "screening"), [(4, False), (3, False), (4, True)])
+@pytest.mark.slow
 def test_a_member_that_negates_its_deltas_is_expelled(tmp_path, members, screening):
     async def story() -> None:
         # Trust scores would mute the member before the others suspend it.
@@ -140,6 +140,7 @@ def test_a_member_that_negates_its_deltas_is_expelled(tmp_path, members, screeni
     assert {line["why"] for line in lines(logged, "member.evicted")} == {"harm"}
 
 
+@pytest.mark.slow
 def test_nobody_is_to_blame_where_an_honest_mesh_goes_too_far_together(tmp_path: Path) -> None:
     """The model is worse after a cut, and would be better without any one of the members."""
     losses: dict[int, float] = {}

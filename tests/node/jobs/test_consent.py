@@ -8,17 +8,19 @@ from unittest.mock import Mock
 import pytest
 
 import shoal
+from shoal.analysis.scoring.request import Scoring
 from shoal.analysis.scoring.result import ModelId
 from shoal.node.common.errors import UnreachableError
 from shoal.node.jobs import consent, propose
 from shoal.node.jobs.draft import DRAFT, draft_of, facts_of
-from shoal.node.jobs.records import Stop
+from shoal.node.jobs.records import Propose, Stop
 from shoal.node.jobs.site import DataCheck
 from shoal.node.network.job_service import MemberSite
-from shoal.node.storage.genesis import document_bytes, load_document
+from shoal.node.storage.genesis import Genesis, document_bytes, load_document
 from shoal.training.privacy.settings import Privacy
 from tests.node.jobs.made_up import IDS, WEIGHTS, lone_site, proposal, record
 from tests.support.consortium import write_table
+from tests.support.fakes import mock
 
 
 @pytest.fixture
@@ -214,7 +216,9 @@ def test_a_secure_run_follows_the_sizes_to_a_factor_of_two(
     jobs, monkeypatch, size, privacy, stated
 ):
     usual = {"mode": "none", "secure_aggregation": True, "weighted": True}
-    monkeypatch.setattr(consent, "read_draft", lambda *_: Mock(privacy=Privacy(**usual | privacy)))
+    monkeypatch.setattr(
+        consent, "read_draft", lambda *_: mock(Genesis, privacy=Privacy(**usual | privacy))
+    )
     job = receive(jobs, kind="training", size=100)
     checked = DataCheck(jobs.site.dataset("table"), size=size)
     assert consent.acceptance(jobs.site, job, checked).size == stated
@@ -231,8 +235,8 @@ def test_a_site_can_be_named_before_its_node_has_answered(jobs, monkeypatch):
 
 def test_a_new_site_scores_the_parent_on_the_base_model_of_its_own_job(jobs, monkeypatch):
     models = [ModelId(job, job, "", 1, base) for job, base in ("1a", "2a", "3b")]
-    monkeypatch.setattr(consent, "scoring_of", lambda terms: Mock(models=models))
+    monkeypatch.setattr(consent, "scoring_of", lambda terms: mock(Scoring, models=models))
     monkeypatch.setattr(consent, "require_permitted", lambda *_: jobs.site.dataset("table"))
     monkeypatch.setattr(consent, "_base_for", lambda site, name, job: "/models/a" * (job == "2"))
-    found = consent.check_evaluation(jobs.site, Mock(needed=[jobs.site.id]), {})
+    found = consent.check_evaluation(jobs.site, mock(Propose, needed=[jobs.site.id]), {})
     assert found.settings == {"base.0": "/models/a", "base.1": "/models/a", "base.2": ""}

@@ -3,7 +3,6 @@
 import fcntl
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from types import SimpleNamespace
 
 import pytest
 
@@ -12,11 +11,14 @@ from shoal.node.common import atomic_files
 from shoal.node.jobs.analysis_run import keep_certificate
 from shoal.node.jobs.datasets import Dataset, add_dataset, read_datasets
 from shoal.node.jobs.draft import DRAFT
+from shoal.node.jobs.job import Job
 from shoal.node.jobs.places import clear_out
+from shoal.node.jobs.records import Propose
 from shoal.node.verify.agreement import CERTIFICATE
+from tests.support.fakes import fake
 
 WRITERS = range(32)
-JOB = SimpleNamespace(terms=SimpleNamespace(is_summed=True), history=[])
+JOB = fake(Job, terms=fake(Propose, is_summed=True), history=[])
 
 
 def at_once(write):

@@ -1,21 +1,24 @@
 """The chronicle tells what happened, forgets what is old, and invents nothing."""
 
-from types import SimpleNamespace
 from typing import Any
 
 from shoal.cli.peers_view import explain_view
+from shoal.consensus.ledger.records import CheckpointRecord, CutEntry
 from shoal.node.daemon.explain_reply import explain_reply
 from shoal.node.member.cut_history import KEPT, CutHistory
 from tests.cli.test_status_view import text_of
 from tests.node.fake_node import example_explanation
+from tests.support.fakes import fake
 
 A, B, C, D = (bytes([each]) * 32 for each in (1, 2, 3, 4))
 
 
 def record(height: int, cut: list[tuple[bytes, int]], attempt: int = 0) -> Any:
-    entries = [SimpleNamespace(member=member, sequence=number) for member, number in cut]
+    entries = [fake(CutEntry, member=member, sequence=number) for member, number in cut]
     newest = max((number for _, number in cut), default=0)
-    return SimpleNamespace(height=height, proposer=A, attempt=attempt, round=newest, cut=entries)
+    return fake(
+        CheckpointRecord, height=height, proposer=A, attempt=attempt, round=newest, cut=entries
+    )
 
 
 def watch(cut_history: CutHistory, now: float, height: int, *counts: int) -> None:

@@ -1,18 +1,28 @@
 """When a finite run with slow rounds gets a checkpoint."""
 
 from collections import Counter
-from types import SimpleNamespace
-from unittest.mock import Mock
 
 import pytest
 
+from shoal.aggregation.rules.mesh_parameters import MeshParameters
+from shoal.aggregation.rules.rule import Rule, TimedTally
 from shoal.aggregation.weighting.lead import SLOWDOWN_MAX
+from shoal.consensus.ledger.ledger import Ledger
+from shoal.consensus.ledger.oversight import Restore
+from shoal.consensus.ledger.validators import Validators
+from shoal.consensus.replica import Replica
+from shoal.gossip.delta import DeltaHeader
+from shoal.gossip.relay.delta_index import DeltaIndex
+from shoal.gossip.terms import DeltaTerms, Restored
 from shoal.node.member import cut_trigger
 from shoal.node.member.cut_history import CutHistory
+from shoal.node.member.liveness import Liveness
 from shoal.node.member.procedures import Procedures
 from shoal.node.member.resumption import Resumption
+from shoal.node.member.views import Model, Training
 from shoal.node.settings.run_length import CHECKPOINT_S, LAST_QUIET_S
 from shoal.recipe.run_plan import Span
+from tests.support.fakes import fake, mock
 
 ME, SLOW = b"me", b"slow"
 
@@ -35,25 +45,39 @@ def first_due(monkeypatch):
     ):
         monkeypatch.setattr(cut_trigger, "run_span", lambda *_: Span(start, start + length))
         members, pending, sent = [*arrivals], [], Counter()
-        model = Mock(height=0, tokens=committed, terms=Mock(tokens=committed, members=members))
-        model.index.pending_count, model.index.pending.return_value = 0, pending
-        model.index.pending_of.return_value, model.tally.deltas_per_cut.return_value = 0, 8
-        model.tally.why_due = lambda *arguments: "quiet" if arguments[-1] and pending else ""
-        model.mesh_now.round_wait_s, model.tally.awaited.return_value = wait_s, awaited
-        model.rule.is_open, model.mesh_now.ends = not awaited, bool(length)
-        ledger, validators = Mock(members=members, height=0), Mock(keys=members, quorum=1)
-        ledger.contributors, ledger.last_restore.number, model.terms.restored.number = members, 0, 0
+        index = mock(DeltaIndex, pending_count=0)
+        index.pending.return_value, index.pending_of.return_value = pending, 0
+        tally = mock(TimedTally)
+        tally.deltas_per_cut.return_value, tally.awaited.return_value = 8, awaited
+        tally.why_due = lambda *arguments: "quiet" if arguments[-1] and pending else ""
+        model = mock(
+            Model,
+            height=0,
+            tokens=committed,
+            index=index,
+            tally=tally,
+            terms=mock(DeltaTerms, tokens=committed, members=members, restored=Restored()),
+            mesh_now=mock(MeshParameters, round_wait_s=wait_s, ends=bool(length)),
+            rule=mock(Rule, is_open=not awaited),
+        )
+        ledger = mock(Ledger, members=members, contributors=members, height=0)
+        ledger.last_restore = mock(Restore, number=0)
+        validators = mock(Validators, keys=members, quorum=1)
         run, due = Procedures(), []
         run.start(
             cut_trigger.watch_for_cuts(
                 run,
                 me=ME,
                 model=model,
-                training=Mock(
-                    round_s=round_s, slow_wait_s=600.0, lockstep_wait_s=0.0, has_budget=has_budget
+                training=mock(
+                    Training,
+                    round_s=round_s,
+                    slow_wait_s=600.0,
+                    lockstep_wait_s=0.0,
+                    has_budget=has_budget,
                 ),
-                replica=Mock(ledger=ledger, validators=validators),
-                liveness=Mock(dead=dead),
+                replica=mock(Replica, ledger=ledger, validators=validators),
+                liveness=mock(Liveness, dead=dead),
                 cut_history=CutHistory(dict),
                 vote=lambda _: due.append(run.now),
             )
@@ -61,7 +85,7 @@ def first_due(monkeypatch):
         for run.now in range(1200):
             for member in (each for each in members if run.now in arrivals[each]):
                 sent[member] += 1
-                pending.append(SimpleNamespace(sender=member, sequence=sent[member]))
+                pending.append(fake(DeltaHeader, sender=member, sequence=sent[member]))
             # Each delta has one token.
             model.index.pending_count, model.tokens = len(pending), committed + len(pending)
             run.resume()

@@ -24,6 +24,7 @@ def all_alive(nodes: list[RunningNode]) -> bool:
     return all(set(states(node)) == {State.ALIVE} for node in nodes)
 
 
+@pytest.mark.slow
 def test_a_node_that_ends_is_dead_since_its_links_ended_and_back_when_it_starts(
     tmp_path: Path,
 ) -> None:

@@ -3,7 +3,6 @@
 import asyncio
 import random
 from dataclasses import replace
-from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
 import pytest
@@ -22,9 +21,11 @@ from shoal.node.member.calls import AddUp, AskWhatIsHeld, CountStart, Retire
 from shoal.node.member.events import CountOn, Finished, Halt, MaySign, SendVote
 from shoal.node.member.member import Member, restore_replica
 from shoal.node.member.recalling import SKIPPED
+from shoal.node.member.views import Training
 from shoal.node.network.transfer_messages import Recalled
 from tests.simulation.members.mesh import Mesh
 from tests.simulation.members.plan import draw_plan
+from tests.support.fakes import fake
 
 MESH = Mesh(replace(draw_plan(0), initial_members=4, masked=False))
 KEYS = sorted((each.identity for each in MESH.initial_members), key=lambda each: each.node_id)
@@ -79,8 +80,13 @@ class Starting:
             rows={},
             boot=1,
             model=self.model,
-            training=SimpleNamespace(
-                sequence=3, round_s=1.0, is_busy=True, lockstep_wait_s=0.0, has_budget=False
+            training=fake(
+                Training,
+                sequence=3,
+                round_s=1.0,
+                is_busy=True,
+                lockstep_wait_s=0.0,
+                has_budget=False,
             ),
             is_private=is_private,
             rng=random.Random(0),

@@ -131,6 +131,7 @@ def test_it_catches_up_whole_after_a_long_absence(tmp_path: Path) -> None:
     asyncio.run(story())
 
 
+@pytest.mark.slow
 def test_it_fetches_what_is_smaller(tmp_path: Path) -> None:
     async def story() -> None:
         async with followed(tmp_path, rounds=0, keep_whole=100) as (follower, stubs, nodes):

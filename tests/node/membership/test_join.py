@@ -115,6 +115,7 @@ def require_a_node(directory: Path, first: RunningNode) -> None:
     assert not [*directory.glob("*.new"), *directory.glob("checkpoints/.*")], "nothing lies about"
 
 
+@pytest.mark.slow
 def test_a_join_that_is_killed_at_any_step_is_gone_on_with(tmp_path: Path) -> None:
     async def story() -> None:
         async with running(found_mesh(tmp_path / "mesh", nodes=1), rounds=2) as nodes:
@@ -189,6 +190,7 @@ def test_a_key_file_without_a_key_in_it_is_made_again(tmp_path: Path) -> None:
     asyncio.run(story())
 
 
+@pytest.mark.slow
 def test_a_joiner_takes_nobody_else_for_its_contact_unless_it_is_told_to(tmp_path: Path) -> None:
     async def story() -> None:
         async with running(found_mesh(tmp_path / "mesh", nodes=1), rounds=2) as nodes:

@@ -1,25 +1,28 @@
 """When a validator that is evicted ends."""
 
 import asyncio
-from types import SimpleNamespace
-from unittest.mock import MagicMock
 
 import pytest
 
-from shoal.consensus.ledger.ledger import Eviction
+from shoal.consensus.ledger.ledger import Eviction, Ledger
 from shoal.consensus.quorum import faults
+from shoal.consensus.replica import Inspection, Replica
 from shoal.node.common.errors import DamagedError
 from shoal.node.common.signals import Watch
 from shoal.node.identity.identity import Identity
 from shoal.node.membership.membership import Membership
+from shoal.node.network.links import Links
+from shoal.node.settings.node_settings import ConsensusSettings, Settings
+from shoal.node.storage.genesis import Genesis
+from tests.support.fakes import fake, mock
 
 
 def run_evicted(*, validators, connected):
     """Run one that has executed its eviction, but not the end of its epoch."""
-    identity, replica = Identity.generate(), MagicMock()
-    replica.ledger.members = {}
+    identity, replica = Identity.generate(), mock(Replica, ledger=mock(Ledger, members={}))
     replica.ledger.evictions.return_value = {identity.node_id: Eviction.HARM}
-    replica.inspect.return_value = SimpleNamespace(
+    replica.inspect.return_value = fake(
+        Inspection,
         validators=(identity.node_id, *[b"other"] * (validators - 1)),
         started=True,
         faults_tolerated=faults(validators),
@@ -27,10 +30,10 @@ def run_evicted(*, validators, connected):
 
     async def run():
         membership = Membership(
-            settings=MagicMock(**{"consensus.validators_wanted": 4}),
+            settings=mock(Settings, consensus=ConsensusSettings(validators_wanted=4)),
             identity=identity,
-            genesis=MagicMock(),
-            links=SimpleNamespace(connected=connected),
+            genesis=mock(Genesis),
+            links=fake(Links, connected=connected),
             replica=replica,
             height=lambda: 0,
             shard_tokens=lambda: 1,

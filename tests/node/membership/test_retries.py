@@ -3,10 +3,10 @@
 import asyncio
 import socket
 from itertools import islice
-from types import SimpleNamespace
 
 import pytest
 
+from shoal.consensus.ledger.invitations import Invitation
 from shoal.node.common.errors import BusyError, NotAdmittedError, UnreachableError, UserError
 from shoal.node.membership import retries
 from shoal.node.membership.contact_mesh import DownloadError
@@ -15,6 +15,7 @@ from shoal.node.network.tls_probe import who_answers
 from shoal.node.network.transfer_messages import Contact
 from shoal.node.settings.node_settings import load_settings
 from tests.node.membership.test_join import join
+from tests.support.fakes import fake
 from tests.support.mesh import found_mesh, running, until
 
 OTHERS = [Contact(b"2", "two:1", "two:2"), Contact(b"3", "three:1", "three:2")]
@@ -35,7 +36,7 @@ def fetched_with(*errors, expires_ms=2**63):
             raise left.pop(0)
         return address
 
-    invitation = SimpleNamespace(expires_ms=expires_ms)
+    invitation = fake(Invitation, expires_ms=expires_ms)
     return asyncio.run(retries.from_any_contact(fetch, "one:2", b"1", invitation))
 
 
@@ -69,7 +70,7 @@ def test_another_member_that_sends_invalid_data_is_not_asked_again():
             raise BusyError("busy")
         return contact
 
-    invitation = SimpleNamespace(expires_ms=2**63)
+    invitation = fake(Invitation, expires_ms=2**63)
     assert asyncio.run(retries.from_any_contact(fetch, "one:2", b"1", invitation)) == b"3"
     assert asked.count("two:2") == 1
 

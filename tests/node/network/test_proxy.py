@@ -249,6 +249,7 @@ def started(log, *words):
 
 
 @pytest.mark.timeout(600)
+@pytest.mark.slow
 def test_members_behind_a_proxy_join_train_and_commit(tmp_path):
     """Every advertised address is a gate that records who connects. Only the validator's are open.
 

@@ -292,6 +292,7 @@ def child(monkeypatch):
 
 
 @pytest.mark.parametrize(("task", "mode"), SCENARIOS)
+@pytest.mark.slow
 def test_only_what_is_declared_leaves_a_member(tmp_path, monkeypatch, child, task, mode):
     # These meshes disclose every entry of their mode, some of them only at the end of a run.
     is_complete = task == "text-classification"

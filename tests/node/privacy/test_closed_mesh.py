@@ -68,6 +68,7 @@ def test_an_invitation_that_is_not_valid_downloads_nothing(tmp_path):
     [{"privacy": MASKED, **MESH}, {"access": {"require_approval": True}}],
     ids=["secure-aggregation", "required"],
 )
+@pytest.mark.slow
 def test_a_newcomer_waits_until_a_quorum_admits_it(tmp_path, capsys, options):
     async def story():
         mesh = found_mesh(tmp_path / "mesh", nodes=3, **options)

@@ -64,6 +64,7 @@ def test_inviting_and_joining_ask_or_name_the_setting(tmp_path, capsys, monkeypa
         (Privacy(epsilon=50.0, lot=8), {"max_epsilon": 50}, False),
     ],
 )
+@pytest.mark.slow
 def test_a_protected_mesh_needs_no_consent(tmp_path, privacy, policy, asks):
     (home,) = found_mesh(tmp_path, nodes=1, privacy=privacy)
     try:

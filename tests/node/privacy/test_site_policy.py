@@ -104,6 +104,7 @@ def test_a_node_sends_nothing_while_the_mesh_is_below_its_minimum(tmp_path):
     asyncio.run(story())
 
 
+@pytest.mark.slow
 def test_members_that_keep_their_metrics_still_finish_a_run(tmp_path):
     async def story():
         mesh = found_mesh(tmp_path, nodes=2, ends=True, epochs=0.01)
@@ -149,6 +150,7 @@ def init(place, name, *options, data="data", model="bert"):
     return main([*map(str, (*words, "--data", place / data, *options))])
 
 
+@pytest.mark.slow
 def test_a_dataset_spends_its_budget_once(tmp_path, capsys):
     tiny.examples(tmp_path / "data", "text-classification")
     shutil.copytree(tmp_path / "data", tmp_path / "copy")

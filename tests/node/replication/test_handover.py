@@ -69,6 +69,7 @@ async def at_rest(directory: Path) -> AsyncIterator[list[RunningNode]]:
 
 
 @pytest.mark.timeout(300)
+@pytest.mark.slow
 def test_three_others_keep_what_it_kept_before_it_is_gone(tmp_path: Path) -> None:
     async def story() -> None:
         async with at_rest(tmp_path) as nodes:
@@ -98,6 +99,7 @@ def test_three_others_keep_what_it_kept_before_it_is_gone(tmp_path: Path) -> Non
 
 
 @pytest.mark.timeout(300)
+@pytest.mark.slow
 def test_it_stays_while_others_cannot_take_over_and_is_counted_again_after_a_while(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

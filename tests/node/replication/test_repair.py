@@ -32,7 +32,7 @@ def check_delta_log(described: Description, path: Path) -> None:
         raise PeerError("delta-log", "not the deltas of this cut")
 
 
-class Keeper(Holder):
+class Keeper(Holder, controls=("stub", "give_whole", "kept", "deltas")):
     """A node with a disk, that keeps what it should."""
 
     def __init__(self, directory: Path, number: int, *, rate: float = 1e9, pinned=()) -> None:

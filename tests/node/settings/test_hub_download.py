@@ -13,6 +13,8 @@ from shoal.node.storage.genesis import load_genesis
 from tests.node.mock_hub import MockHub, mock_hub
 from tests.training.base_models import write_base
 
+pytestmark = pytest.mark.slow
+
 FILES = ("data/part-0.jsonl", "data/part-1.jsonl", "data/part-2.jsonl", "load.py")
 PAGE = """---
 configs:

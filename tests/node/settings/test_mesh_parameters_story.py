@@ -28,6 +28,8 @@ from shoal.node.verify.verify import verify_checkpoint
 from tests.node.inviting import joined
 from tests.support.mesh import QUICK, RunningNode, found_mesh, until, until_rebuilt
 
+pytestmark = pytest.mark.slow
+
 KEPT = {**QUICK, "retention.keep_whole": 100}
 WISH = {
     "clip_factor": "1.25",

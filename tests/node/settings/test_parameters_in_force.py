@@ -3,7 +3,6 @@
 import json
 from dataclasses import asdict, replace
 from struct import pack
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -12,6 +11,8 @@ from hypothesis import strategies as st
 
 from shoal.aggregation.rules.mesh_parameters import CHANGEABLE, FIXED, MeshParameters
 from shoal.consensus.ledger.epochs import EpochChain, EpochRecord, first_epoch
+from shoal.consensus.ledger.validators import Validators
+from shoal.consensus.replica import Replica
 from shoal.node.common.errors import PeerError, UserError
 from shoal.node.settings.parameter_change import (
     MeshAnswer,
@@ -28,6 +29,7 @@ from shoal.node.settings.parameters_in_force import (
     follow,
 )
 from shoal.node.verify.parameters import first_parameters, parameters_after
+from tests.support.fakes import fake
 
 GENESIS = MeshParameters(alpha=1.7, staleness=3)
 ENDING = replace(GENESIS, ends=True)
@@ -157,7 +159,7 @@ def test_each_epoch_has_its_own() -> None:
                 parameters=data,
             )
         )
-    replica: Any = SimpleNamespace(epochs=chain, validators=SimpleNamespace(epoch=0))
+    replica: Any = fake(Replica, epochs=chain, validators=fake(Validators, epoch=0))
     mesh = ParametersInForce(GENESIS, replica)
     seen = []
     for replica.validators.epoch in range(4):

@@ -42,7 +42,7 @@ from tests.node.certified import as_list
 from tests.support.mesh import found_mesh, running, until
 from tests.training.worker_process import TINY_MODEL
 
-pytestmark = pytest.mark.xdist_group("audit")
+pytestmark = pytest.mark.slow
 
 
 def certified_by_four(directory: Path, **mesh: Any) -> list[Path]:

@@ -23,8 +23,10 @@ from shoal.node.storage.checkpoints import (
     read_checkpoint,
     read_list,
 )
+from shoal.node.storage.genesis import Genesis
 from shoal.node.storage.weight_files import FROZEN, REMAINDER, TRAINED, StoredAnchor
 from tests.node.certified import add_chunks
+from tests.support.fakes import mock
 
 SIZE = CHUNK_BYTES // 4 + 5
 # Trained weights that float32 rounds, frozen ones, a constant of an odd size, and a state.
@@ -129,7 +131,7 @@ def test_what_was_written_comes_back(tmp_path, shares_frozen):
 def test_a_start_accepts_a_strategy_whose_state_is_only_in_chunks(tmp_path):
     write(store := CheckpointStore(tmp_path), 1, shares_frozen=False)
     add_chunks(store.path(1), files_at(1, 0)[1])
-    genesis = Mock(schema=SCHEMA, document=b"{}")
+    genesis = mock(Genesis, schema=SCHEMA, document=b"{}")
     _require_model(store.path(1), genesis, {})
     shutil.rmtree(store.path(1) / "chunks")
     with pytest.raises(GossipError, match=REMAINDER):

@@ -28,9 +28,11 @@ from shoal.training.models.checkpoint_values import read_checkpoint
 from tests.node.test_frozen_mesh import create
 from tests.support.mesh import running, until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
-def node(tmp_path_factory):
+def node(tmp_path_factory, virtual_time):
     directories = create(tmp_path_factory.mktemp("mesh"))
 
     def has_ended(node):

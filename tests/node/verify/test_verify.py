@@ -94,6 +94,7 @@ def offsets(size: int) -> list[int]:
 
 
 @pytest.mark.parametrize("epoch", [0, 2])
+@pytest.mark.slow
 def test_one_byte_of_any_file_is_refused_by_name(
     written: dict[int, Path], tmp_path: Path, epoch: int
 ) -> None:

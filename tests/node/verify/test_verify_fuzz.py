@@ -116,6 +116,7 @@ def nested(depth: int) -> str:
 
 
 @pytest.mark.parametrize("depth", [100, 5_000, 100_000])
+@pytest.mark.slow
 def test_a_genesis_nested_deeper_than_can_be_read_or_written_is_refused(
     directory: Path, depth: int
 ) -> None:

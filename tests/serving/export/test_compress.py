@@ -3,7 +3,6 @@
 import json
 from dataclasses import replace
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -14,6 +13,7 @@ from shoal.cli.compress import parse_size
 from shoal.cli.main import main
 from shoal.node.common.errors import BAD_INPUT, DAMAGED, OK, UserError
 from shoal.node.creation.measure import first_anchor
+from shoal.node.verify.verify import Proof
 from shoal.serving.export.compress import own_text
 from shoal.serving.export.compress_parent import open_parent
 from shoal.serving.open_model import open_model
@@ -24,6 +24,7 @@ from shoal.training.models.config import default_config
 from shoal.training.models.weights_file import write_weights
 from tests.node.certified import CertifiedMesh
 from tests.node.serving_fixtures import certify
+from tests.support.fakes import fake
 from tests.training.base_models import adapters_of, write_base
 from tests.training.compress.models import CONFIG, logits, make
 
@@ -193,7 +194,7 @@ def test_a_node_distils_on_its_own_data_unless_the_mesh_uses_privacy(
     assert own_text(plain, parent) == "builtin:0/1"
     (tmp_path / "node.toml").write_text(f'[train]\ndata = "{text}"\n')
     assert own_text(tmp_path, parent) == text
-    proof: Any = SimpleNamespace(privacy=(1.0, 1e-5))
+    proof: Any = fake(Proof, privacy=(1.0, 1e-5))
     with pytest.raises(UserError, match="cannot distill on this node's data"):
         own_text(tmp_path, replace(parent, proof=proof))
 

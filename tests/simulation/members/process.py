@@ -9,7 +9,6 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from itertools import product
-from types import SimpleNamespace
 
 import numpy as np
 
@@ -37,6 +36,7 @@ from shoal.node.member import calls
 from shoal.node.member.events import CountOn, MaySign
 from shoal.node.member.member import Member, restore_replica
 from shoal.node.network.link_messages import Announced
+from shoal.node.network.peer_record import PeerRecord
 from shoal.node.network.transfer_messages import Recalled
 from shoal.node.network.transfers import FetchFailed
 from shoal.node.settings.parameters_in_force import ParametersInForce
@@ -323,7 +323,7 @@ class Process:
             self.send(peer, message)
 
     def record(self, peer):
-        return SimpleNamespace()
+        return PeerRecord()
 
     def blame(self, peer, reason):
         self.mesh.auditor.blamed(self.mesh.machines[peer], reason)

@@ -10,6 +10,8 @@ from tests.simulation.members.mesh import Mesh
 from tests.simulation.members.plan import Plan
 from tests.simulation.members.schedule import IMPATIENT
 
+pytestmark = pytest.mark.slow
+
 
 def ring(chance, machines):
     return {frozenset((each, machines[place - 1])) for place, each in enumerate(machines)}

@@ -54,6 +54,7 @@ def test_a_silent_cut_is_dead_within_six_seconds(settled, size):
     assert all(victim in (each.subject, each.judge) for each in mesh.false_deaths())
 
 
+@pytest.mark.slow
 def test_in_a_large_mesh_the_neighbours_notice_first_and_the_others_follow(settled):
     mesh = settled(40, seed=3)
     killed, silent = mesh.initial_members[-2:]
@@ -90,6 +91,7 @@ def test_who_is_cut_off_itself_calls_nobody_dead(settled):
 
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("everybody", [False, True])
+@pytest.mark.slow
 def test_a_blocked_loop_is_neither_dead_nor_sees_deaths(settled, seed, everybody):
     mesh = settled(5, seed)
     for each in mesh.initial_members if everybody else mesh.initial_members[:1]:
@@ -128,6 +130,7 @@ def test_what_is_learned_of_a_process_ends_with_it(settled):
 
 
 @pytest.mark.parametrize("size", [4, 7, 10])
+@pytest.mark.slow
 def test_attackers_who_accuse_everybody_kill_nobody(settled, size):
     mesh = settled(size, seed=size)
     for each in mesh.initial_members[: (size - 1) // 3]:
@@ -153,6 +156,7 @@ def test_a_line_that_is_broken_one_way_is_gone_around(settled, size, seed):
 
 # On links as bad as these, about one seed in ten does have a wrong verdict.
 @pytest.mark.parametrize("seed", [0, 1, 3])
+@pytest.mark.slow
 def test_loss_and_delay_make_it_slower_not_wrong(settled, seed):
     mesh = settled(10, seed, seconds=60, links={"loss": 0.2, "least_delay_s": 0.02, "delay_s": 0.3})
     victim = mesh.initial_members[4]

@@ -36,6 +36,7 @@ def run_until(mesh, holds, limit_s):
     mesh.follow(wait())
 
 
+@pytest.mark.slow
 def test_schedules_are_safe_and_live_and_hard_enough():
     plans = map(draw_plan, range(EXACT_SEEDS + 1, EXACT_SEEDS + 26))
     counts = sum((simulate(plan, raises=True).counts for plan in plans), Counter())
@@ -44,6 +45,7 @@ def test_schedules_are_safe_and_live_and_hard_enough():
         assert counts[what], what
 
 
+@pytest.mark.slow
 def test_sliced_schedules_without_secure_aggregation_are_safe_and_live():
     plans = map(draw_plan, range(CLEAR_SLICED_SEEDS + 1, CLEAR_SLICED_SEEDS + 7))
     counts = sum((simulate(plan, raises=True).counts for plan in plans), Counter())
@@ -58,6 +60,7 @@ def test_a_repeated_round_does_not_shorten_a_run():
         assert mesh.counts["exact rounds"] == mesh.counts["repeated rounds"] == 3
 
 
+@pytest.mark.slow
 def test_sliced_schedules_are_safe_and_live_despite_liars():
     plans = map(draw_plan, range(SLICED_SEEDS + 9, SLICED_SEEDS + 21))
     counts = sum((simulate(plan, raises=True).counts for plan in plans), Counter())

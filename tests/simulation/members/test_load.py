@@ -8,6 +8,8 @@ from tests.simulation.members.scale import measure
 from tests.simulation.members.sharing import shared_results
 from tests.simulation.members.virtual_time import Time, VirtualLoop
 
+pytestmark = pytest.mark.slow
+
 
 def test_busy_processes_take_turns_and_keep_their_order():
     time, processor, ran = Time(), Processor(1), []

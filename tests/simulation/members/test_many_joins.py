@@ -74,6 +74,7 @@ def test_joins_share_checkpoints():
 
 
 @pytest.mark.parametrize("is_newcomer", [False, True])
+@pytest.mark.slow
 def test_a_proposer_cannot_keep_a_member_out(monkeypatch, is_newcomer):
     roster_of = Checkpointer._roster
     with Mesh(Plan(seed=1, initial_members=4)) as mesh:

@@ -23,6 +23,7 @@ def masked(seed, initial_members):
 
 
 @pytest.mark.parametrize(("seed", "initial_members"), [*SCHEDULES, (4, 3), (5, 7), (6, 7), (7, 10)])
+@pytest.mark.slow
 def test_no_sum_is_wrong_and_sums_are_opened_again(seed, initial_members) -> None:
     assert simulate(masked(seed, initial_members), raises=True).counts["sums"]
 

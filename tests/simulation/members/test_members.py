@@ -12,6 +12,8 @@ from tests.simulation.members.mutants import FAR_BEHIND, MUTANTS, ROOT, USUAL
 from tests.simulation.members.plan import draw_plan
 from tests.simulation.members.schedule import simulate
 
+pytestmark = pytest.mark.slow
+
 FAULTS = ("crashes", "power cuts", "partitions", "broken lines", "sleeps", "torn checkpoints")
 
 

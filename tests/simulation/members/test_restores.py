@@ -8,6 +8,8 @@ import pytest
 from tests.simulation.members.plan import RESTORE_SEEDS, draw_plan
 from tests.simulation.members.schedule import simulate
 
+pytestmark = pytest.mark.slow
+
 RULES = ("delta log", "masked delta log", "exact rounds", "masked exact rounds")
 STORIES = (
     {"restores": 1, "suspends": True, "readmits": False, "leaves": False},

@@ -8,6 +8,8 @@ from tests.aggregation.sliced.liars import WITHHOLDS
 from tests.simulation.members.plan import Plan
 from tests.simulation.members.schedule import simulate
 
+pytestmark = pytest.mark.slow
+
 # The tag of each step's message, and the lie that makes a round reach that step.
 STEPS = {
     "K": "",

@@ -46,6 +46,8 @@ SETTINGS = {
 }
 # A client with other values of variables that begin so needs an interpreter of its own.
 READ_AT_START = ("CXX", "HF_", "LANG", "LC_ALL", "PYTHONHASHSEED", "PYTHONIOENCODING", "PYTHONUTF8")
+# With this variable, a forked process starts ordinary interpreters, which a test can examine.
+REAL_CHILDREN = "FORKING_PYTHON_REAL_CHILDREN"
 REQUEST_BYTES_MAX, FILES_MAX = 1 << 18, 64
 
 
@@ -108,6 +110,9 @@ def _watch(pid: int, client: socket.socket) -> NoReturn:
         client.send(str(pid).encode())
         select.select([ended, client, sys.stdin], [], [])
     os.kill(pid, signal.SIGKILL)
+    # Its starter can only signal the group of the client, which has nobody else in it.
+    with suppress(ProcessLookupError):
+        os.killpg(pid, signal.SIGKILL)
     code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
     with suppress(OSError):
         client.send(str(code).encode())
@@ -121,7 +126,7 @@ def _can_serve(request: dict[str, Any]) -> bool:
     return (
         all(wanted.get(name) == os.environ.get(name) for name in names)
         and request["network"] == os.readlink("/proc/self/ns/net")
-        and (first in ("-m", "-c", "-") or not first.startswith("-"))
+        and (first in ("-m", "-c", "-", "-P") or not first.startswith("-"))
     )
 
 
@@ -149,10 +154,16 @@ def _inherit(request: dict[str, Any], files: list[int]) -> None:
 
 def _run(words: list[str], place: Path) -> None:
     """Do what `python WORDS` does."""
-    first, *rest = words
+    # What it starts is forked too, such as the process of each job at each site.
+    if REAL_CHILDREN not in os.environ:
+        sys.executable = str(place / "python")
+        import_module("multiprocessing").set_executable(sys.executable)
+    is_path_safe = words[0] == "-P"
+    first, *rest = words[is_path_safe:]
     if first == "-m":
         sys.argv = rest
-        sys.path.insert(0, os.getcwd())
+        if not is_path_safe:
+            sys.path.insert(0, os.getcwd())
         runpy.run_module(rest[0], run_name="__main__", alter_sys=True)
         return
     if first in ("-c", "-"):
@@ -162,9 +173,6 @@ def _run(words: list[str], place: Path) -> None:
     else:
         script = Path(first).absolute()
         sys.path.insert(0, str(script.parent))
-        # What an example starts is forked too.
-        sys.executable = str(place / "python")
-        import_module("multiprocessing").set_executable(sys.executable)
     sys.argv = [first, *rest]
     runpy.run_path(str(script), run_name="__main__")
 

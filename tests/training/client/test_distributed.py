@@ -15,7 +15,7 @@ from shoal.training.rounds import RoundOrder
 from shoal.training.worker.program_session import ProgramConfig, ProgramSession
 from tests.support.forks.python import PYTHON
 
-pytestmark = pytest.mark.timeout(200)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(200)]
 
 SIZE = 6
 ROUNDS, STEPS = 2, 3

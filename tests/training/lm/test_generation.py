@@ -1,7 +1,5 @@
 """Text generation during training."""
 
-from types import SimpleNamespace
-
 import pytest
 import torch
 
@@ -10,7 +8,8 @@ from shoal.training.lm import generation
 from shoal.training.lm.build import build_model
 from shoal.training.lm.generation import answers, continued, sample
 from shoal.training.lm.model import LanguageModel
-from shoal.training.lm.tokenizer import ByteTokenizer
+from shoal.training.lm.tokenizer import ByteTokenizer, Tokenizer
+from tests.support.fakes import fake
 from tests.training.worker_process import TINY_BERT, TINY_MODEL
 
 GPT2 = {
@@ -37,7 +36,7 @@ MAMBA = {
     "state_size": 4,
     "num_hidden_layers": 2,
 }
-TOKENIZER = SimpleNamespace(special=frozenset(), document_end=(255,))
+TOKENIZER = fake(Tokenizer, special=frozenset(), document_end=(255,))
 SYSTEM = [*range(10, 20)]
 
 
@@ -77,7 +76,8 @@ def model() -> LanguageModel:
 
 def test_slow_sample_answers_end_at_the_length_of_their_reference(model, monkeypatch):
     questions = [([{"role": "user", "content": "Who?"}], "Me.")]
-    tokenizer = SimpleNamespace(
+    tokenizer = fake(
+        Tokenizer,
         **vars(TOKENIZER),
         template=None,
         begin=(),
@@ -92,7 +92,7 @@ def test_slow_sample_answers_end_at_the_length_of_their_reference(model, monkeyp
 @pytest.mark.parametrize(("run_tokens", "count"), [(0, 5), (10**6, 5), (50_000, 2), (100, 1)])
 def test_a_short_run_asks_fewer_sample_questions(run_tokens, count):
     questions = [([{"role": "user", "content": f"{n}?"}], "Yes.") for n in range(10)]
-    tokenizer = SimpleNamespace(template=None, begin=(), encode=lambda text: [1] * 100)
+    tokenizer = fake(Tokenizer, template=None, begin=(), encode=lambda text: [1] * 100)
     assert generation.affordable(tokenizer, questions, run_tokens) == questions[:count]
 
 

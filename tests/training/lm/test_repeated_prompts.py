@@ -49,6 +49,7 @@ def written(path, systems, count=60):
 
 @pytest.mark.parametrize("systems", [[LONG], [LONG, OTHER], [LONG, LONG, ""]])
 @pytest.mark.parametrize("count", [60, 2000])
+@pytest.mark.slow
 def test_only_the_start_of_each_repeated_prompt_counts(tmp_path, tokenizer, systems, count):
     corpus = load(written(tmp_path / "chats.jsonl", systems, count), tokenizer)
     expected = 0

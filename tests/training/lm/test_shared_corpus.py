@@ -126,6 +126,7 @@ def test_other_text_is_not_dealt(source: str) -> None:
 
 
 @pytest.mark.parametrize("processes", [1, 2])
+@pytest.mark.slow
 def test_all_processes_of_a_node_learn_its_part(source: str, processes: int) -> None:
     settings, present = {"data": source, "sequence": 16}, ["ben", "ann"]
     session = TrainingSession(SessionConfig.from_json(tiny_settings(**settings)))

@@ -74,6 +74,7 @@ def test_logits_are_counted_for_some_tokens_at_a_time(
 
 
 @pytest.mark.parametrize(("bits", "gpu_gib", "weights_gib"), [(4, 24, 5.3), (16, 48, 15.0)])
+@pytest.mark.slow
 def test_adapters_of_eight_billion_parameters_fit_a_gpu(
     bits: int, gpu_gib: int, weights_gib: float
 ) -> None:
@@ -83,6 +84,7 @@ def test_adapters_of_eight_billion_parameters_fit_a_gpu(
     assert weights_gib * GIB < needed < 0.9 * gpu_gib * GIB
 
 
+@pytest.mark.slow
 def test_two_gpus_hold_what_neither_could_alone() -> None:
     alone = estimate(EIGHT_BILLION, ALL_LAYERS, **LONG_SEQUENCE)
     together = estimate(EIGHT_BILLION, ALL_LAYERS, **LONG_SEQUENCE, processes=2, shard_base=True)

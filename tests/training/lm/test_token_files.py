@@ -198,6 +198,7 @@ def test_reading_says_how_far_it_is(book: Path, monkeypatch: pytest.MonkeyPatch)
     assert told == sorted(told) and told[-1] == (size, size)
 
 
+@pytest.mark.slow
 def test_memory_does_not_grow_with_the_text(tmp_path: Path) -> None:
     program = """
 import resource, sys

@@ -39,6 +39,7 @@ def gradient_of(model, loss):
 
 
 @pytest.mark.parametrize("name", CAUSAL)
+@pytest.mark.slow
 def test_loss_and_gradient_are_those_of_the_documents_alone(name):
     model, (documents, batch) = model_of(name), conversations([6, 20, 5, 7], 48)
     alone = []

@@ -153,6 +153,7 @@ def exposure(planted, *, private=True, mistake=lambda trainer: None):
     return audit(scores, canaries.included, PROMISE.delta).epsilon
 
 
+@pytest.mark.slow
 def test_canaries_are_plain_without_a_promise_and_hidden_by_one(planted) -> None:
     # Adapters have no values of their own for each word.
     assert exposure(planted, private=False) > (3 if planted[2] is PROMISE else PROMISE.epsilon)
@@ -168,5 +169,6 @@ def no_clip(trainer):
 
 
 @pytest.mark.parametrize("mistake", [little_noise, no_clip])
+@pytest.mark.slow
 def test_an_audit_notices_a_planted_mistake(planted, mistake) -> None:
     assert exposure(planted, mistake=mistake) > PROMISE.epsilon

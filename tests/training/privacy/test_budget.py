@@ -61,6 +61,7 @@ def test_a_budget_goes_on_where_it_was() -> None:
         again.charge(1)
 
 
+@pytest.mark.slow
 def test_what_other_records_have_cost_counts() -> None:
     before = Steps(0.05, noise_for(PRIVACY, 0.05), 50)
 

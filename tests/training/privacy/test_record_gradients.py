@@ -83,6 +83,7 @@ def test_nothing_is_founded_on_too_few_records(tmp_path, capsys):
     ("name", "task"), [("distilbert", SORT), ("bert", SORT), ("roberta", SORT), ("vit", SEE)]
 )
 @pytest.mark.parametrize("options", [(), ("--lora",)], ids=["probe", "adapters"])
+@pytest.mark.slow
 def test_a_classifier_clips_each_example(tmp_path, name, task, options):
     member = Member(tmp_path, name, task, *PRIVATE, "--labels", ",".join(COLOURS), *options)
     assert bool(member.genesis.lora) == bool(options)

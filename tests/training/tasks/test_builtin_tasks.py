@@ -124,6 +124,7 @@ def test_the_validation_loss_does_not_depend_on_batches_or_members(tmp_path, nam
 
 
 @pytest.mark.parametrize(("name", "task"), USUAL + OTHERS)
+@pytest.mark.slow
 def test_it_begins_as_the_pretrained_model_learns_and_opens_in_transformers(tmp_path, name, task):
     member = Member(tmp_path, name, task)
     assert member.genesis.workload.task == task
@@ -144,6 +145,7 @@ def test_it_begins_as_the_pretrained_model_learns_and_opens_in_transformers(tmp_
 
 @pytest.mark.parametrize(("name", "task"), USUAL)
 @pytest.mark.filterwarnings("ignore::FutureWarning:transformers")
+@pytest.mark.slow
 def test_adapters_open_in_peft_and_answer_as_their_users_expect(tmp_path, name, task):
     from peft import PeftModel
 

@@ -87,6 +87,7 @@ def use(monkeypatch):
         ("marian", {}, "deu", ">>deu<<", ["</s>"]),
     ],
 )
+@pytest.mark.slow
 def test_language_tokens(tmp_path, use, name, declared, option, source, start):
     use(**declared)
     member = Member(tmp_path, name, WRITE, "--language", option)

@@ -51,6 +51,7 @@ from tests.training.tasks.test_builtin_tasks import SEE, SORT, TAG, WRITE, Membe
         ("vit", SEE, ("--layers", "0")),
     ],
 )
+@pytest.mark.slow
 def test_the_output_layer_is_orthogonal_and_left_out_of_deltas(tmp_path, name, task, options):
     member = Member(tmp_path, name, task, *options)
     member.train(5)

@@ -1,7 +1,6 @@
 """An embedding model is trained and served with the modules that it declares."""
 
 import json
-from types import SimpleNamespace
 
 import pytest
 import torch
@@ -12,8 +11,9 @@ from torch.nn.functional import normalize
 from shoal.node.common.errors import PeerError
 from shoal.node.storage.genesis import check_tokenizer_names
 from shoal.node.verify.content import check_nothing_else
-from shoal.node.verify.formats import Refused
+from shoal.node.verify.formats import Genesis, Refused
 from shoal.serving.open_model import open_checkpoint
+from tests.support.fakes import fake
 from tests.training.tasks import tiny
 from tests.training.tasks.test_builtin_tasks import EMBED, Member
 
@@ -130,8 +130,13 @@ def test_verification_sees_an_extra_file_in_a_folder(tmp_path):
     (folder := tmp_path / "1_Pooling").mkdir()
     (folder / "config.json").touch()
     files = {"1_Pooling/config.json": b""}
-    genesis = SimpleNamespace(
-        weights_name="model.safetensors", adapters=None, tokenizer=files, frozen=0, saved=()
+    genesis = fake(
+        Genesis,
+        weights_name="model.safetensors",
+        adapters=None,
+        tokenizer=files,
+        frozen=0,
+        saved=(),
     )
     check_nothing_else(tmp_path, genesis)
     (folder / "other").touch()

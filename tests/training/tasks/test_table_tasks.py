@@ -12,6 +12,7 @@ from sklearn.metrics import f1_score
 from starlette.testclient import TestClient
 
 from shoal.node.storage.genesis import load_genesis
+from shoal.node.verify.verify import Proof
 from shoal.serving.answers import Origin
 from shoal.serving.evaluate import evaluate
 from shoal.serving.predictions import make_app
@@ -19,6 +20,7 @@ from shoal.serving.serve_task import open_predictor
 from shoal.training.scores import Score, combine, regression_score
 from shoal.training.tasks.multi_label import MultiLabelClassifier
 from shoal.training.workloads import describe, with_known_loss
+from tests.support.fakes import fake
 from tests.training.tasks import tiny
 from tests.training.tasks.test_builtin_tasks import Member
 
@@ -54,6 +56,7 @@ def member_of(place, monkeypatch, task, *options, name="bert", score=len):
 
 
 @pytest.mark.parametrize("task", CASES)
+@pytest.mark.slow
 def test_it_learns_and_answers_like_the_pipeline(tmp_path, monkeypatch, capsys, task):
     member = member_of(tmp_path, monkeypatch, task, "--layers", 0)
     assert f"for {task}" in "".join(capsys.readouterr())
@@ -71,7 +74,7 @@ def test_it_learns_and_answers_like_the_pipeline(tmp_path, monkeypatch, capsys, 
         return work()
 
     origin = Origin(height=1, root="", mesh="")
-    model = open_predictor(None, CPU, [SimpleNamespace(directory=place)], origin)
+    model = open_predictor(None, CPU, [fake(Proof, directory=place)], origin)
     app = make_app(lambda: model, run, key="", hosts=(), requests_max=1)
     with closing(TestClient(app)) as client:
         for inputs in (given, [given], [[*PAIR.values()]] if given == PAIR else given):
@@ -88,6 +91,7 @@ def test_it_learns_and_answers_like_the_pipeline(tmp_path, monkeypatch, capsys, 
     ("name", "offset", "step", "options"),
     [("bert", 2000, 1, ()), ("distilbert", -5e6, 1e6, ()), ("roberta", 0, 1e-4, ("--lora",))],
 )
+@pytest.mark.slow
 def test_scores_may_have_any_scale(tmp_path, monkeypatch, name, offset, step, options):
     def score(colour):
         return offset + step * len(colour)

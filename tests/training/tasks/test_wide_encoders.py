@@ -28,6 +28,7 @@ def create(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize(("layers", "rate"), [(1, 7e-4), (2, 7e-4), (4, 3.5e-4)])
+@pytest.mark.slow
 def test_top_layers_get_a_new_pooler_row_norm_and_a_rate_by_their_number(create, layers, rate):
     assert create("--layers", layers, layers=layers + 1) == (rate, ROW_NORM, False)
 

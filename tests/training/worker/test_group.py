@@ -57,6 +57,7 @@ def of_one_process(settings: dict[str, Any]) -> list[tuple[float, list[float]]]:
     return rounds
 
 
+@pytest.mark.slow
 def test_two_processes_make_the_steps_of_one_and_say_when_one_is_gone(
     settings: dict[str, Any],
 ) -> None:
@@ -92,6 +93,7 @@ def test_two_processes_make_the_steps_of_one_and_say_when_one_is_gone(
         worker.close()
 
 
+@pytest.mark.slow
 def test_processes_that_hold_a_part_of_the_base_each_do_what_one_does(tmp_path) -> None:
     pytest.importorskip("peft", reason="the extra `lora` is not installed")
     write_base(tmp_path)
@@ -203,6 +205,7 @@ def test_no_rank_reads_the_rendezvous_file_after_rank_0_has_connected(tmp_path: 
             each.wait()
 
 
+@pytest.mark.slow
 def test_no_process_outlives_the_one_that_started_it(settings: dict[str, Any]) -> None:
     worker = WorkerProcess(2)
     try:

@@ -64,7 +64,6 @@ def worker() -> Iterator[WorkerProcess]:
         yield process
 
 
-@pytest.mark.xdist_group("training-worker")
 class TestRunningWorker:
     """One process serves these in turn; each begins with a rebase to where it wants to be."""
 
@@ -207,6 +206,7 @@ def test_what_takes_long_to_load_can_be_loaded_before_it_is_known_what_to_train(
         worker.close()
 
 
+@pytest.mark.slow
 def test_a_chat_template_can_be_opened_while_the_rest_is_loading(tmp_path: Path) -> None:
     ByteTokenizer().save(tmp_path)
     (tmp_path / "chat_template.jinja").write_text("{{ messages[0].content }}")
@@ -226,6 +226,7 @@ def test_a_wrong_configuration_is_one_line_and_exit_code_1() -> None:
         worker.close()
 
 
+@pytest.mark.slow
 def test_a_missing_compiler_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CXX", "/nowhere/g++")
     with started_worker(compile=True) as worker:
@@ -236,6 +237,7 @@ def test_a_missing_compiler_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     assert "No working C++ compiler" in message
 
 
+@pytest.mark.slow
 def test_a_killed_node_leaves_no_orphan() -> None:
     commands = [
         {"cmd": "configure", **tiny_settings()},
