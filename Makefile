@@ -39,8 +39,10 @@ $(VENV)/.installed: pyproject.toml constraints.txt $(INSTALL_SCRIPTS)
 	$(BIN)/python -c 'import peft, shoal.cli.main, shoal.training.worker.__main__'
 	touch $@
 
+# Collecting the tests compiles them once, instead of in each of their workers.
 $(VENV)/.installed-dev: pyproject.toml constraints.txt $(INSTALL_SCRIPTS)
 	PYTHON=$(PYTHON) sh scripts/install.sh $(VENV) dev,lora,bitsandbytes,docs
+	-$(BIN)/python -m pytest --collect-only >/dev/null
 	touch $@ $(VENV)/.installed
 
 proto: install-dev ## regenerate the committed protobuf stubs

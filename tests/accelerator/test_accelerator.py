@@ -5,11 +5,10 @@ They need a process of their own, because the emulated GPU cannot be removed fro
 
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
-
-from tests.support.forks.python import PYTHON
 
 pytestmark = pytest.mark.slow
 
@@ -21,7 +20,7 @@ ON_DEVICE = Path(__file__).with_name("on_device.py")
 def test_everything_works_on_an_accelerator(tmp_path):
     options = ("-q", "--tb=short", "-p", "no:cacheprovider", "--basetemp", tmp_path)
     done = subprocess.run(
-        [PYTHON, "-m", "pytest", *options, ON_DEVICE],
+        [sys.executable, "-m", "pytest", *options, ON_DEVICE],
         capture_output=True,
         text=True,
         check=False,

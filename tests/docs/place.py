@@ -47,7 +47,7 @@ case "$1" in
           case "$given" in
               *" --no-model "*|*" --dataset "*) ;;
               *" --strategy "*) unless_given --model small/config.json
-                                more="$more --set mesh.local_steps=10" ;;
+                                unless_given --data my-texts ;;
               *) unless_given --model small/config.json; unless_given --preset small/mesh.toml ;;
           esac
           case "$given" in *" runs/chat "*) unless_given --epochs 0.2 ;; esac ;;

@@ -141,7 +141,13 @@ def test_all_members_of_a_secure_run_have_the_same_best_checkpoint(tmp_path, mon
     async def run():
         options = {"retention__keep_whole": 2}
         async with running(directories, rounds=0, **options) as nodes:
-            await until(lambda: all(each.node.state.best_validation for each in nodes), nodes)
+
+            def have_one_best():
+                # A member that has deleted it shows another one until its download has ended.
+                shown = [each.node.state.best_validation for each in nodes]
+                return all(shown) and len({each.height for each in shown}) == 1
+
+            await until(have_one_best, nodes)
             return [each.node.status() for each in nodes]
 
     replies = asyncio.run(run())

@@ -7,11 +7,12 @@ methods must accept the same calls.
 import inspect
 from annotationlib import Format, get_annotations
 from functools import cache
+from typing import Any
 from unittest.mock import MagicMock
 
 
 @cache
-def names_of(real):
+def names_of(real: Any) -> frozenset[str]:
     """The attributes of a module, or of the instances of a class."""
     names = set(dir(real))
     for base in getattr(real, "__mro__", ()):
@@ -20,11 +21,11 @@ def names_of(real):
     return frozenset(names)
 
 
-def _signature(function):
+def _signature(function: Any) -> inspect.Signature:
     return inspect.signature(function, annotation_format=Format.STRING)
 
 
-def _check_call(real, name, replacement, *, takes_self):
+def _check_call(real: Any, name: str, replacement: Any, *, takes_self: bool) -> None:
     """Raise TypeError unless `replacement` accepts the calls that this method of `real` does."""
     method = inspect.getattr_static(real, name, None)
     if not (inspect.isclass(real) and inspect.isfunction(method)):
@@ -45,17 +46,17 @@ def _check_call(real, name, replacement, *, takes_self):
             raise TypeError(f"{where} does not accept a call of the real method: {error}") from None
 
 
-def _check(real, name, value, *, takes_self=False):
+def _check(real: Any, name: str, value: Any, *, takes_self: bool = False) -> None:
     if name not in names_of(real):
         raise AttributeError(f"the real {real.__name__} has no attribute {name!r}")
     _check_call(real, name, value, takes_self=takes_self)
 
 
-def fake(real, /, **attributes):
+def fake(real: Any, /, **attributes: Any) -> Any:
     """Return an object that has only these attributes of a class or module. Others may be set."""
 
     class Fake:
-        def __setattr__(self, name, value):
+        def __setattr__(self, name: str, value: Any) -> None:
             _check(real, name, value)
             super().__setattr__(name, value)
 
@@ -65,7 +66,7 @@ def fake(real, /, **attributes):
     return made
 
 
-def mock(real, /, **attributes):
+def mock(real: Any, /, **attributes: Any) -> Any:
     """Like `fake`, but the other attributes of `real` are mocks."""
     for name, value in attributes.items():
         _check(real, name, value)
@@ -78,9 +79,10 @@ class StandIn:
     Subclasses are checked too. `controls` names the public methods that are only for tests.
     """
 
-    _reals = _controls = ()
+    _reals: tuple[Any, ...] = ()
+    _controls: tuple[str, ...] = ()
 
-    def __init_subclass__(cls, *, real=(), controls=()):
+    def __init_subclass__(cls, *, real: Any = (), controls: tuple[str, ...] = ()) -> None:
         cls._reals += real if isinstance(real, tuple) else (real,)
         cls._controls += controls
         for name, value in vars(cls).items():

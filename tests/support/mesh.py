@@ -285,7 +285,8 @@ class RunningNode:
         self.model.on_pending.append(self.headers.append)
         total, seed = self.model.schema.layout.total, self.node.state.node_id[0]
         self.training = self.make_training(total, seed)
-        self.training.size = self.training.size or self._size_of_data()
+        if isinstance(self.training, MadeUpTraining) and not self.training.size:
+            self.training.size = self._size_of_data()
         training: Any = self.training if train else None
         self._work = asyncio.create_task(self.node.run(training))
 
