@@ -18,7 +18,8 @@ def protection(study: Study) -> str:
             if study.is_pooled
             else "even if all other sites collude, since each site adds the full noise"
         )
-        return f"differential privacy with epsilon {epsilon:g} and delta 0 holds {against}; {masks}"
+        guarantee = f"epsilon {epsilon:g} and delta {study.request.delta:g}"
+        return f"differential privacy with {guarantee} holds {against}; {masks}"
     if least == 1:
         return f"{masks}; all sites have set min_cell_count = 1, so a sum may be one person's"
     if study.is_pooled:
@@ -47,6 +48,8 @@ def disclosures(study: Study) -> list[str]:
         ),
         "Each site reveals the type of each column, whether its coding or its scale differs from "
         "the others', and the kind of any fault in its table.": True,
+        "For a number without a unit in the dictionary, the sums reveal the sites' rough "
+        "quartiles, but not whose they are.": len(study.sites) > 1,
         "The sums reveal the exact numbers of rows and of missing values, and the names and counts "
         f"of categories with at least {least} people.": True,
         "For smaller cells, the sites learn only that they are small. An empty cell is shown, so a "

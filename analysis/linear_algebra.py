@@ -7,6 +7,7 @@ defines exactly, and exactly rounded sums.
 
 import math
 from decimal import Context, Decimal
+from itertools import combinations
 
 import numpy as np
 
@@ -14,6 +15,8 @@ from shoal.tables.table import Floats
 
 # With a smaller pivot, relative to its column, an inverse has fewer than six correct digits.
 _PIVOT_MIN = 1e-10
+# Relative to the largest element, a smaller one counts as zero when eigenvalues are computed.
+_OFF_DIAGONAL_MAX = 1e-9
 
 
 class Singular(Exception):
@@ -32,6 +35,37 @@ def total(values: Floats) -> float:
 def product(matrix: Floats, vector: Floats) -> Floats:
     """Multiply a matrix by a vector."""
     return np.array([*map(math.fsum, (matrix * vector).tolist())])
+
+
+def matrix_product(left: Floats, right: Floats) -> Floats:
+    """Multiply two matrices."""
+    return np.array([product(left, each) for each in right.T]).T
+
+
+def eigen(matrix: Floats) -> tuple[Floats, Floats]:
+    """Return a symmetric matrix's eigenvalues and eigenvectors (columns) by Jacobi's method."""
+    size = len(matrix)
+    # Turning the rows of this array turns the matrix from the left, and the vectors with it.
+    both = np.hstack([matrix, np.eye(size)])
+    negligible = _OFF_DIAGONAL_MAX * float(np.abs(matrix).max())
+    is_diagonal = False
+    while not is_diagonal:
+        is_diagonal = True
+        for one, other in combinations(range(size), 2):
+            if not abs(element := float(both[one, other])) > negligible:
+                continue
+            is_diagonal = False
+            slope = float(both[other, other] - both[one, one]) / (2 * element)
+            tangent = math.copysign(1, slope) / (abs(slope) + math.sqrt(slope * slope + 1))
+            cosine = 1 / math.sqrt(tangent * tangent + 1)
+            sine = tangent * cosine
+            for side in (both, both[:, :size].T):
+                first, second = side[one], side[other]
+                side[one], side[other] = (
+                    cosine * first - sine * second,
+                    sine * first + cosine * second,
+                )
+    return both.diagonal().copy(), both[:, size:].T
 
 
 def quadratic_form(matrix: Floats, vector: Floats) -> float:

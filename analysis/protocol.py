@@ -13,6 +13,7 @@ from shoal.analysis.columns.profile import agree_on_columns, common_columns
 from shoal.analysis.disclosure import disclosures, protection
 from shoal.analysis.errors import AnalysisError
 from shoal.analysis.models.regression import fit
+from shoal.analysis.private.regression import fit_privately
 from shoal.analysis.private.summary import summarise_privately
 from shoal.analysis.private.survival import estimate_privately
 from shoal.analysis.query import SITES_MAX, Steps, three
@@ -58,11 +59,14 @@ def _note_on_parties(study: Study) -> str:
 
 
 def _analyse_privately(study: Study) -> Steps[Result]:
-    """Ask nothing but tables with noise. The limits need exact counts, so none applies."""
+    """Ask nothing but sums with noise. The limits need exact counts, so none applies."""
     frame = study.request, tuple(study.sites), study.limits
     if study.request.kind == STATS:
         people, summary = yield from summarise_privately(study)
         return Result(*frame, people, 0, summary=summary)
+    if study.request.kind == FIT:
+        people, found = yield from fit_privately(study)
+        return Result(*frame, people, 0, fit=found)
     people, survival = yield from estimate_privately(study)
     return Result(*frame, people, 0, survival=survival)
 

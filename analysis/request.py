@@ -40,17 +40,33 @@ NAME_CHARACTERS_MAX = 200
 RIDGE_MAX = 1e12
 VALIDATION_MAX = 0.5
 EPSILON_MIN, EPSILON_MAX = 0.01, 100
+FIT_DELTA = 1e-5
 CONDITIONS_MAX, DERIVED_MAX, HORIZONS_MAX = 20, 50, 10
+_ONLY_EXACT = (
+    "ridge",
+    "additive",
+    "validation",
+    "time_step",
+    "weights",
+    "propensity",
+    "robust",
+    "horizons",
+)
 _COMMON = ("dictionary", "derive", "where")
 _OPTIONS = {
     STATS: (*_COMMON, "by", "columns", "epsilon"),
     FIT: (
         *_COMMON,
         *("formula", "family", "ridge", "site_term", "common_baseline", "additive"),
-        *("validation", "time_step", "weights", "propensity", "robust", "horizons"),
+        *("validation", "time_step", "weights", "propensity", "robust", "horizons", "epsilon"),
     ),
     SURVIVAL: (*_COMMON, "formula", "time_step", "epsilon"),
 }
+
+
+def delta_of(kind: str, epsilon: float) -> float:
+    """Return the delta of an analysis. Only a fit, which has Gaussian noise, needs one."""
+    return FIT_DELTA if epsilon and kind == FIT else 0.0
 
 
 @dataclass(frozen=True)
@@ -84,7 +100,7 @@ class Request(JsonForm):
     robust: bool = False
     # The times by which a Cox model predicts absolute risks.
     horizons: tuple[float, ...] = ()
-    # If positive, the analysis is differentially private, with a delta of 0.
+    # If positive, the analysis is differentially private.
     epsilon: float = 0.0
 
     def __post_init__(self) -> None:
@@ -143,6 +159,11 @@ class Request(JsonForm):
         found = parser.sum()
         parser.end()
         return Variable(found)
+
+    @property
+    def delta(self) -> float:
+        """The delta of its differential privacy."""
+        return delta_of(self.kind, self.epsilon)
 
     @property
     def is_robust(self) -> bool:
@@ -210,8 +231,12 @@ class Request(JsonForm):
 
     def describe(self) -> str:
         """Return one line that says what is computed."""
+        has_site_baselines = self.family == COX and not self.common_baseline
         options = {
-            "stratified by site": self.family == COX and not self.common_baseline,
+            "stratified by site": has_site_baselines and not self.epsilon,
+            "with baseline hazards that are proportional between sites": (
+                has_site_baselines and self.epsilon
+            ),
             "common baseline hazard": self.common_baseline,
             "additive": self.additive,
             "with a term for the site": self.site_term,
@@ -249,6 +274,11 @@ class Request(JsonForm):
             )
         if self.kind == SURVIVAL and self.parsed.strata is not None:
             raise AnalysisError("private curves have no log-rank test, so remove strata()")
+        if self.kind == FIT:
+            chosen = [f'"{each}"' for each in _ONLY_EXACT if getattr(self, each)]
+            chosen += ["strata()"] if self.parsed.strata else []
+            if chosen:
+                raise AnalysisError(f"{chosen[0]} has no private form; remove it, or epsilon")
 
     def _check_model(self) -> None:
         formula, is_cox = self.parsed, self.family == COX

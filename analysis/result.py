@@ -44,7 +44,7 @@ class Result(JsonForm):
     disclosures: tuple[str, ...] = ()
     # Raise this whenever an analysis asks other questions. Only results of the current format are
     # computed again from their stored sums.
-    format: int = 2
+    format: int = 3
 
     def tables(self) -> dict[str, list[Row]]:
         """Return the rows of each table as JSON values. `hidden` names a row's hidden values."""

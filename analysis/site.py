@@ -6,7 +6,8 @@ from shoal.analysis.private.reading import notes_for_operator, private_rows
 from shoal.analysis.query import Query, integers
 from shoal.analysis.reading import read_rows, select_rows
 from shoal.analysis.request import COX, FIT, STATS, Limits, Request
-from shoal.analysis.site_data import USED, Rows, SiteData
+from shoal.analysis.site_data import USED, WHOLE, Rows, SiteData
+from shoal.analysis.spellings import spelling_notes
 from shoal.tables.errors import TableError
 from shoal.tables.table import Integers
 
@@ -19,7 +20,8 @@ def check_table(
     """Return what a site's operator should know about its table; raises TableError."""
     if request.epsilon:
         return notes_for_operator(source, request)
-    notes = usable_rows(source, request, limits, read=read)[0][USED].table.notes
+    table = usable_rows(source, request, limits, read=read)[0][WHOLE].table
+    notes = *table.notes, *spelling_notes(table)
     return ["the table has the columns and the rows that the analysis needs", *notes]
 
 

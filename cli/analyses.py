@@ -187,6 +187,7 @@ def fit(
     dictionary: Dictionary = None,
     where: Where = None,
     derive: Derive = None,
+    epsilon: Epsilon = 0.0,
     report: Report = None,
     job: Name = None,
     sites: Sites = "",

@@ -10,9 +10,10 @@ import numpy as np
 from shoal.analysis.columns import coding
 from shoal.analysis.columns.categories import CATEGORIES_MAX, Categories, find_categories
 from shoal.analysis.columns.missing_codes import few_called_missing
+from shoal.analysis.columns.units import compare_units
 from shoal.analysis.errors import AnalysisError
 from shoal.analysis.expression import MERGE, Expression, column, columns_of
-from shoal.analysis.query import Steps, ask, both, three, together
+from shoal.analysis.query import Steps, ask, three, together
 from shoal.analysis.request import STATS
 from shoal.analysis.site_data import WHOLE, SiteData
 from shoal.analysis.study import Study
@@ -172,11 +173,10 @@ def _profile(study: Study, name: str) -> Steps[Profile]:
         kinds <= {Content.ZERO_ONE, Content.ONE_TWO, Content.NUMBERS}
         and name not in study.request.coded
     ):
-        if is_settled:
-            return found
-        faults = yield from both(
-            coding.compare_codes(study, name), coding.compare_ranges(study, name)
-        )
+        checks = [compare_units(study, name)]
+        if not is_settled:
+            checks[:0] = coding.compare_codes(study, name), coding.compare_ranges(study, name)
+        faults = yield from together(checks)
         return replace(found, fault=max(faults, key=bool))
     if (
         kinds <= {Content.TEXT, Content.CODES}

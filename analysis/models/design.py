@@ -1,7 +1,7 @@
 """The design matrix of a model: how the variables of a row become its columns."""
 
-from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import product
 from typing import Any
@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 from shoal.analysis.columns.cells import Axes, Axis
 from shoal.analysis.errors import AnalysisError
 from shoal.analysis.expression import Expression
+from shoal.analysis.formula import Term, Variable
 from shoal.analysis.json_form import JsonForm
 from shoal.analysis.models.splines import natural_spline
 from shoal.analysis.site_data import PLACE, Rows
@@ -85,6 +86,25 @@ class Factor(JsonForm):
             knots = np.array(self.knots)[:, None]
             return np.asarray(np.clip((values - knots[:-1]) / np.diff(knots, axis=0), 0, 1))
         return values[None]
+
+
+def coded(
+    term: Term,
+    terms: Sequence[Term],
+    factors: Mapping[Variable, Factor],
+    numbers: Sequence[Variable],
+) -> tuple[Factor, ...]:
+    """Apply R's rule: a factor has a reference level if an earlier term contains the others."""
+    earlier = [{*each} for each in ((), *terms[: terms.index(term)])]
+    return tuple(
+        replace(
+            factors[each],
+            is_full=bool(factors[each].levels)
+            and each not in numbers
+            and not any({*term} - {each} <= it for it in earlier),
+        )
+        for each in term
+    )
 
 
 def axes_of(factors: Iterable[Factor]) -> Axes:

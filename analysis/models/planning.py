@@ -1,6 +1,5 @@
 """Agree on the design of a model: the type of each variable, its levels and its knots."""
 
-from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 import numpy as np
@@ -11,8 +10,8 @@ from shoal.analysis.columns.levels import Levels, levels_of
 from shoal.analysis.columns.profile import Profiles
 from shoal.analysis.columns.suppression import hide_cells
 from shoal.analysis.errors import AnalysisError
-from shoal.analysis.formula import Term, Variable
-from shoal.analysis.models.design import PARAMETERS_MAX, Design, Factor
+from shoal.analysis.formula import Variable
+from shoal.analysis.models.design import PARAMETERS_MAX, Design, Factor, coded
 from shoal.analysis.models.isolation import small_category, twin_cells
 from shoal.analysis.models.knots import additive_knots, natural_knots
 from shoal.analysis.query import Steps, both, together
@@ -42,7 +41,7 @@ def plan(study: Study, profiles: Profiles) -> Steps[Design]:
         if not each.is_category and (own := levels_of(each, profiles)) and own.is_number
     ]
     return Design(
-        tuple(_coded(term, formula.terms, factors, numbers) for term in formula.terms),
+        tuple(coded(term, formula.terms, factors, numbers) for term in formula.terms),
         outcome,
         tuple(study.sites) if study.request.site_term else (),
         formula.offset.value if formula.offset else None,
@@ -132,25 +131,6 @@ def _without_twins(study: Study, factors: list[Factor], count: int) -> Steps[lis
             f'part of the reference "{axis.labels[0]:.200}"'
         )
     return factors
-
-
-def _coded(
-    term: Term,
-    terms: Sequence[Term],
-    factors: Mapping[Variable, Factor],
-    numbers: Sequence[Variable],
-) -> tuple[Factor, ...]:
-    """Apply R's rule: a factor has a reference level if an earlier term contains the others."""
-    earlier = [{*each} for each in ((), *terms[: terms.index(term)])]
-    return tuple(
-        replace(
-            factors[each],
-            is_full=bool(factors[each].levels)
-            and each not in numbers
-            and not any({*term} - {each} <= it for it in earlier),
-        )
-        for each in term
-    )
 
 
 def with_smooth_terms(study: Study, profiles: Profiles, design: Design, rows: int) -> Steps[Design]:

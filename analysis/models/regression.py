@@ -48,6 +48,9 @@ class Fit(JsonForm):
     is_robust: bool = False
     proportionality: tuple[TrendTest, ...] = ()
     propensity: Fit | None = None
+    # In a private fit, the factor by which the noise has widened each coefficient's interval. None
+    # means that the noise has drowned the coefficient, which must then not be shown.
+    widening: tuple[float | None, ...] = ()
 
 
 def fit(study: Study, profiles: Profiles, rows: int) -> Steps[Fit]:

@@ -178,7 +178,11 @@ def _coefficient_section(fit: Fit, title: str, corner: str) -> Section:
     ratio, error = tables.RATIOS.get(fit.model.family), "robust " * fit.is_robust + "std. error"
     header = [ratio.replace("_", " ")] if ratio else []
     rows = [[corner, "estimate", error, *header, "95% interval", "p-value"]]
+    rows[0] += ["widened by"] if fit.widening else []
     for each in tables.of_fit(fit)["coefficients"]:
+        if each["estimate"] is None:
+            rows.append([each["term"], *[HIDDEN] * len(rows[0][1:])])
+            continue
         shown = [number(each[ratio])] if ratio else []
         bounds = (each[f"{ratio}_{side}" if ratio else side] for side in ("lower", "upper"))
         shown.append(" to ".join(map(number, bounds)))
@@ -186,12 +190,21 @@ def _coefficient_section(fit: Fit, title: str, corner: str) -> Section:
             shown = ["", ""]
         estimate = map(number, (each["estimate"], each["std_error"]))
         rows.append([each["term"], *estimate, *shown, _p_value(each["p_value"])])
+        rows[-1] += [f"{each['widening'] - 1:.0%}"] if fit.widening else []
     notes, knots = _level_notes(tables.levels_of(fit.model)), tables.knots_of(fit.model)
     for name in dict.fromkeys(each["variable"] for each in knots):
         low, *inner, high = (number(it["knot"], 6) for it in knots if it["variable"] == name)
         notes.append(f"Knots of ns({name}): {'; '.join(inner)}, with the boundary {low} to {high}.")
     notes += _listed("Smooth effects", [each.term for each in fit.effects])
-    notes.append(f"Fit: {describe_metrics(fit.statistics)}.")
+    if fit.statistics:
+        notes.append(f"Fit: {describe_metrics(fit.statistics)}.")
+    if fit.widening:
+        notes.append(
+            "Standard errors, intervals and p-values include the noise. The last column estimates "
+            "how much wider that has made each interval."
+        )
+    if None in fit.widening:
+        notes.append(f"{HIDDEN} The noise drowns this estimate.")
     return Section(title, rows if len(rows) > 1 else [], notes)
 
 

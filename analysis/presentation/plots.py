@@ -70,7 +70,8 @@ def _fit_figures(fit: Fit, tables: dict[str, list[Row]]) -> Iterator[Figure]:
     splines = dict(_splines(fit.model))
     # One coefficient of a spline means nothing by itself.
     drawn = (INTERCEPT, *(label for factor in splines for label in factor.labels))
-    if rows := [each for each in tables.get("coefficients", []) if each["term"] not in drawn]:
+    known = [each for each in tables.get("coefficients", []) if each["estimate"] is not None]
+    if rows := [each for each in known if each["term"] not in drawn]:
         ratio = RATIOS.get(fit.model.family)
         wide = _svg((_WIDE, 0.9 + 0.27 * len(rows)), _forest, rows, ratio, False)
         narrow = _svg((_NARROW, 0.7 + 0.4 * len(rows)), _forest, rows, ratio, True)
@@ -78,8 +79,10 @@ def _fit_figures(fit: Fit, tables: dict[str, list[Row]]) -> Iterator[Figure]:
     for effect in fit.effects:
         points = [each for each in tables["effects"] if each["term"] == effect.term]
         yield Figure("Smooth effects", effect.term, _svg(_SMALL, _effect, points))
+    shown = {each["term"] for each in known}
     for factor, slopes in splines.items():
-        yield Figure("Smooth effects", factor.name, _svg(_SMALL, _spline, factor, slopes))
+        if shown.issuperset(factor.labels):
+            yield Figure("Smooth effects", factor.name, _svg(_SMALL, _spline, factor, slopes))
     if fit.validation and fit.validation.calibration:
         svg = _svg((_NARROW, 3.5), _calibration, fit.validation.calibration)
         yield Figure("Calibration", "Observed against predicted outcomes", svg)

@@ -143,7 +143,7 @@ def html_report(result: Result, provenance: Mapping[str, str]) -> str:
     images = [(name, [*own]) for name, own in groupby(figures(result), lambda it: it.heading)]
     limit, captions = {"Minimum cell count": str(result.limits.min_cell_count)}, _CAPTIONS
     if epsilon := result.request.epsilon:
-        limit = {"Differential privacy": f"epsilon {epsilon:g}, delta 0"}
+        limit = {"Differential privacy": f"epsilon {epsilon:g}, delta {result.request.delta:g}"}
         captions = _PRIVATE_CAPTIONS
     facts = {"Sites": ", ".join(result.sites), **limit, **provenance}
     environment = Environment(autoescape=True, undefined=StrictUndefined, trim_blocks=True)

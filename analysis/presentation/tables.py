@@ -104,9 +104,8 @@ def _differences(summary: Summary) -> list[Row]:
 def of_fit(fit: Fit) -> dict[str, list[Row]]:
     """Return the tables of a model, starting with `coefficients`."""
     special, family = _special(), fit.model.family
-    degrees = (
-        fit.statistics["residual_degrees"] if family == GAUSSIAN and not fit.is_robust else None
-    )
+    is_student = family == GAUSSIAN and not fit.is_robust and not fit.widening
+    degrees = fit.statistics["residual_degrees"] if is_student else None
     reach = float(special.stdtrit(degrees, 0.975)) if degrees else _Z
 
     def interval(estimate: float, error: float) -> Row:
@@ -114,14 +113,19 @@ def of_fit(fit: Fit) -> dict[str, list[Row]]:
         return {"estimate": estimate, "std_error": error, "lower": lower, "upper": upper}
 
     coefficients = []
-    for each in fit.coefficients:
-        statistic = each.estimate / each.std_error
+    for at, each in enumerate(fit.coefficients):
+        widening = fit.widening[at] if fit.widening else 1.0
+        statistic = each.estimate / each.std_error if widening else 0.0
         tail = special.stdtr(degrees, -abs(statistic)) if degrees else special.ndtr(-abs(statistic))
         row = {"term": each.term, **interval(each.estimate, each.std_error)}
         row |= {"statistic": statistic, "p_value": 2 * float(tail)}
         if ratio := RATIOS.get(family):
             names = {"estimate": ratio, "lower": f"{ratio}_lower", "upper": f"{ratio}_upper"}
             row |= {new: math.exp(min(row[old], 700)) for old, new in names.items()}
+        if fit.widening:
+            row["widening"] = widening
+            figures = [name for name in row if name != "term"]
+            row = _marked(row if widening else row | dict.fromkeys(figures), figures)
         coefficients.append(row)
     validation, levels, knots = fit.validation, [], []
     for name, own in (("outcome", fit), ("propensity", fit.propensity)):

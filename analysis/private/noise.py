@@ -1,4 +1,4 @@
-"""Exact discrete Laplace noise, in shares that the sites add up.
+"""Exact discrete Laplace and Gaussian noise, in shares that the sites add up.
 
 The difference of two geometric values has the discrete Laplace distribution. They are drawn with
 integers only, as in Canonne, Kamath and Steinke, "The Discrete Gaussian for Differential Privacy"
@@ -28,11 +28,25 @@ class Noise:
         gain, loss = (self._share(self._geometric(scale), shares) for _ in range(2))
         return gain - loss
 
+    def gaussian(self, deviation: int) -> int:
+        """Return k with the weight exp(-k^2 / 2 deviation^2), by rejecting Laplace values."""
+        scale, denominator = deviation * SCALE_PARTS, 2 * deviation * deviation
+        while True:
+            value = self._geometric(scale) - self._geometric(scale)
+            whole, rest = divmod((abs(value) - deviation) ** 2, denominator)
+            if self._survives(rest, denominator) and all(
+                self._survives(1, 1) for _ in range(whole)
+            ):
+                return value
+
     def _below(self, limit: int) -> int:
-        usable = _WORDS - _WORDS % limit
-        while (word := next(self._words)) >= usable:
-            pass
-        return word % limit
+        span = _WORDS if limit <= _WORDS else _WORDS * _WORDS
+        while True:
+            word = next(self._words)
+            if span > _WORDS:
+                word = word * _WORDS + next(self._words)
+            if word < span - span % limit:
+                return word % limit
 
     def _survives(self, numerator: int, denominator: int) -> bool:
         """Return True with the probability exp(-numerator / denominator), for a ratio up to 1."""

@@ -18,7 +18,7 @@ from shoal.analysis.expression import (
 )
 from shoal.analysis.formula import Variable
 from shoal.analysis.identifiers import identifier_fault, is_identifier
-from shoal.analysis.request import COLUMNS_MAX, STATS, Request
+from shoal.analysis.request import COLUMNS_MAX, FIT, STATS, Request
 from shoal.analysis.site_data import Rows
 from shoal.analysis.variables import BINARY, VALUE_MAX, evaluate
 from shoal.tables.dictionary import Entry, Kind
@@ -49,20 +49,22 @@ class Domain:
 
 def checked_columns(request: Request) -> dict[str, Entry]:
     """Return the columns that are read; raises AnalysisError unless the request can be private."""
+    for each in request.conditions:
+        empty_column(request, each)
+    if request.kind == FIT:
+        return {name: entry_of(request, name) for name in request.sources}
     groups = groups_of(request)
     domains = described(request) if request.kind == STATS else follow_up(request)
     cells = sum(len(each.labels) or BINS_MAX for each in domains)
     if len(domains) > COLUMNS_MAX or cells * len(groups.labels if groups else "1") > CELLS_MAX:
         raise AnalysisError("the tables have too many cells; use fewer columns or groups")
-    for each in request.conditions:
-        _empty_column(request, each)
     names = [*request.sources, *columns_of(each.value for each in domains)]
-    return {name: _entry(request, name) for name in names}
+    return {name: entry_of(request, name) for name in names}
 
 
 def groups_of(request: Request) -> Domain | None:
     """Return what divides the rows into groups."""
-    return _domain(request, request.grouping) if request.grouping else None
+    return domain_of(request, request.grouping) if request.grouping else None
 
 
 def described(request: Request) -> list[Domain]:
@@ -75,18 +77,18 @@ def described(request: Request) -> list[Domain]:
     names += [
         name
         for name, each in request.derived.items()
-        if _empty_column(request, each).kind in (Kind.CATEGORY, Kind.YES_NO)
+        if empty_column(request, each).kind in (Kind.CATEGORY, Kind.YES_NO)
     ]
     chosen = request.described or [request.variable(it) for it in names if it != request.by]
-    return [_domain(request, each) for each in dict.fromkeys(chosen)]
+    return [domain_of(request, each) for each in dict.fromkeys(chosen)]
 
 
 def follow_up(request: Request) -> list[Domain]:
     """Return the time and the event of survival curves. The second category is the event."""
     formula = request.parsed
     assert formula.time
-    time = _domain(request, formula.time)
-    event = _domain(request, Variable(formula.response.value, is_category=True))
+    time = domain_of(request, formula.time)
+    event = domain_of(request, Variable(formula.response.value, is_category=True))
     if time.labels or time.low < 0:
         raise AnalysisError(f'the time "{formula.time.name}" needs a range of numbers from 0')
     if len(event.labels) != 2:
@@ -98,9 +100,10 @@ def follow_up(request: Request) -> list[Domain]:
     return [time, event]
 
 
-def _domain(request: Request, variable: Variable) -> Domain:
+def domain_of(request: Request, variable: Variable) -> Domain:
+    """Return a variable's declared values; raises AnalysisError if it has none."""
     value, name = variable.value, variable.name
-    column = _empty_column(request, value)
+    column = empty_column(request, value)
     if column.kind is Kind.YES_NO:
         return Domain(value, tuple(YES_NO))
     if column.kind is Kind.CATEGORY:
@@ -110,16 +113,16 @@ def _domain(request: Request, variable: Variable) -> Domain:
             f'with epsilon, "{name}" needs categories or a range that the dictionary gives; '
             "declare those, or derive categories with cut() or a comparison"
         )
-    entry = _entry(request, value.columns[0])
+    entry = entry_of(request, value.columns[0])
     low, high = entry.range or (0, 0)
     if not (-VALUE_MAX <= low < high <= VALUE_MAX and high - low > 1e6 * math.ulp(abs(high) + 1)):
         raise _undeclared(value.columns[0], type="number", range=[0, 100])
     return Domain(value, (), low, high, entry.unit)
 
 
-def _empty_column(request: Request, value: Expression) -> Column:
+def empty_column(request: Request, value: Expression) -> Column:
     """Evaluate an expression without rows, which gives its categories and all of its faults."""
-    entries = {name: _entry(request, name) for name in value.columns}
+    entries = {name: entry_of(request, name) for name in value.columns}
     columns = {name: Column(it.kind, np.zeros(0), it.categories) for name, it in entries.items()}
     table = Table(columns, np.zeros(0, np.int64))
     try:
@@ -141,7 +144,8 @@ def _check_categories(part: Expression, source: Column) -> None:
                 raise AnalysisError(f'the dictionary gives "{name}" no category "{each.text}"')
 
 
-def _entry(request: Request, name: str) -> Entry:
+def entry_of(request: Request, name: str) -> Entry:
+    """Return a column's entry in the dictionary; raises AnalysisError if it says too little."""
     entry = request.entry(name)
     if entry is None:
         raise _undeclared(name, type="number", range=[0, 100])

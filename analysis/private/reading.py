@@ -6,8 +6,9 @@ import numpy as np
 
 from shoal.analysis.errors import AnalysisError
 from shoal.analysis.identifiers import identifier_fault
+from shoal.analysis.private.design import design_of
 from shoal.analysis.private.plan import checked_columns
-from shoal.analysis.request import SURVIVAL, Request
+from shoal.analysis.request import COX, FIT, POISSON, STATS, SURVIVAL, Request
 from shoal.analysis.site_data import Rows
 from shoal.tables.dictionary import Entry, Kind
 from shoal.tables.errors import TableError
@@ -24,9 +25,12 @@ def private_rows(source: str, request: Request) -> Rows:
     is_used = np.ones(len(table), bool)
     for each in request.conditions:
         is_used &= whole.column(each).values == 1
-    if request.kind == SURVIVAL:
+    if request.kind != STATS:
         for variable in request.variables:
             is_used &= ~np.isnan(whole.column(variable.value).values)
+    if request.family in (POISSON, COX):
+        formula = request.parsed
+        is_used &= whole.numbers((formula.time or formula.response).value) >= 0
     if record:
         people = table.columns[record].values
         # Rows without a person are left out, since they may be anyone's.
@@ -75,6 +79,8 @@ def _read(source: str, request: Request, *, is_forgiving: bool) -> Table:
 def _entries(request: Request) -> dict[str, Entry]:
     try:
         entries = checked_columns(request)
+        if request.kind == FIT:
+            design_of(request)
     except AnalysisError as error:
         raise TableError(str(error)) from None
     if not entries:

@@ -1,4 +1,4 @@
-"""The only question of a private analysis: a table of cells, with the Laplace mechanism.
+"""The only question of a private summary or curve: a table of cells, with the Laplace mechanism.
 
 Adding or removing a person changes a table by at most one in all, so a table with the scale s costs
 the epsilon 1 / s. The costs of an analysis add up to its epsilon, and delta is 0. A table may be
@@ -53,8 +53,7 @@ def noisy_table(
         unit=unit,
         arguments=[*arguments.items()],
     )
-    copies = sum(Fraction(1, shares_of(study, place)) for place in range(len(study.sites)))
-    variance = 2 * copies * Fraction(scale, SCALE_PARTS * unit) ** 2
+    variance = 2 * copies_of_noise(study) * Fraction(scale, SCALE_PARTS * unit) ** 2
     return Noisy(sums.reshape(-1, width) / unit, float(variance))
 
 
@@ -63,6 +62,11 @@ def shares_of(study: Study, place: int) -> int:
     if not study.is_pooled:
         return 1
     return (len(study.leaders) - 1) * study.parties.count(study.parties[place])
+
+
+def copies_of_noise(study: Study) -> Fraction:
+    """Return how many times a sum has the variance that the guarantee needs."""
+    return sum((Fraction(1, shares_of(study, it)) for it in range(len(study.sites))), Fraction())
 
 
 def noisy_cells(data: SiteData, scale: int, nonce: int, **table: Any) -> Integers:

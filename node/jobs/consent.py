@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from shoal.analysis.errors import AnalysisError
-from shoal.analysis.request import Limits, Request
+from shoal.analysis.request import Limits, Request, delta_of
 from shoal.node.common.errors import UserError
 from shoal.node.common.memory import needed_bytes, require_memory
 from shoal.node.jobs.datasets import Dataset, names_of_data, read_datasets
@@ -49,10 +49,7 @@ OVER_BUDGET = "the job would exceed the dataset's privacy budget"
 DOES_NOT_FIT = "the site's data or machine does not fit the job"
 # A private analysis is exempt from the limits on cells, so little noise needs the site's consent.
 UNBUDGETED_EPSILON = 1.0
-_WITH_NOISE = (
-    "`shoal stats` and `shoal survival` work with --epsilon and --dictionary, and a model can be "
-    "trained with privacy.epsilon, but `shoal fit` is always exact"
-)
+_WITH_NOISE = "pass --epsilon and --dictionary"
 
 
 class Unacceptable(UserError):
@@ -166,7 +163,10 @@ def require_consent(site: Site, terms: Propose, option: str = TO_ACCEPT) -> None
 def _protection(terms: Propose) -> Privacy:
     """Return what an analysis promises, in the terms of a model's privacy."""
     mode = EXAMPLES if terms.epsilon else NONE
-    return Privacy(mode=mode, secure_aggregation=terms.is_secure, epsilon=terms.epsilon, delta=0.0)
+    delta = delta_of(str((terms.analysis or {}).get("kind")), terms.epsilon)
+    return Privacy(
+        mode=mode, secure_aggregation=terms.is_secure, epsilon=terms.epsilon, delta=delta
+    )
 
 
 def _is_policy_stricter(site: Site, job: Job) -> bool:

@@ -31,4 +31,6 @@ def read_fit(path: Path) -> tuple[Request, Fit]:
     result = read_result(path)
     if result.fit is None:
         raise AnalysisError(f"{path} has no model; it holds {result.request.describe()}")
+    if result.fit.widening and not any(result.fit.widening):
+        raise AnalysisError(f"{path} has no model; the noise has drowned all of its estimates")
     return result.request, result.fit

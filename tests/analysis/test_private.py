@@ -210,7 +210,7 @@ def test_a_curve_is_near_kaplan_meier_and_its_interval_grows_with_the_noise(coho
         (SUMMARY, {"where": ('arm == "c"',)}, 'no category "c"'),
         (CURVES, {"formula": "Surv(days, arm) ~ 1"}, "yes or no"),
         (CURVES, {"time_step": 0.5}, "must be 1 or more"),
-        (CURVES, {"kind": "fit", "family": "cox"}, "does not apply"),
+        (CURVES, {"kind": "fit", "family": "cox", "robust": True}, "no private form"),
     ],
 )
 def test_what_would_need_the_data_is_refused(cohort, request_, changes, message):

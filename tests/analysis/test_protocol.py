@@ -22,6 +22,7 @@ from shoal.analysis.sparse_counts import encode_counts, summed_counts
 from shoal.analysis.study import Study
 from tests.analysis.cohort import SITES, cohort, write_sites
 
+DICTIONARY = {"age": {"type": "number"}, "time": {"type": "number"}, "died": {"type": "yes_no"}}
 REQUESTS = (
     Request("stats", by="stage"),
     Request("fit", "ill ~ age + stage", family="binomial", additive=True, validation=0.3),
@@ -36,6 +37,7 @@ REQUESTS = (
         propensity="smoker ~ dose",
     ),
     Request("fit", "Surv(time, died) ~ age + strata(stage)", family="cox", horizons=(30.0,)),
+    Request("fit", "Surv(time, died) ~ age", family="cox", dictionary=DICTIONARY, epsilon=8.0),
 )
 REPLAY = """
 import json, sys, numpy
@@ -93,6 +95,11 @@ def test_other_kernels_and_hashes_replay_the_same_bits(recorded):
         "columns/quantiles",
         "models/estimates",
         "models/system",
+        "private/baseline",
+        "private/newton",
+        "private/regression",
+        "private/scales",
+        "private/units",
     ],
 )
 def test_the_shared_arithmetic_avoids_blas_and_the_c_library(name):

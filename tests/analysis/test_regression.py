@@ -118,7 +118,12 @@ def test_outcomes_and_references_can_be_named(tmp_path):
     [
         ("ill ~ age + twice", "binomial", {}, 'collinearity: "twice" .* of "age"'),
         ("ill ~ age + constant", "binomial", {}, 'collinearity: "constant" has the same value'),
-        ("Surv(time, died) ~ age + beds", "cox", {}, 'collinearity: "beds" does not vary'),
+        (
+            "Surv(time, died) ~ age + beds",
+            "cox",
+            {"dictionary": {"beds": {"type": "number", "unit": "beds"}}},
+            'collinearity: "beds" does not vary',
+        ),
         ("ill ~ age + marker", "binomial", {}, 'separation: .*"marker"'),
         ("ill ~ age + sign", "binomial", {}, 'separation: (every|no) row with "sign" = 1 has'),
         ("ill ~ age + sign", "binomial", {"additive": True}, 'separation: .*"sign"'),

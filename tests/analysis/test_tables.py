@@ -113,7 +113,8 @@ def test_another_coding_stops_a_fit_and_leaves_a_summary(tmp_path, change, messa
 
 def test_a_dictionary_settles_a_real_difference_and_refuses_what_lies_outside(tmp_path):
     sites = write_sites(at("east", age=lambda it: it.age * 12)(cohort()), tmp_path)
-    wide, narrow = ({"age": {"type": "number", "range": [0, each]}} for each in (2000, 120))
+    age = {"type": "number", "unit": "years"}
+    wide, narrow = ({"age": age | {"range": [0, each]}} for each in (2000, 120))
     assert run_in_process(replace(FIT, dictionary=wide), sites).rows_used == 600
     with pytest.raises(AnalysisError, match=r'^east: .*"age"') as caught:
         run_in_process(replace(FIT, dictionary=narrow), sites)

@@ -136,7 +136,7 @@ def test_little_noise_needs_a_budget_and_a_budget_says_what_works(jobs, table):
     jobs.add_dataset("table", table, epsilon=2)
     assert consent.review(with_policy(jobs, max_delta=1e-12), weak)
     assert "epsilon 2 and delta 0" in " ".join(jobs.show("weak")["description"])
-    with pytest.raises(consent.Unacceptable, match="work with --epsilon and --dictionary"):
+    with pytest.raises(consent.Unacceptable, match="pass --epsilon and --dictionary"):
         consent.review(jobs.site, exact)
 
 

@@ -1,0 +1,285 @@
+"""Newton's method on noisy derivatives, and the uncertainty of its result.
+
+Each step also turns the coordinates, so that the information matrix nears the identity. The same
+noise in all coordinates is then as small a part of each standard error as it can be.
+"""
+
+import math
+from dataclasses import dataclass, replace
+
+import numpy as np
+
+from shoal.analysis.linear_algebra import eigen, matrix_product, product, total
+from shoal.analysis.private.gaussian import Budget, NoisySum
+from shoal.analysis.private.scores import (
+    REACH,
+    Probe,
+    to_derivatives,
+    to_score,
+)
+from shoal.analysis.query import Steps
+from shoal.analysis.request import GAUSSIAN, POISSON
+from shoal.tables.table import Floats
+
+# The search for a starting point ends when this share of the budget is left, at the latest.
+_RESERVE = 0.7
+_STEPS_MAX = 20
+# A step of the search spends what keeps the noise in the information matrix at this size, up to a
+# greatest share.
+_SEARCH_NOISE, _SEARCH_SHARE = 0.15, 0.035
+# It has arrived once the next step is shorter than this, apart from noise.
+_NEAR, _FAR = 0.1, 0.3
+# The weights may lose this multiple of the variance that the noise adds, up to a greatest loss.
+_LOSS_PER_NOISE, _LOSS_MAX = 1.0, 0.4
+# The parts of the rest for the information matrix, which depends on its noise, and for the first of
+# the four last gradients. The other three divide what is left.
+_INFORMATION, _FIRST_GRADIENT = (0.2, 0.45), 0.07
+_LAST_GRADIENTS = (0.2, 0.4, 0.4)
+# The final information matrix may have this much noise for the sake of wider bounds.
+_FINAL_NOISE = 0.1
+# The search is taken to end within about this distance of the optimum in each direction. That only
+# matters where the noise hides the information, and no estimate is reported for which it does.
+_PRIOR = 0.7
+
+
+@dataclass(frozen=True)
+class Solution:
+    """The parameters, and independent directions in which they are uncertain."""
+
+    point: Floats
+    # One direction in each column.
+    directions: Floats
+    # For each direction: the whole variance, what it would be without privacy, and the part of the
+    # whole that the sums have left undetermined.
+    variances: Floats
+    exact_variances: Floats
+    undetermined: Floats
+    dispersion: float
+
+
+@dataclass(frozen=True)
+class _Measured:
+    """The noisy derivatives of an average person at a probe."""
+
+    gradient: NoisySum
+    # The information matrix, and the noise in one of its diagonal elements.
+    eigenvalues: Floats
+    eigenvectors: Floats
+    deviation: float
+    # Over that of the probe.
+    dispersion: NoisySum
+    # The information that the weights take away in an average direction.
+    loss: NoisySum
+
+    @property
+    def noise(self) -> float:
+        """How far the noise moves the extreme eigenvalues."""
+        return self.deviation * math.sqrt(2 * len(self.eigenvalues))
+
+    @property
+    def usable(self) -> Floats:
+        """The eigenvalues, moved toward 1 as far as they differ from it by noise, and positive."""
+        size, excess = len(self.eigenvalues), self.eigenvalues - 1
+        kept = _signal_share(excess, self.deviation * math.sqrt((size + 1) / 2))
+        return np.maximum(1 + kept * excess, min(self.noise, 0.7))
+
+    def step(self, gradient: Floats) -> Floats:
+        return product(self.eigenvectors, product(self.eigenvectors.T, gradient) / self.usable)
+
+
+def _signal_share(values: Floats, deviation: float) -> float:
+    """Return the part of the squares of noisy values that is not due to their noise."""
+    noise = len(values) * deviation * deviation
+    return 1 - noise / max(total(values * values), noise)
+
+
+def _nearest(target: float, found: NoisySum) -> float:
+    """Return the value next to a target that is within a standard deviation of a noisy one."""
+    value = max(float(found.values[0]), 0)
+    return min(max(target, value - found.deviation), value + found.deviation)
+
+
+class Search:
+    """A fit of about this many people, whose residuals reach this many standard deviations."""
+
+    def __init__(self, budget: Budget, people: float, reach: float) -> None:
+        self._budget, self._people, self._reach = budget, people, reach
+        # The factor by which the search has widened the bounds of a contribution.
+        self._slack = 1.0
+
+    def solve(self, probe: Probe) -> Steps[Solution]:
+        """Spend the rest of the budget, starting at a probe's point and directions."""
+        for _ in range(_STEPS_MAX):
+            probe, has_arrived = yield from self._approach(probe)
+            if has_arrived or self._budget.left < _RESERVE:
+                break
+        return (yield from self._conclude(probe))
+
+    def _approach(self, probe: Probe) -> Steps[tuple[Probe, bool]]:
+        """Return the next probe, and whether it differs from this one by little more than noise."""
+        size, budget = probe.size, self._budget
+        probe = self._bounded(probe, budget.deviation(0.03), _SEARCH_NOISE)
+        share = self._share_for(probe, _SEARCH_NOISE, _SEARCH_SHARE)
+        found = yield from self._measure(probe, share / 3, share)
+        gradient, ratio = found.gradient, _nearest(1, found.dispersion)
+        if probe.source.family == POISSON:
+            ratio = max(ratio, 1 / probe.dispersion)
+        signal = gradient.values * _signal_share(gradient.values, gradient.deviation)
+        widening = self._widening(probe, found)
+        self._slack *= widening
+        has_arrived = (
+            total(signal * signal) < _NEAR * _NEAR + size * gradient.deviation * gradient.deviation
+            and bool((np.abs(found.usable - 1) < 0.3 + found.noise).all())
+            and 0.7 < ratio < 1.4
+            and widening < 1.2
+        )
+        turned = found.eigenvectors * np.sqrt(ratio / found.usable)
+        probe = _moved(probe, _limited(probe, found.step(signal)))
+        if total(signal * signal) > _FAR * _FAR:
+            # A second step with the same information costs much less than the next measurement.
+            (scores,) = yield from budget.spend(to_score, (size, share / 3), probe=probe)
+            gradient = self._averaged(scores, probe.score_max)
+            signal = gradient.values * _signal_share(gradient.values, gradient.deviation)
+            probe = _moved(probe, _limited(probe, found.step(signal)))
+        return replace(
+            probe,
+            directions=matrix_product(probe.directions, turned),
+            dispersion=probe.dispersion * ratio,
+        ), has_arrived
+
+    def _widening(self, probe: Probe, found: _Measured) -> float:
+        """Return a factor for the bounds that balances the cost of the weights with the noise."""
+        noise = self._budget.deviation(0.5) * probe.score_max
+        target = min(_LOSS_PER_NOISE * noise * noise / self._people, _LOSS_MAX)
+        return min(max(math.sqrt(math.sqrt(_nearest(target, found.loss) / target)), 1), 1.5)
+
+    def _conclude(self, probe: Probe) -> Steps[Solution]:
+        """Measure the information once, and average some steps from it."""
+        budget, size, rest = self._budget, probe.size, self._budget.left
+        least, most = (rest * each for each in _INFORMATION)
+        probe = start = self._bounded(probe, budget.deviation(least), _FINAL_NOISE)
+        share = max(self._share_for(probe, 2 * _FINAL_NOISE, most), least)
+        found = yield from self._measure(probe, rest * _FIRST_GRADIENT, share)
+        # The means of the points and of their gradients, weighted by their precision.
+        place, slope = np.zeros(size), found.gradient.values
+        variance = found.gradient.deviation * found.gradient.deviation
+        for share in [budget.left * each for each in _LAST_GRADIENTS]:
+            step = _limited(probe, found.step(slope))
+            probe = _moved(start, place + step)
+            (scores,) = yield from budget.spend(to_score, (size, share), probe=probe)
+            gradient = self._averaged(scores, probe.score_max)
+            # A gradient from farther away counts less.
+            doubt = variance + _curving(probe, place, step)
+            weight = doubt / (doubt + gradient.deviation * gradient.deviation)
+            place, slope = place + weight * step, slope + weight * (gradient.values - slope)
+            variance = weight * gradient.deviation * gradient.deviation
+        return self._solution(start, found, place, slope, variance)
+
+    def _solution(
+        self, probe: Probe, found: _Measured, place: Floats, gradient: Floats, noise: float
+    ) -> Solution:
+        """Solve information * step = gradient for a step from `place`. Both sides have errors.
+
+        The error of the left side grows with the true step, whose length is unknown in turn.
+        """
+        values, gradient = np.maximum(found.eigenvalues, 0), product(found.eigenvectors.T, gradient)
+        ratio = max(float(found.dispersion.values[0]), found.dispersion.deviation)
+        # Erring upward keeps the intervals from being too narrow.
+        most = ratio + found.dispersion.deviation
+        if probe.source.family == POISSON:
+            ratio = 1 / probe.dispersion
+            most = max(most, ratio)
+        sampling = most * (values + found.deviation) / self._people
+        matrix_noise = found.deviation * found.deviation * (1 + 1 / len(values)) / 2
+        place = product(found.eigenvectors.T, place)
+        square, step = 0.0, np.zeros(len(values))
+        for _ in range(50):
+            errors = sampling + noise + matrix_noise * square + _curving(probe, place, step)
+            precisions = values * values + errors / (_PRIOR * _PRIOR)
+            step, variances = values * gradient / precisions, errors / precisions
+            square = total(step * step + variances)
+        directions = matrix_product(probe.directions, found.eigenvectors)
+        return Solution(
+            probe.point + product(directions, place + step),
+            directions,
+            # The information was measured that far from the solution.
+            variances * (1 + _length(probe, place + step) / 2),
+            ratio / (self._people * (found.usable + max(float(found.loss.values[0]), 0))),
+            variances / (_PRIOR * _PRIOR),
+            probe.dispersion * ratio,
+        )
+
+    def _share_for(self, probe: Probe, noise: float, most: float) -> float:
+        """Return the share with which the information matrix has this noise, or else `most`."""
+        spread = probe.information_max * math.sqrt(2 * probe.size)
+        return self._budget.share_for(noise * self._people / spread, most)
+
+    def _bounded(self, probe: Probe, deviation: float, noise: float) -> Probe:
+        """Return a probe whose bounds are the wider the more people there are for the noise."""
+        size = probe.size
+        typical = self._reach * math.sqrt(size)
+        clarity = math.sqrt(self._people) / (self._budget.deviation(0.5) * typical)
+        # A Cox model loses its information at the other bound.
+        room = (1 if probe.baseline else self._slack) * max(1.0, math.sqrt(clarity / 2))
+        least, most = 2 * self._slack * size, noise * self._people / deviation / math.sqrt(2 * size)
+        return replace(
+            probe,
+            score_max=room * typical,
+            reach=REACH * math.sqrt(room),
+            information_max=max(least, math.sqrt(least * most)),
+            square_max=max(REACH * REACH, noise * self._people / deviation / 10),
+        )
+
+    def _measure(
+        self, probe: Probe, gradient_share: float, information_share: float
+    ) -> Steps[_Measured]:
+        size, has_dispersion = probe.size, probe.source.family in (GAUSSIAN, POISSON)
+        row, column = np.triu_indices(size)
+        scores, triangle, squares, losses = yield from self._budget.spend(
+            to_derivatives,
+            (size, gradient_share),
+            (len(row), information_share),
+            (1, information_share / 6 if has_dispersion else 0),
+            (1, information_share / 20),
+            probe=probe,
+        )
+        triangle = self._averaged(triangle, probe.information_max)
+        matrix = np.zeros((size, size))
+        matrix[row, column] = triangle.values / np.where(row == column, 1, math.sqrt(2))
+        matrix[column, row] = matrix[row, column]
+        return _Measured(
+            self._averaged(scores, probe.score_max),
+            *eigen(matrix),
+            triangle.deviation,
+            self._averaged(squares, probe.square_max)
+            if has_dispersion
+            else NoisySum(np.ones(1), 0),
+            self._averaged(losses, probe.information_max / size),
+        )
+
+    def _averaged(self, found: NoisySum, bound: float) -> NoisySum:
+        return NoisySum(found.values * bound / self._people, found.deviation * bound / self._people)
+
+
+def _length(probe: Probe, step: Floats) -> float:
+    """Return by how much a step changes the typical linear predictor, if that is not linear."""
+    if probe.source.family == GAUSSIAN:
+        return 0.0
+    return math.sqrt(total(step * step) * probe.dispersion / probe.variance)
+
+
+def _curving(probe: Probe, place: Floats, step: Floats) -> float:
+    """Return about the squared error in each direction of a step with the probe's information.
+
+    The information changes by about the same fraction as the linear predictor.
+    """
+    change = _length(probe, place + step / 2)
+    return change * change * total(step * step) / len(step)
+
+
+def _limited(probe: Probe, step: Floats) -> Floats:
+    return step / max(_length(probe, step), 1)
+
+
+def _moved(probe: Probe, step: Floats) -> Probe:
+    return replace(probe, point=probe.point + product(probe.directions, step))

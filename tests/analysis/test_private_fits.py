@@ -1,0 +1,254 @@
+"""Differentially private fits: the noise, what one person can change, and the estimates."""
+
+import math
+from dataclasses import replace
+
+import numpy as np
+import pandas as pd
+import pytest
+from dp_accounting import get_sigma_gaussian
+from scipy import stats
+
+from shoal.analysis.chance import Key
+from shoal.analysis.errors import AnalysisError
+from shoal.analysis.in_process import run_in_process
+from shoal.analysis.linear_algebra import eigen
+from shoal.analysis.presentation.report import html_report
+from shoal.analysis.private.gaussian import UNIT, exact_vectors, noise_multiplier, noisy_vectors
+from shoal.analysis.private.noise import Noise
+from shoal.analysis.private.reading import private_rows
+from shoal.analysis.request import Request
+from shoal.analysis.result import Result
+from shoal.node.storage.result_reading import read_fit
+from tests.analysis.cohort import UNLIMITED, cohort, write_sites
+
+DICTIONARY = {
+    "age": {"type": "number", "range": [0, 120]},
+    "stage": {"type": "category", "categories": ["I", "II", "III"]},
+    **{name: {"type": "number"} for name in ("dose", "years", "pressure", "visits", "time")},
+    **{name: {"type": "yes_no"} for name in ("smoker", "ill", "died")},
+}
+TERMS = "age + dose + smoker + stage"
+FITS = {
+    family: Request("fit", formula, family=family, dictionary=DICTIONARY, epsilon=2.0)
+    for family, formula in {
+        "gaussian": f"pressure ~ {TERMS}",
+        "binomial": f"ill ~ {TERMS}",
+        "poisson": f"visits ~ {TERMS} + offset(log(years))",
+        "cox": f"Surv(time, died) ~ {TERMS}",
+    }.items()
+}
+LOGISTIC = FITS["binomial"]
+VARIANTS = {
+    "interaction": replace(LOGISTIC, formula='ill ~ age * smoker + C(stage, ref="III")'),
+    "spline": replace(LOGISTIC, formula="ill ~ ns(age, knots=c(60), Boundary.knots=c(40, 80))"),
+    "derived": replace(
+        LOGISTIC,
+        formula="pressure > 120 ~ band + log(load)",
+        derive=("band = cut(age, c(55, 65))", "load = dose * years"),
+        where=("stage != 'I'",),
+    ),
+    "sites": replace(LOGISTIC, site_term=True),
+    "common baseline": replace(FITS["cox"], common_baseline=True),
+}
+
+
+@pytest.fixture(scope="module")
+def sites(tmp_path_factory):
+    return write_sites(cohort(8000), tmp_path_factory.mktemp("fits"))
+
+
+def coefficients(result):
+    return result.frames()["coefficients"].set_index("term")
+
+
+def observed(request, sources):
+    """Return the arguments, the sum and the sites of each question."""
+    seen = []
+
+    def observe(query, total, data):
+        (question,) = query.questions
+        assert question.function is noisy_vectors
+        seen.append((dict(question.arguments), total.copy(), data))
+
+    run_in_process(request, sources, observe=observe, seed=b"1")
+    return seen
+
+
+def without_noise(arguments, rows, place):
+    kept = {name: arguments[name] for name in ("contribute", "lengths", "arguments")}
+    return exact_vectors(rows, place, **kept)
+
+
+@pytest.mark.parametrize("deviation", [1, 3, 40, 1 << 40])
+def test_the_noise_is_a_discrete_gaussian(deviation):
+    noise = Noise(Key(b"test"))
+    values = [noise.gaussian(deviation) for _ in range(5000)]
+    edges = np.unique(np.floor(deviation * stats.norm.ppf(np.linspace(0.01, 0.99, 20))))
+    below = stats.norm.cdf((edges + 0.5) / deviation)
+    if deviation < 100:
+        support = np.arange(-10 * deviation, 10 * deviation + 1)
+        weights = stats.norm.pdf(support / deviation)
+        below = [weights[support <= each].sum() / weights.sum() for each in edges]
+    counts = np.bincount(np.searchsorted(edges, values))
+    assert stats.chisquare(counts, len(values) * np.diff([0, *below, 1])).pvalue > 0.001
+
+
+@pytest.mark.parametrize("epsilon", [0.01, 0.3, 1, 2, 8, 100])
+def test_the_noise_is_what_an_accountant_asks_for(epsilon):
+    least = get_sigma_gaussian(epsilon, 1e-5)
+    assert least <= noise_multiplier(epsilon, 1e-5) < 1.011 * least
+
+
+@pytest.mark.parametrize("family", FITS)
+def test_the_sums_have_all_of_the_noise_that_the_budget_has_counted(tmp_path, family):
+    seen = observed(FITS[family], write_sites(cohort(1500), tmp_path))
+    assert len({arguments["nonce"] for arguments, *_ in seen}) == len(seen)
+    spent = sum(UNIT**2 / each for arguments, *_ in seen for each in arguments["variances"])
+    assert 0.99 < spent * noise_multiplier(2, 1e-5) ** 2 <= 1
+    errors = []
+    for arguments, total, data in seen:
+        exact = sum(np.concatenate(without_noise(arguments, it.used, it.place)) for it in data)
+        variances = np.repeat(np.array(arguments["variances"], float), arguments["lengths"])
+        errors += [*(total - exact) / np.sqrt(variances)]
+    # Any two of the three sites add the whole variance.
+    assert stats.kstest(errors, stats.norm(scale=math.sqrt(1.5)).cdf).pvalue > 0.001
+    assert np.var(errors) == pytest.approx(1.5, rel=0.25)
+
+
+@pytest.mark.parametrize("family", FITS)
+def test_no_person_moves_a_sum_by_more_than_its_bound_or_causes_a_fault(tmp_path, family):
+    request, rows = FITS[family], cohort(1500).assign(who=lambda it: it.index)
+    sources = {name: f"{it}?record=who" for name, it in write_sites(rows, tmp_path).items()}
+    questions = [arguments for arguments, *_ in observed(request, sources)]
+    others = rows.head(30).astype(str)
+    typical, source = others.iloc[[0]].assign(who="x"), f"{tmp_path / 'one.csv'}?record=who"
+    persons = [pd.concat([typical] * 30), typical.assign(who="")]
+    for cell in ("", "text", "1,5", "0", "-3", "1e-40", "119", "1e40", "1e999"):
+        persons += [typical.assign(**{name: cell}) for name in ("dose", "years", "time")]
+        persons.append(typical.assign(age=cell, pressure=cell, visits=cell))
+
+    def sums(table):
+        table.to_csv(tmp_path / "one.csv", index=False)
+        own = private_rows(source, request)
+        return [each for it in questions for each in without_noise(it, own, 0)]
+
+    before, changes = sums(others), []
+    for person in persons:
+        pairs = zip(sums(pd.concat([others, person])), before, strict=True)
+        changes += [np.linalg.norm((after - first) / UNIT) for after, first in pairs]
+    assert 0.999 < max(changes) <= 1
+
+
+@pytest.mark.parametrize("name", [*FITS, *VARIANTS])
+def test_a_fit_is_near_the_exact_one_and_says_how_much_wider_its_intervals_are(sites, name):
+    request = (FITS | VARIANTS)[name]
+    exact = coefficients(run_in_process(replace(request, epsilon=0.0), sites, UNLIMITED))
+    found = coefficients(result := run_in_process(request, sites, seed=b"1"))
+    assert [*found.index] == [*exact.index] and not result.warnings
+    assert np.sqrt((((found.estimate - exact.estimate) / exact.std_error) ** 2).mean()) < 0.9
+    ratios = found.std_error / exact.std_error
+    assert ratios.between(0.9, 1.7).all() and (found.widening / ratios).between(0.8, 1.3).all()
+    assert Result.from_json(result.to_json()) == result
+
+
+@pytest.mark.parametrize("family", FITS)
+def test_with_little_noise_a_fit_and_its_predictions_are_the_exact_ones(sites, family):
+    exact = run_in_process(replace(FITS[family], epsilon=0.0), sites, UNLIMITED)
+    found = run_in_process(replace(FITS[family], epsilon=100.0), sites, seed=b"1")
+    one, other = coefficients(exact), coefficients(found)
+    assert ((other.estimate - one.estimate).abs() < 0.35 * one.std_error).all()
+    assert np.allclose(other.std_error, one.std_error, rtol=0.08)
+    predictions = [each.fit.model.predict(cohort(50)) for each in (exact, found)]
+    assert np.allclose(*predictions, rtol=0.05)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("people", [300, 1200])
+def test_intervals_cover_the_truth(tmp_path, people):
+    request = replace(LOGISTIC, formula="ill ~ age + dose + smoker")
+    covered = []
+    for seed in range(60):
+        rows = cohort(people, seed).query("stage != 'III'")
+        result = run_in_process(request, write_sites(rows, tmp_path), seed=bytes([seed + 1]))
+        found = coefficients(result).assign(truth=[-2.4, 0.04, -0.4, 0.5])
+        shown = found.dropna(subset="estimate")
+        covered += [*shown.truth.between(shown.lower, shown.upper)]
+    assert len(covered) > 20 and np.mean(covered) >= 0.93
+
+
+@pytest.mark.parametrize("family", FITS)
+@pytest.mark.parametrize("people", [0, 1, 40])
+def test_what_the_noise_drowns_is_not_shown(tmp_path, family, people):
+    cohort(40).head(people).to_csv(source := tmp_path / "few.csv", index=False)
+    result = run_in_process(FITS[family], {"only": source}, seed=b"1")
+    rows = result.tables()["coefficients"]
+    assert all(row["estimate"] is row["p_value"] is None for row in rows)
+    assert "the noise drowns the estimates of" in result.text()
+    assert "Forest plot" not in html_report(result, {})
+    pd.Series(result.to_json()).to_json(stored := tmp_path / "result.json")
+    with pytest.raises(AnalysisError, match="the noise has drowned all of its estimates"):
+        read_fit(stored)
+
+
+def test_a_category_without_people_drowns_only_its_own_estimate(sites):
+    stages = {"stage": {"type": "category", "categories": ["I", "II", "III", "IV"]}}
+    result = run_in_process(replace(LOGISTIC, dictionary=DICTIONARY | stages), sites, seed=b"1")
+    found = coefficients(result)
+    assert [*found.index[found.estimate.isna()]] == ["stage[IV]"]
+    assert "epsilon 2 and delta 1e-05" in result.text() and "widened by" in result.text()
+    assert "epsilon 2, delta 1e-05" in html_report(result, {})
+
+
+@pytest.mark.parametrize("factor", [1e-6, 1e9])
+@pytest.mark.parametrize("offset", [0, 20_000])
+def test_the_scale_of_a_column_without_a_range_does_not_matter(tmp_path, factor, offset):
+    rows = cohort(8000).assign(dose=lambda it: (it.dose + offset) * factor)
+    request = replace(LOGISTIC, formula="ill ~ age + dose")
+    found = coefficients(run_in_process(request, write_sites(rows, tmp_path), seed=b"1"))
+    assert found.lower.dose < -0.4 / factor < found.upper.dose and found.widening.dose < 1.5
+
+
+def test_sums_that_another_site_has_falsified_end_in_a_result_or_a_message(tmp_path):
+    sources, random = write_sites(cohort(600), tmp_path), np.random.default_rng(0)
+
+    def falsify(query, total, data):
+        if random.random() < 0.3:
+            total[random.integers(len(total), size=3)] += random.choice([-(2**62), 2**45, 2**62])
+
+    results = 0
+    for request in [*FITS.values()] * 4:
+        try:
+            result = run_in_process(request, sources, observe=falsify, seed=b"1")
+        except AnalysisError:
+            continue
+        results += Result.from_json(result.to_json()) == result
+    assert results > 8
+
+
+@pytest.mark.parametrize(
+    ("changes", "message"),
+    [
+        ({"dictionary": {}}, "pass --dictionary"),
+        ({"formula": "ill ~ other"}, 'range or the categories of "other"'),
+        ({"formula": "ill ~ C(years)"}, "cut()"),
+        ({"formula": "ill ~ ns(age, df=3)"}, "knots cannot come from the data"),
+        ({"formula": 'ill ~ C(stage, ref="V")'}, 'no category "V"'),
+        ({"formula": "stage ~ age"}, "must be yes or no"),
+        ({"formula": "stage ~ age", "family": "gaussian"}, "has text where a number"),
+        ({"formula": "Surv(time, died) ~ age + strata(stage)", "family": "cox"}, "no private form"),
+        ({"ridge": 1.0}, '"ridge" has no private form'),
+        ({"weights": "dose"}, '"weights" has no private form'),
+    ],
+)
+def test_what_has_no_private_form_is_refused(sites, changes, message):
+    with pytest.raises(AnalysisError, match=message):
+        run_in_process(replace(LOGISTIC, **changes), sites)
+
+
+@pytest.mark.parametrize("size", [1, 2, 15])
+def test_eigenvalues_equal_those_of_lapack(size):
+    matrix = np.random.default_rng(size).normal(size=(size, size))
+    values, vectors = eigen(matrix := matrix + matrix.T)
+    assert np.allclose(np.sort(values), np.linalg.eigvalsh(matrix))
+    assert np.allclose(vectors * values @ vectors.T, matrix, atol=1e-7)
