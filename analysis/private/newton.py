@@ -11,12 +11,7 @@ import numpy as np
 
 from shoal.analysis.linear_algebra import eigen, matrix_product, product, total
 from shoal.analysis.private.gaussian import Budget, NoisySum
-from shoal.analysis.private.scores import (
-    REACH,
-    Probe,
-    to_derivatives,
-    to_score,
-)
+from shoal.analysis.private.scores import REACH, Probe, to_derivatives, to_score
 from shoal.analysis.query import Steps
 from shoal.analysis.request import GAUSSIAN, POISSON
 from shoal.tables.table import Floats
@@ -27,7 +22,8 @@ _STEPS_MAX = 20
 # A step of the search spends what keeps the noise in the information matrix at this size, up to a
 # greatest share.
 _SEARCH_NOISE, _SEARCH_SHARE = 0.15, 0.035
-# It has arrived once the next step is shorter than this, apart from noise.
+# It has arrived once a step is shorter than the first length, apart from noise. After a step that
+# is longer than the second, it takes another one at once.
 _NEAR, _FAR = 0.1, 0.3
 # The weights may lose this multiple of the variance that the noise adds, up to a greatest loss.
 _LOSS_PER_NOISE, _LOSS_MAX = 1.0, 0.4
@@ -215,17 +211,23 @@ class Search:
         return self._budget.share_for(noise * self._people / spread, most)
 
     def _bounded(self, probe: Probe, deviation: float, noise: float) -> Probe:
-        """Return a probe whose bounds are the wider the more people there are for the noise."""
+        """Return a probe with bounds that are wider if there are more people for the same noise.
+
+        Args:
+            deviation: The noise of the sum of the information, before its bound scales it.
+            noise: How much noise the eigenvalues may have for the sake of a wider bound.
+        """
         size = probe.size
         typical = self._reach * math.sqrt(size)
+        # The sampling error of the last gradients, which get half the budget, over their noise.
         clarity = math.sqrt(self._people) / (self._budget.deviation(0.5) * typical)
         # A Cox model loses its information at the other bound.
-        room = (1 if probe.baseline else self._slack) * max(1.0, math.sqrt(clarity / 2))
+        margin = (1 if probe.baseline else self._slack) * max(1.0, math.sqrt(clarity / 2))
         least, most = 2 * self._slack * size, noise * self._people / deviation / math.sqrt(2 * size)
         return replace(
             probe,
-            score_max=room * typical,
-            reach=REACH * math.sqrt(room),
+            score_max=margin * typical,
+            reach=REACH * math.sqrt(margin),
             information_max=max(least, math.sqrt(least * most)),
             square_max=max(REACH * REACH, noise * self._people / deviation / 10),
         )
@@ -247,13 +249,12 @@ class Search:
         matrix = np.zeros((size, size))
         matrix[row, column] = triangle.values / np.where(row == column, 1, math.sqrt(2))
         matrix[column, row] = matrix[row, column]
+        dispersion = self._averaged(squares, probe.square_max)
         return _Measured(
             self._averaged(scores, probe.score_max),
             *eigen(matrix),
             triangle.deviation,
-            self._averaged(squares, probe.square_max)
-            if has_dispersion
-            else NoisySum(np.ones(1), 0),
+            dispersion if has_dispersion else NoisySum(np.ones(1), 0),
             self._averaged(losses, probe.information_max / size),
         )
 

@@ -1,22 +1,19 @@
 """Differentially private regression, with standard errors that include the noise."""
 
 import math
-from collections.abc import Iterator
-from dataclasses import replace
+from collections.abc import Iterator, Sequence
 
 import numpy as np
 
 from shoal.analysis.errors import AnalysisError
-from shoal.analysis.expression import columns_of
-from shoal.analysis.linear_algebra import logarithm, product, total
-from shoal.analysis.models.design import Design, Factor
-from shoal.analysis.models.estimates import INTERCEPT, Coefficient
-from shoal.analysis.models.model import Model
+from shoal.analysis.linear_algebra import logarithm
+from shoal.analysis.models.design import Factor
 from shoal.analysis.models.regression import Fit
 from shoal.analysis.private.baseline import find_baseline
 from shoal.analysis.private.design import declared_range, declared_ranges, design_of
+from shoal.analysis.private.estimates import fit_of, unknown_fit
 from shoal.analysis.private.gaussian import Budget
-from shoal.analysis.private.newton import Search, Solution
+from shoal.analysis.private.newton import Search
 from shoal.analysis.private.plan import entry_of
 from shoal.analysis.private.scales import Scale, Scales
 from shoal.analysis.private.scores import REACH, Probe, Source, columns
@@ -25,14 +22,12 @@ from shoal.analysis.query import Steps
 from shoal.analysis.request import BINOMIAL, COX, GAUSSIAN, Request
 from shoal.analysis.site_data import Rows
 from shoal.analysis.study import Study
-from shoal.tables.dictionary import Kind, plain_dictionary
+from shoal.tables.dictionary import Kind
 from shoal.tables.table import Floats
 
 # The noise in an information matrix grows with the square of its size, and so does its cost.
 PARAMETERS_MAX = 60
 _COUNT_SHARE = 0.01
-# An estimate is reported if the sums have determined all but this part of its variance.
-_UNDETERMINED_MAX = 0.2
 
 
 def fit_privately(study: Study) -> Steps[tuple[int, Fit]]:
@@ -49,10 +44,19 @@ def fit_privately(study: Study) -> Steps[tuple[int, Fit]]:
     source = Source(design, request.family, time.value if time else None)
     (count,) = yield from budget.spend(as_one, (1, _COUNT_SHARE))
     people = max(float(count.values[0]), count.deviation)
-    found = yield from _solve(study, budget, people, source)
-    fit = _fit(request, design, found)
-    pairs = zip(fit.coefficients, fit.widening, strict=True)
-    if drowned := [each.term for each, widening in pairs if widening is None]:
+    if scales := (yield from _find_scales(study, budget, people, source)):
+        probe, reach = yield from _first_probe(budget, people, source, scales)
+        fit = fit_of(request, probe, (yield from Search(budget, people, reach).solve(probe)))
+        pairs = zip(design.labels, scales, strict=False)
+        if empty := [label for label, scale in pairs if scale.is_empty]:
+            study.warn(
+                f"too few people have {', '.join(empty):.500} to stand out from the noise, so the "
+                "model counts them with the reference"
+            )
+    else:
+        fit = unknown_fit(request, design)
+    estimates = zip(fit.coefficients, fit.widening, strict=True)
+    if drowned := [each.term for each, widening in estimates if widening is None]:
         study.warn(
             f"the noise drowns the estimates of {', '.join(drowned):.500}, so they are not shown; "
             "use fewer terms, merge rare categories, or include more people"
@@ -66,11 +70,11 @@ def as_one(rows: Rows, place: int) -> Iterator[tuple[Floats]]:
     yield (np.ones((len(rows), 1)),)
 
 
-def _solve(
+def _find_scales(
     study: Study, budget: Budget, people: float, source: Source
-) -> Steps[tuple[Probe, Solution] | None]:
-    """Return the first probe, which has the scales, and the solution; None if nothing is known."""
-    request, design, family = study.request, source.design, source.family
+) -> Steps[list[Scale] | None]:
+    """Return the scales of `columns`; raises AnalysisError if the sites' units differ."""
+    request, design = study.request, source.design
     ranges = [*declared_ranges(request, design), declared_range(request, design.outcome)]
     indicators = [
         all(factor.levels for factor in term)
@@ -85,6 +89,14 @@ def _solve(
         return None
     numbers = {at: (name, scales[at]) for at, name in _without_units(request, source)}
     yield from require_one_unit(study, budget, people, source, numbers)
+    return scales
+
+
+def _first_probe(
+    budget: Budget, people: float, source: Source, scales: Sequence[Scale]
+) -> Steps[tuple[Probe, float]]:
+    """Return the model without effects, and how far its residuals reach in standard deviations."""
+    design, family = source.design, source.family
     outcome, last = scales[design.width], scales[-1]
     mean, baseline = max(outcome.mean, 1 / people), None
     if family == GAUSSIAN:
@@ -113,7 +125,7 @@ def _solve(
         directions[:, is_estimated],
         variance,
     )
-    return probe, (yield from Search(budget, people, reach).solve(probe))
+    return probe, reach
 
 
 def _without_units(request: Request, source: Source) -> Iterator[tuple[int, str]]:
@@ -129,48 +141,3 @@ def _without_units(request: Request, source: Source) -> Iterator[tuple[int, str]
         names = [name for name, it in entries.items() if it.kind is Kind.NUMBER and not it.unit]
         if names and not factor.levels:
             yield at, names[0]
-
-
-def _fit(request: Request, design: Design, found: tuple[Probe, Solution] | None) -> Fit:
-    """Express a solution in the units of the data."""
-    # The sites' own baselines are no part of the model.
-    shown = design if request.site_term else replace(design, sites=())
-    has_intercept = request.family != COX
-    labels = [INTERCEPT] * has_intercept + shown.labels
-    sources = columns_of([each.value for each in request.parsed.variables])
-    inputs = plain_dictionary({name: entry_of(request, name) for name in sources})
-    if found is None:
-        model = Model(request.family, shown, 0.0, (0.0,) * shown.width, inputs)
-        unknown = tuple(Coefficient(each, 0.0, 0.0) for each in labels)
-        return Fit(model, unknown, (), {}, widening=(None,) * len(labels))
-    probe, solution = found
-    first, unit = len(probe.point) - design.width, float(probe.units[-1])
-    slopes = np.eye(len(probe.point))[first:] * (unit / probe.units[:-1, None])
-    centring = -product(slopes[: shown.width].T, probe.centres[: shown.width])
-    intercept = centring + unit * np.eye(len(probe.point))[0] * has_intercept
-    forms = [intercept, *slopes[: shown.width]]
-    estimates = [total(each * solution.point) for each in forms]
-    estimates[0] += float(probe.centres[-1])
-    coefficients, widening = [], []
-    for label, form, estimate in zip(
-        labels, forms[-len(labels) :], estimates[-len(labels) :], strict=True
-    ):
-        parts = product(solution.directions.T, form) ** 2
-        variance = total(parts * solution.variances)
-        coefficients.append(Coefficient(label, estimate, math.sqrt(variance)))
-        is_known = (
-            total(parts * solution.variances * solution.undetermined) < _UNDETERMINED_MAX * variance
-        )
-        exact = total(parts * solution.exact_variances)
-        widening.append(math.sqrt(max(variance / exact, 1)) if is_known else None)
-    sites = slice(shown.width - len(shown.sites[1:]), shown.width)
-    average_site = total(np.array(estimates[1:])[sites] * probe.centres[sites])
-    model = Model(request.family, shown, estimates[0], tuple(estimates[1:]), inputs, average_site)
-    statistics = {"residual_sd": unit * math.sqrt(solution.dispersion)}
-    return Fit(
-        model,
-        tuple(coefficients),
-        (),
-        statistics if request.family == GAUSSIAN else {},
-        widening=tuple(widening),
-    )

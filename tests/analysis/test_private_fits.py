@@ -196,6 +196,7 @@ def test_a_category_without_people_drowns_only_its_own_estimate(sites):
     result = run_in_process(replace(LOGISTIC, dictionary=DICTIONARY | stages), sites, seed=b"1")
     found = coefficients(result)
     assert [*found.index[found.estimate.isna()]] == ["stage[IV]"]
+    assert "too few people have stage[IV]" in result.warnings[0]
     assert "epsilon 2 and delta 1e-05" in result.text() and "widened by" in result.text()
     assert "epsilon 2, delta 1e-05" in html_report(result, {})
 

@@ -96,6 +96,7 @@ def test_other_kernels_and_hashes_replay_the_same_bits(recorded):
         "models/estimates",
         "models/system",
         "private/baseline",
+        "private/estimates",
         "private/newton",
         "private/regression",
         "private/scales",

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import shutil
+import subprocess
 import time
 from functools import partial
 
@@ -27,6 +28,7 @@ from shoal.node.verify.formats import Refused
 from shoal.proto.inspect_pb2 import ListJobsRequest
 from shoal.proto.inspect_pb2_grpc import InspectStub
 from tests.support.consortium import Consortium, say, write_table
+from tests.support.processes import command
 from tests.training.base_models import write_base
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
@@ -256,6 +258,28 @@ def test_a_private_summary_spends_the_budget_and_hides_a_fault(sites, tmp_path):
     assert "secret" in own and "secret" not in other and "epsilon 2 and delta 0" in other
     again = "stats", sites.directories[0], "--dataset", "budgeted", "--dictionary", dictionary
     assert "its budget of 3" in say(*again, "--epsilon", 2, code=2)
+
+
+def test_a_private_fit_is_verified_and_predicts(sites, tmp_path):
+    (dictionary := tmp_path / "study.toml").write_text(
+        'a = { type = "number" }\ny = { type = "yes_no" }'
+    )
+    for index in range(4):
+        table = write_table(tmp_path / f"{index}.csv", 20 + index, rows=1000)
+        sites.register(index, "large", table, epsilon=2)
+    node, options = sites.directories[0], ("--dataset", "large", "--dictionary", dictionary)
+    words = command(
+        "fit", node, "y ~ a", "--family", "binomial", *options, "--epsilon", "2", "--job", "noisy"
+    )
+    with subprocess.Popen(words, stdout=subprocess.PIPE, text=True) as fit:
+        sites.accept("noisy", 1, 2, 3)
+        assert "epsilon 2 and delta 1e-05" in fit.communicate(timeout=240)[0]
+    _, slope = sites.jobs[2].result("noisy").tables()["coefficients"]
+    pooled = smf.logit("y ~ a", pd.concat(map(pd.read_csv, tmp_path.glob("*.csv")))).fit(disp=0)
+    assert abs(slope["estimate"] - pooled.params.a) < 2 * pooled.bse.a < 2.6 * slope["std_error"]
+    place = sites.jobs[0].directory("noisy")
+    assert sites.json("verify", place)["recomputed"]
+    assert shoal.load(place).predict([{"a": 0.0}]) == pytest.approx([0.5], abs=0.05)
 
 
 def test_a_site_learns_that_its_table_does_not_fit_and_a_result_names_absent_sites(sites):

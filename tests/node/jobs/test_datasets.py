@@ -129,6 +129,15 @@ def test_an_analysis_cannot_state_another_epsilon_than_it_has(jobs, table, state
     assert jobs.site.job("trial").reason(jobs.site.id) == consent.AGAINST_POLICY
 
 
+def test_a_site_that_allows_a_smaller_delta_refuses_a_private_fit(jobs, table):
+    request = {"kind": "fit", "formula": "a ~ 1", "family": "gaussian", "epsilon": 1.0}
+    request["dictionary"] = {"a": {"type": "number"}}
+    fit = analysis(jobs, epsilon=1.0, analysis=request)
+    assert consent.review(with_policy(jobs, max_delta=1e-5), fit)
+    with pytest.raises(consent.Unacceptable, match="its delta is 1e-05"):
+        consent.review(with_policy(jobs, max_delta=1e-6), fit)
+
+
 def test_little_noise_needs_a_budget_and_a_budget_says_what_works(jobs, table):
     weak, exact = analysis(jobs, "weak", epsilon=2.0), analysis(jobs, "exact")
     with pytest.raises(consent.Unacceptable, match="an epsilon of at most 1;"):

@@ -1,0 +1,85 @@
+"""Express the solution of a private fit in the units of the data, and find what is drowned."""
+
+import math
+from dataclasses import replace
+
+import numpy as np
+
+from shoal.analysis.expression import columns_of
+from shoal.analysis.linear_algebra import product, total
+from shoal.analysis.models.design import Design
+from shoal.analysis.models.estimates import INTERCEPT, Coefficient
+from shoal.analysis.models.model import Model
+from shoal.analysis.models.regression import Fit
+from shoal.analysis.private.newton import Solution
+from shoal.analysis.private.plan import entry_of
+from shoal.analysis.private.scores import Probe
+from shoal.analysis.request import COX, GAUSSIAN, Request
+from shoal.tables.dictionary import plain_dictionary
+from shoal.tables.table import Floats
+
+# An estimate is reported if the sums have determined all but this part of its variance.
+_UNDETERMINED_MAX = 0.2
+
+
+def unknown_fit(request: Request, design: Design) -> Fit:
+    """Return a fit in which every estimate is drowned."""
+    model = _model(request, design)
+    unknown = tuple(Coefficient(each, 0.0, 0.0) for each in _labels(model))
+    return Fit(model, unknown, (), {}, widening=(None,) * len(unknown))
+
+
+def fit_of(request: Request, probe: Probe, solution: Solution) -> Fit:
+    """Return a solution as a fit. The probe has the scales of its columns."""
+    model = _model(request, probe.source.design)
+    design, unit = model.design, float(probe.units[-1])
+    # Each estimate is a weighted sum of the parameters, and these are the weights.
+    identity = np.eye(len(probe.point))
+    first = len(identity) - probe.source.design.width
+    slopes = (identity[first:] * (unit / probe.units[:-1, None]))[: design.width]
+    intercept = -product(slopes.T, probe.centres[: design.width])
+    if request.family != COX:
+        intercept += unit * identity[0]
+    estimates = product(slopes, solution.point)
+    sites = slice(design.width - len(design.sites[1:]), design.width)
+    model = replace(
+        model,
+        intercept=total(intercept * solution.point) + float(probe.centres[-1]),
+        coefficients=tuple(estimates.tolist()),
+        average_site=total(estimates[sites] * probe.centres[sites]),
+    )
+    reported = [*zip(model.coefficients, slopes, strict=True)]
+    if request.family != COX:
+        reported.insert(0, (model.intercept, intercept))
+    coefficients, widenings = [], []
+    for label, (estimate, weights) in zip(_labels(model), reported, strict=True):
+        error, widening = _uncertainty(solution, weights)
+        coefficients.append(Coefficient(label, estimate, error))
+        widenings.append(widening)
+    statistics = {}
+    if request.family == GAUSSIAN and any(widenings):
+        statistics["residual_sd"] = unit * math.sqrt(solution.dispersion)
+    return Fit(model, tuple(coefficients), (), statistics, widening=tuple(widenings))
+
+
+def _uncertainty(solution: Solution, weights: Floats) -> tuple[float, float | None]:
+    """Return an estimate's standard error and its widening, which is None if it is drowned."""
+    parts = product(solution.directions.T, weights)
+    variances = parts * parts * solution.variances
+    variance = total(variances)
+    if not total(variances * solution.undetermined) < _UNDETERMINED_MAX * variance:
+        return math.sqrt(variance), None
+    ratio = variance / total(parts * parts * solution.exact_variances)
+    return math.sqrt(variance), math.sqrt(max(ratio, 1))
+
+
+def _model(request: Request, design: Design) -> Model:
+    """Return a model without effects. The sites' own baseline hazards are no part of it."""
+    design = design if request.site_term else replace(design, sites=())
+    sources = columns_of([each.value for each in request.parsed.variables])
+    inputs = plain_dictionary({name: entry_of(request, name) for name in sources})
+    return Model(request.family, design, 0.0, (0.0,) * design.width, inputs)
+
+
+def _labels(model: Model) -> list[str]:
+    return model.design.labels if model.family == COX else [INTERCEPT, *model.design.labels]
