@@ -21,6 +21,6 @@ def spelling_notes(table: Table) -> Iterator[str]:
         if alike := [" and ".join(each) for each in spellings.values() if len(each) > 1]:
             yield (
                 f'the column "{name}" has categories that differ only in letter case or '
-                f"punctuation: {'; '.join(alike[:_SHOWN_MAX])}. They count as different, unless "
-                "`codes` in this site's mapping gives them one name"
+                f"punctuation: {'; '.join(alike[:_SHOWN_MAX])}. If they mean the same, give "
+                "them one name with `codes` in this site's mapping"
             )

@@ -43,9 +43,9 @@ def other_unit(name: str, sites: str) -> str:
     """Return the fault of a column whose values at these sites lie apart."""
     line = toml_line(name, {"type": "number", "unit": "UNIT"})
     return (
-        f'the values of "{name}" at {sites} hardly overlap with those at the other sites; convert '
-        f"their unit with `factor` in the mapping there, or, if the sites really differ, add "
-        f"`{line}` to the dictionary"
+        f'the values of "{name}" at {sites} hardly overlap with those at the other sites. In the '
+        "mapping there, convert their unit with `factor`, or list a code under `missing`; or, if "
+        f"the sites really differ, add `{line}` to the dictionary"
     )
 
 

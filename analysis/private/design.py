@@ -22,6 +22,11 @@ def design_of(request: Request, sites: tuple[str, ...] = ()) -> Design:
     formula = request.parsed
     factors = {each: _factor(request, each) for each in formula.predictors}
     if formula.time or request.family == BINOMIAL:
+        if empty_column(request, formula.response.value).kind is Kind.NUMBER:
+            raise AnalysisError(
+                f"with epsilon, the outcome must have the type yes_no in the dictionary, or say "
+                f"what the event is, as in {formula.response.name} == 1"
+            )
         outcome = _factor(request, Variable(formula.response.value, is_category=True))
         if len(outcome.names) != 2:
             raise AnalysisError(

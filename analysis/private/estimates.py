@@ -20,6 +20,8 @@ from shoal.tables.table import Floats
 
 # An estimate is reported if the sums have determined all but this part of its variance.
 _UNDETERMINED_MAX = 0.2
+# Nor is it reported if the people have given it less than a hundredth of their information.
+_WIDENING_MAX = 10
 
 
 def unknown_fit(request: Request, design: Design) -> Fit:
@@ -69,8 +71,9 @@ def _uncertainty(solution: Solution, weights: Floats) -> tuple[float, float | No
     variance = total(variances)
     if not total(variances * solution.undetermined) < _UNDETERMINED_MAX * variance:
         return math.sqrt(variance), None
-    ratio = variance / total(parts * parts * solution.exact_variances)
-    return math.sqrt(variance), math.sqrt(max(ratio, 1))
+    exact = product(solution.exact_directions.T, weights)
+    widening = math.sqrt(max(variance / (total(exact * exact) * solution.exact_variance), 1))
+    return math.sqrt(variance), widening if widening <= _WIDENING_MAX else None
 
 
 def _model(request: Request, design: Design) -> Model:

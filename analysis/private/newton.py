@@ -11,9 +11,9 @@ import numpy as np
 
 from shoal.analysis.linear_algebra import eigen, matrix_product, product, total
 from shoal.analysis.private.gaussian import Budget, NoisySum
-from shoal.analysis.private.scores import REACH, Probe, to_derivatives, to_score
+from shoal.analysis.private.scores import REACH, Probe, to_derivatives, to_limited, to_score
 from shoal.analysis.query import Steps
-from shoal.analysis.request import GAUSSIAN, POISSON
+from shoal.analysis.request import BINOMIAL, GAUSSIAN, POISSON
 from shoal.tables.table import Floats
 
 # The search for a starting point ends when this share of the budget is left, at the latest.
@@ -27,9 +27,12 @@ _SEARCH_NOISE, _SEARCH_SHARE = 0.15, 0.035
 _NEAR, _FAR = 0.1, 0.3
 # The weights may lose this multiple of the variance that the noise adds, up to a greatest loss.
 _LOSS_PER_NOISE, _LOSS_MAX = 1.0, 0.4
+# The bounds double if the clipped people exceed their noise, which has this share, so many times.
+_EXCESS_SHARE, _CLIPPED = 0.007, 2.5
 # The parts of the rest for the information matrix, which depends on its noise, and for the first of
 # the four last gradients. The other three divide what is left.
 _INFORMATION, _FIRST_GRADIENT = (0.2, 0.45), 0.07
+_LIMITED_SHARE = 0.01
 _LAST_GRADIENTS = (0.2, 0.4, 0.4)
 # The final information matrix may have this much noise for the sake of wider bounds.
 _FINAL_NOISE = 0.1
@@ -45,12 +48,15 @@ class Solution:
     point: Floats
     # One direction in each column.
     directions: Floats
-    # For each direction: the whole variance, what it would be without privacy, and the part of the
-    # whole that the sums have left undetermined.
+    # For each direction: the variance, and the part of it that the sums have left undetermined.
     variances: Floats
-    exact_variances: Floats
     undetermined: Floats
+    # Without privacy, the parameters would have about this variance in each of these directions.
+    exact_directions: Floats
+    exact_variance: float
     dispersion: float
+    # The columns whose extreme values have clearly been limited. The last is the outcome.
+    limited: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -66,6 +72,8 @@ class _Measured:
     dispersion: NoisySum
     # The information that the weights take away in an average direction.
     loss: NoisySum
+    # About the number of people whose score was clipped by much.
+    excess: NoisySum
 
     @property
     def noise(self) -> float:
@@ -78,6 +86,11 @@ class _Measured:
         size, excess = len(self.eigenvalues), self.eigenvalues - 1
         kept = _signal_share(excess, self.deviation * math.sqrt((size + 1) / 2))
         return np.maximum(1 + kept * excess, min(self.noise, 0.7))
+
+    def form(self, step: Floats) -> float:
+        """Return step' information step."""
+        parts = product(self.eigenvectors.T, step)
+        return total(parts * parts * self.usable)
 
     def step(self, gradient: Floats) -> Floats:
         return product(self.eigenvectors, product(self.eigenvectors.T, gradient) / self.usable)
@@ -96,12 +109,20 @@ def _nearest(target: float, found: NoisySum) -> float:
 
 
 class Search:
-    """A fit of about this many people, whose residuals reach this many standard deviations."""
+    """A fit of about this many people.
 
-    def __init__(self, budget: Budget, people: float, reach: float) -> None:
-        self._budget, self._people, self._reach = budget, people, reach
+    Args:
+        reach: How many standard deviations the residuals of an average person reach.
+        leverage: The information of a person in the rarest category, over that of an average one.
+    """
+
+    def __init__(self, budget: Budget, people: float, reach: float, leverage: float) -> None:
+        self._budget, self._people = budget, people
+        self._reach, self._leverage = reach, leverage
         # The factor by which the search has widened the bounds of a contribution.
         self._slack = 1.0
+        # The factor by which it has found the residuals to reach farther than expected.
+        self._tail = 1.0
 
     def solve(self, probe: Probe) -> Steps[Solution]:
         """Spend the rest of the budget, starting at a probe's point and directions."""
@@ -116,27 +137,34 @@ class Search:
         size, budget = probe.size, self._budget
         probe = self._bounded(probe, budget.deviation(0.03), _SEARCH_NOISE)
         share = self._share_for(probe, _SEARCH_NOISE, _SEARCH_SHARE)
-        found = yield from self._measure(probe, share / 3, share)
+        found = yield from self._measure(replace(probe, is_weighted=False), share / 3, share)
         gradient, ratio = found.gradient, _nearest(1, found.dispersion)
         if probe.source.family == POISSON:
             ratio = max(ratio, 1 / probe.dispersion)
         signal = gradient.values * _signal_share(gradient.values, gradient.deviation)
         widening = self._widening(probe, found)
         self._slack *= widening
+        is_far = total(signal * signal) > _FAR * _FAR
+        # Far from the optimum, the effects that are not fitted yet would look like a tail.
+        has_tail = not is_far and found.excess.values[0] > _CLIPPED * found.excess.deviation
+        self._tail *= 2 if has_tail else 1
         has_arrived = (
             total(signal * signal) < _NEAR * _NEAR + size * gradient.deviation * gradient.deviation
             and bool((np.abs(found.usable - 1) < 0.3 + found.noise).all())
             and 0.7 < ratio < 1.4
             and widening < 1.2
+            and not has_tail
         )
         turned = found.eigenvectors * np.sqrt(ratio / found.usable)
-        probe = _moved(probe, _limited(probe, found.step(signal)))
-        if total(signal * signal) > _FAR * _FAR:
+        probe = _moved(probe, step := _limited(probe, found.step(signal)))
+        if is_far:
             # A second step with the same information costs much less than the next measurement.
             (scores,) = yield from budget.spend(to_score, (size, share / 3), probe=probe)
             gradient = self._averaged(scores, probe.score_max)
-            signal = gradient.values * _signal_share(gradient.values, gradient.deviation)
-            probe = _moved(probe, _limited(probe, found.step(signal)))
+            after = gradient.values * _signal_share(gradient.values, gradient.deviation)
+            # The first step has shown whether the information has grown on the way.
+            growth = max(total((signal - after) * step) / found.form(step), 1)
+            probe = _moved(probe, _limited(probe, found.step(after) / growth))
         return replace(
             probe,
             directions=matrix_product(probe.directions, turned),
@@ -156,6 +184,8 @@ class Search:
         probe = start = self._bounded(probe, budget.deviation(least), _FINAL_NOISE)
         share = max(self._share_for(probe, 2 * _FINAL_NOISE, most), least)
         found = yield from self._measure(probe, rest * _FIRST_GRADIENT, share)
+        columns = probe.source.design.width + 1
+        (limited,) = yield from budget.spend(to_limited, (columns, _LIMITED_SHARE), probe=probe)
         # The means of the points and of their gradients, weighted by their precision.
         place, slope = np.zeros(size), found.gradient.values
         variance = found.gradient.deviation * found.gradient.deviation
@@ -169,7 +199,9 @@ class Search:
             weight = doubt / (doubt + gradient.deviation * gradient.deviation)
             place, slope = place + weight * step, slope + weight * (gradient.values - slope)
             variance = weight * gradient.deviation * gradient.deviation
-        return self._solution(start, found, place, slope, variance)
+        solution = self._solution(start, found, place, slope, variance)
+        is_limited = limited.values > 4 * limited.deviation
+        return replace(solution, limited=tuple(np.flatnonzero(is_limited).tolist()))
 
     def _solution(
         self, probe: Probe, found: _Measured, place: Floats, gradient: Floats, noise: float
@@ -200,8 +232,9 @@ class Search:
             directions,
             # The information was measured that far from the solution.
             variances * (1 + _length(probe, place + step) / 2),
-            ratio / (self._people * (found.usable + max(float(found.loss.values[0]), 0))),
             variances / (_PRIOR * _PRIOR),
+            probe.directions,
+            ratio / self._people,
             probe.dispersion * ratio,
         )
 
@@ -223,13 +256,16 @@ class Search:
         clarity = math.sqrt(self._people) / (self._budget.deviation(0.5) * typical)
         # A Cox model loses its information at the other bound.
         margin = (1 if probe.baseline else self._slack) * max(1.0, math.sqrt(clarity / 2))
-        least, most = 2 * self._slack * size, noise * self._people / deviation / math.sqrt(2 * size)
+        least = max(2 * self._slack * size, self._leverage)
+        most = noise * self._people / deviation / math.sqrt(2 * size)
         return replace(
             probe,
-            score_max=margin * typical,
-            reach=REACH * math.sqrt(margin),
+            score_max=self._tail * margin * typical,
+            reach=self._tail * REACH * math.sqrt(margin),
             information_max=max(least, math.sqrt(least * most)),
-            square_max=max(REACH * REACH, noise * self._people / deviation / 10),
+            square_max=self._tail
+            * self._tail
+            * max(REACH * REACH, noise * self._people / deviation / 10),
         )
 
     def _measure(
@@ -237,12 +273,13 @@ class Search:
     ) -> Steps[_Measured]:
         size, has_dispersion = probe.size, probe.source.family in (GAUSSIAN, POISSON)
         row, column = np.triu_indices(size)
-        scores, triangle, squares, losses = yield from self._budget.spend(
+        scores, triangle, squares, losses, excess = yield from self._budget.spend(
             to_derivatives,
             (size, gradient_share),
             (len(row), information_share),
             (1, information_share / 6 if has_dispersion else 0),
             (1, information_share / 20),
+            (1, _EXCESS_SHARE if has_dispersion and not probe.is_weighted else 0),
             probe=probe,
         )
         triangle = self._averaged(triangle, probe.information_max)
@@ -256,6 +293,7 @@ class Search:
             triangle.deviation,
             dispersion if has_dispersion else NoisySum(np.ones(1), 0),
             self._averaged(losses, probe.information_max / size),
+            excess,
         )
 
     def _averaged(self, found: NoisySum, bound: float) -> NoisySum:
@@ -279,7 +317,9 @@ def _curving(probe: Probe, place: Floats, step: Floats) -> float:
 
 
 def _limited(probe: Probe, step: Floats) -> Floats:
-    return step / max(_length(probe, step), 1)
+    """Shorten a long step. With a log link, Newton's method would overshoot by far."""
+    length = _length(probe, step)
+    return step / (max(length, 1) if probe.source.family == BINOMIAL else 1 + length)
 
 
 def _moved(probe: Probe, step: Floats) -> Probe:

@@ -2,12 +2,13 @@
 
 import math
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 
 import numpy as np
 
 from shoal.analysis.errors import AnalysisError
 from shoal.analysis.linear_algebra import logarithm
-from shoal.analysis.models.design import Factor
+from shoal.analysis.models.design import Design, Factor
 from shoal.analysis.models.regression import Fit
 from shoal.analysis.private.baseline import find_baseline
 from shoal.analysis.private.design import declared_range, declared_ranges, design_of
@@ -28,6 +29,8 @@ from shoal.tables.table import Floats
 # The noise in an information matrix grows with the square of its size, and so does its cost.
 PARAMETERS_MAX = 60
 _COUNT_SHARE = 0.01
+# The noise in the eigenvalues of the information that a rare category may cause.
+_RARE_NOISE = 0.2
 
 
 def fit_privately(study: Study) -> Steps[tuple[int, Fit]]:
@@ -45,8 +48,22 @@ def fit_privately(study: Study) -> Steps[tuple[int, Fit]]:
     (count,) = yield from budget.spend(as_one, (1, _COUNT_SHARE))
     people = max(float(count.values[0]), count.deviation)
     if scales := (yield from _find_scales(study, budget, people, source)):
+        scales = _with_rare_as_empty(budget, people, design, scales)
         probe, reach = yield from _first_probe(budget, people, source, scales)
-        fit = fit_of(request, probe, (yield from Search(budget, people, reach).solve(probe)))
+        shares = (
+            each.mean for each in scales[: design.width] if each.is_indicator and not each.is_empty
+        )
+        search = Search(budget, people, reach, 1.5 / min(shares, default=1))
+        solution = yield from search.solve(probe)
+        fit = fit_of(request, probe, solution)
+        for at in solution.limited:
+            name = [*design.labels, design.outcome.name][at]
+            if not scales[at].is_indicator:
+                study.warn(
+                    f'"{name}" has extreme values, whose influence a private fit must limit, so '
+                    "the estimates may be far from those of an exact fit; transform it, as with "
+                    "log(), or divide it into categories"
+                )
         pairs = zip(design.labels, scales, strict=False)
         if empty := [label for label, scale in pairs if scale.is_empty]:
             study.warn(
@@ -90,6 +107,22 @@ def _find_scales(
     numbers = {at: (name, scales[at]) for at, name in _without_units(request, source)}
     yield from require_one_unit(study, budget, people, source, numbers)
     return scales
+
+
+def _with_rare_as_empty(
+    budget: Budget, people: float, design: Design, scales: Sequence[Scale]
+) -> list[Scale]:
+    """Give up the categories for whose people the noise of all estimates would have to grow much.
+
+    A person in a rare category has a large leverage, which the information's bound must allow.
+    """
+    size = design.width + 1
+    needed = budget.deviation(0.3) * math.sqrt(2 * size) / _RARE_NOISE
+    least = min(needed / people, 1 / (2 * size))
+    return [
+        replace(each, is_empty=each.is_empty or each.mean < least) if each.is_indicator else each
+        for each in scales
+    ]
 
 
 def _first_probe(

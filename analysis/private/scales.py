@@ -40,6 +40,7 @@ class Scale:
     deviation: float
     low: float
     high: float
+    is_indicator: bool = False
     # Whether it is an indicator that too few people have to be told from nobody.
     is_empty: bool = False
 
@@ -111,7 +112,7 @@ class Scales:
         least = min(0.5, histogram.deviation / self._people)
         mean = min(max(0.5 + (ones - zeros) / self._people / 2, least), 1 - least)
         is_empty = ones < _LIKELY * histogram.deviation
-        return Scale(mean, math.sqrt(mean * (1 - mean)), 0.0, 1.0, bool(is_empty))
+        return Scale(mean, math.sqrt(mean * (1 - mean)), 0.0, 1.0, True, bool(is_empty))
 
     def _of_number(self, histogram: NoisySum, low: float, high: float) -> tuple[Scale, bool]:
         """Return a scale, and whether the people are in too few bins to show their spread."""

@@ -24,6 +24,8 @@ from shoal.tables.table import Floats
 
 # The least `reach` of a probe.
 REACH = 2.5
+# A value is extreme from this many standard deviations on.
+_EXTREME = 5.0
 # Each person has a matrix, so a block has only as many people as fit this many values.
 _BLOCK_VALUES = 1 << 18
 
@@ -71,6 +73,9 @@ class Probe:
     square_max: float = 1.0
     # Residuals of up to this many standard deviations are never clipped.
     reach: float = REACH
+    # Whether the information has the weights of the scores. Directions that were turned by such an
+    # information would grow wherever the weights are small, and so make them smaller still.
+    is_weighted: bool = True
 
     @property
     def size(self) -> int:
@@ -87,6 +92,7 @@ class _Derivatives(NamedTuple):
     squares: Floats
     # The trace of the information that the weight has taken away.
     losses: Floats
+    weights: Floats
 
 
 def columns(rows: Rows, place: int, source: Source) -> Iterator[Floats]:
@@ -106,7 +112,7 @@ def to_score(rows: Rows, place: int, probe: Probe) -> Iterator[tuple[Floats]]:
 
 
 def to_derivatives(rows: Rows, place: int, probe: Probe) -> Iterator[tuple[Floats, ...]]:
-    """Contribute to each part of `_Derivatives`. Of the information, the upper triangle is used."""
+    """Contribute the score, the information's upper triangle, the square, loss and excess."""
     row, column = np.triu_indices(probe.size)
     # With these factors, the length of a triangle is the Frobenius norm of its matrix.
     factors = np.where(row == column, 1, math.sqrt(2)) / probe.information_max
@@ -116,7 +122,25 @@ def to_derivatives(rows: Rows, place: int, probe: Probe) -> Iterator[tuple[Float
             each.informations[:, row, column] * factors,
             each.squares[:, None] / probe.square_max,
             each.losses[:, None] / probe.information_max,
+            _excess(probe, each)[:, None],
         )
+
+
+def to_limited(rows: Rows, place: int, probe: Probe) -> Iterator[tuple[Floats]]:
+    """Contribute to the column whose extreme value has cost a person half of their influence."""
+    blocks = columns(rows, place, probe.source)
+    for block, each in zip(blocks, _derivatives(rows, place, probe), strict=True):
+        distances = np.abs((block[:, :-1] - probe.centres) / probe.units)
+        distances[:, -1] = _EXTREME
+        is_limited = np.zeros(distances.shape)
+        is_limited[np.arange(len(block)), distances.argmax(axis=1)] = each.weights < 0.5
+        is_limited[:, -1] = _excess(probe, each)
+        yield (is_limited,)
+
+
+def _excess(probe: Probe, found: _Derivatives) -> Floats:
+    """Return by what part of the bound each score exceeds it, up to 1."""
+    return np.clip(np.linalg.norm(found.scores, axis=1) / probe.score_max - 1, 0, 1)
 
 
 def _derivatives(rows: Rows, place: int, probe: Probe) -> Iterator[_Derivatives]:
@@ -152,12 +176,13 @@ def _of_glm(probe: Probe, linear: Floats, vectors: Floats, outcome: Floats) -> _
         lengths * reach / probe.score_max, lengths * lengths * variance / probe.information_max
     )
     weights = 1 / np.maximum(excess, dispersion)
-    weighted = vectors * (weights * variance)[:, None]
+    weighted = vectors * ((weights if probe.is_weighted else 1 / dispersion) * variance)[:, None]
     return _Derivatives(
         vectors * (weights * residuals)[:, None],
         weighted[:, :, None] * vectors[:, None],
         residuals * residuals / (dispersion * variance),
         (1 / dispersion - weights) * variance * lengths * lengths,
+        weights * dispersion,
     )
 
 
@@ -176,6 +201,8 @@ def _of_cox(
     weights *= _part_within(weights * hazards * lengths, probe.score_max)
     events, lived = _follow_up(baseline, hazards, event, time)
     counted, expected = weights * events, weights * lived
+    residuals = counted - expected
+    expected = expected if probe.is_weighted else lived
     totals, shifted = expected.sum(axis=1)[:, None], expected @ shifts
     cross = vectors[:, :, None] * (shifted + vectors * totals / 2)[:, None]
     products = (shifts[:, :, None] * shifts[:, None]).reshape(len(shifts), -1)
@@ -184,10 +211,11 @@ def _of_cox(
     # the intervals.
     unclipped = np.minimum(1, probe.information_max / np.linalg.norm(informations, axis=(1, 2)))
     return _Derivatives(
-        vectors * (counted.sum(axis=1)[:, None] - totals) + counted @ shifts - shifted,
+        vectors * residuals.sum(axis=1)[:, None] + residuals @ shifts,
         informations,
         np.zeros(len(time)),
         ((lived - expected * unclipped[:, None]) * squares).sum(axis=1),
+        weights.max(axis=1),
     )
 
 

@@ -31,6 +31,9 @@ def read_fit(path: Path) -> tuple[Request, Fit]:
     result = read_result(path)
     if result.fit is None:
         raise AnalysisError(f"{path} has no model; it holds {result.request.describe()}")
-    if result.fit.widening and not any(result.fit.widening):
-        raise AnalysisError(f"{path} has no model; the noise has drowned all of its estimates")
+    if None in result.fit.widening:
+        raise AnalysisError(
+            f"the model of {path} cannot be used, because the noise has drowned some of its "
+            "estimates; fit it without those terms, or merge their categories"
+        )
     return result.request, result.fit

@@ -187,11 +187,11 @@ def test_what_the_noise_drowns_is_not_shown(tmp_path, family, people):
     assert "the noise drowns the estimates of" in result.text()
     assert "Forest plot" not in html_report(result, {})
     pd.Series(result.to_json()).to_json(stored := tmp_path / "result.json")
-    with pytest.raises(AnalysisError, match="the noise has drowned all of its estimates"):
+    with pytest.raises(AnalysisError, match="the noise has drowned some of its estimates"):
         read_fit(stored)
 
 
-def test_a_category_without_people_drowns_only_its_own_estimate(sites):
+def test_a_category_without_people_drowns_only_its_own_estimate(sites, tmp_path):
     stages = {"stage": {"type": "category", "categories": ["I", "II", "III", "IV"]}}
     result = run_in_process(replace(LOGISTIC, dictionary=DICTIONARY | stages), sites, seed=b"1")
     found = coefficients(result)
@@ -199,6 +199,39 @@ def test_a_category_without_people_drowns_only_its_own_estimate(sites):
     assert "too few people have stage[IV]" in result.warnings[0]
     assert "epsilon 2 and delta 1e-05" in result.text() and "widened by" in result.text()
     assert "epsilon 2, delta 1e-05" in html_report(result, {})
+    pd.Series(result.to_json()).to_json(stored := tmp_path / "result.json")
+    with pytest.raises(AnalysisError, match="the noise has drowned some of its estimates"):
+        read_fit(stored)
+
+
+@pytest.mark.parametrize("family", FITS)
+@pytest.mark.parametrize("rare", [10, 60, 200])
+def test_a_rare_category_is_hidden_or_near_its_exact_estimate(tmp_path, family, rare):
+    rows = cohort(8000)
+    rows = rows.drop(rows.index[rows.stage == "III"][rare:])
+    request, sources = FITS[family], write_sites(rows, tmp_path)
+    exact = coefficients(run_in_process(replace(request, epsilon=0.0), sources, UNLIMITED))
+    found = coefficients(run_in_process(request, sources, seed=b"1"))
+    assert found.estimate.drop("stage[III]").notna().all()
+    assert not ((found.estimate - exact.estimate).abs() > 3 * found.std_error).any()
+
+
+def test_a_column_with_extreme_values_is_named(tmp_path):
+    rows = cohort(8000)
+    rows.loc[rows.index[::40], "dose"] *= 30
+    result = run_in_process(FITS["gaussian"], write_sites(rows, tmp_path), seed=b"1")
+    (warning,) = result.warnings
+    assert '"dose" has extreme values' in warning
+
+
+def test_a_cox_model_with_a_large_hazard_ratio_and_tied_times_converges(tmp_path):
+    rows, random = cohort(8000), np.random.default_rng(0)
+    days = np.ceil(random.exponential(np.where(rows.stage == "III", 60, 1200)))
+    rows = rows.assign(time=np.minimum(days, 180), died=(days <= 180).astype(int))
+    request, sources = FITS["cox"], write_sites(rows, tmp_path)
+    exact = coefficients(run_in_process(replace(request, epsilon=0.0), sources, UNLIMITED))
+    found = coefficients(run_in_process(request, sources, seed=b"1"))
+    assert ((found.estimate - exact.estimate).abs() < 2.5 * exact.std_error).all()
 
 
 @pytest.mark.parametrize("factor", [1e-6, 1e9])
@@ -236,6 +269,7 @@ def test_sums_that_another_site_has_falsified_end_in_a_result_or_a_message(tmp_p
         ({"formula": "ill ~ ns(age, df=3)"}, "knots cannot come from the data"),
         ({"formula": 'ill ~ C(stage, ref="V")'}, 'no category "V"'),
         ({"formula": "stage ~ age"}, "must be yes or no"),
+        ({"formula": "visits ~ age"}, "as in visits == 1"),
         ({"formula": "stage ~ age", "family": "gaussian"}, "has text where a number"),
         ({"formula": "Surv(time, died) ~ age + strata(stage)", "family": "cox"}, "no private form"),
         ({"ridge": 1.0}, '"ridge" has no private form'),
