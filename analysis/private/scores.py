@@ -197,8 +197,12 @@ def _of_cox(
     weights = np.minimum(1, probe.score_max / lengths)
     rates = np.exp(baseline.basis @ probe.point[:first]) * baseline.hazards
     hazards = np.exp(linear)[:, None] * rates
-    # Instead of being clipped, a long survivor is censored at the bound, which causes no bias.
-    weights *= _part_within(weights * hazards * lengths, probe.score_max)
+    # Instead of being clipped, a long survivor is censored at either bound, which causes no bias.
+    # A clipped information would understate the curvature, and Newton's method would oscillate.
+    weights *= np.minimum(
+        _part_within(weights * hazards * lengths, probe.score_max),
+        _part_within(weights * hazards * squares, probe.information_max),
+    )
     events, lived = _follow_up(baseline, hazards, event, time)
     counted, expected = weights * events, weights * lived
     residuals = counted - expected
@@ -207,14 +211,11 @@ def _of_cox(
     cross = vectors[:, :, None] * (shifted + vectors * totals / 2)[:, None]
     products = (shifts[:, :, None] * shifts[:, None]).reshape(len(shifts), -1)
     informations = cross + cross.transpose(0, 2, 1) + (expected @ products).reshape(cross.shape)
-    # A weight cannot depend on the follow-up, so the information may be clipped. That only widens
-    # the intervals.
-    unclipped = np.minimum(1, probe.information_max / np.linalg.norm(informations, axis=(1, 2)))
     return _Derivatives(
         vectors * residuals.sum(axis=1)[:, None] + residuals @ shifts,
         informations,
         np.zeros(len(time)),
-        ((lived - expected * unclipped[:, None]) * squares).sum(axis=1),
+        ((lived - expected) * squares).sum(axis=1),
         weights.max(axis=1),
     )
 

@@ -234,6 +234,18 @@ def test_a_cox_model_with_a_large_hazard_ratio_and_tied_times_converges(tmp_path
     assert ((found.estimate - exact.estimate).abs() < 2.5 * exact.std_error).all()
 
 
+@pytest.mark.parametrize("ratio", [20, 60])
+def test_the_hazard_ratio_of_a_small_group_at_high_risk_is_within_its_error(tmp_path, ratio):
+    rows, random = cohort(8000), np.random.default_rng(3)
+    smoker = (random.random(len(rows)) < 0.06).astype(int)
+    days = np.ceil(random.exponential(1500 / ratio**smoker))
+    rows = rows.assign(smoker=smoker, time=np.minimum(days, 180), died=(days <= 180).astype(int))
+    sources = write_sites(rows, tmp_path)
+    for seed in (b"1", b"2", b"3"):
+        found = coefficients(run_in_process(FITS["cox"], sources, seed=seed))
+        assert abs(found.estimate.smoker - math.log(ratio)) < 3 * found.std_error.smoker
+
+
 @pytest.mark.parametrize("factor", [1e-6, 1e9])
 @pytest.mark.parametrize("offset", [0, 20_000])
 def test_the_scale_of_a_column_without_a_range_does_not_matter(tmp_path, factor, offset):
