@@ -173,10 +173,8 @@ def _profile(study: Study, name: str) -> Steps[Profile]:
         kinds <= {Content.ZERO_ONE, Content.ONE_TWO, Content.NUMBERS}
         and name not in study.request.coded
     ):
-        checks = [compare_units(study, name)]
-        if not is_settled:
-            checks[:0] = coding.compare_codes(study, name), coding.compare_ranges(study, name)
-        faults = yield from together(checks)
+        checks = () if is_settled else (coding.compare_codes, coding.compare_ranges)
+        faults = yield from together([check(study, name) for check in (*checks, compare_units)])
         return replace(found, fault=max(faults, key=bool))
     if (
         kinds <= {Content.TEXT, Content.CODES}

@@ -1,7 +1,7 @@
 """Newton's method on noisy derivatives, and the uncertainty of its result.
 
-Each step also turns the coordinates, so that the information matrix nears the identity. The same
-noise in all coordinates is then as small a part of each standard error as it can be.
+Each step also whitens the coordinates, so that the information matrix nears the identity. Equal
+noise in all coordinates is then the smallest possible part of each standard error.
 """
 
 import math
@@ -27,13 +27,16 @@ _SEARCH_NOISE, _SEARCH_SHARE = 0.15, 0.035
 _NEAR, _FAR = 0.1, 0.3
 # The weights may lose this multiple of the variance that the noise adds, up to a greatest loss.
 _LOSS_PER_NOISE, _LOSS_MAX = 1.0, 0.4
-# The bounds double if the clipped people exceed their noise, which has this share, so many times.
-_EXCESS_SHARE, _CLIPPED = 0.007, 2.5
+# The share of the budget for counting the people whose scores are clipped.
+_EXCESS_SHARE = 0.007
+# The bounds double if that count exceeds this many standard deviations of its noise.
+_CLIPPED = 2.5
 # The parts of the rest for the information matrix, which depends on its noise, and for the first of
 # the four last gradients. The other three divide what is left.
 _INFORMATION, _FIRST_GRADIENT = (0.2, 0.45), 0.07
-_LIMITED_SHARE = 0.01
 _LAST_GRADIENTS = (0.2, 0.4, 0.4)
+# The share of the budget for finding the columns with extreme values.
+_LIMITED_SHARE = 0.01
 # The final information matrix may have this much noise for the sake of wider bounds.
 _FINAL_NOISE = 0.1
 # The search is taken to end within about this distance of the optimum in each direction. That only
@@ -68,7 +71,7 @@ class _Measured:
     eigenvalues: Floats
     eigenvectors: Floats
     deviation: float
-    # Over that of the probe.
+    # The ratio of the dispersion to that of the probe.
     dispersion: NoisySum
     # The information that the weights take away in an average direction.
     loss: NoisySum
@@ -87,7 +90,7 @@ class _Measured:
         kept = _signal_share(excess, self.deviation * math.sqrt((size + 1) / 2))
         return np.maximum(1 + kept * excess, min(self.noise, 0.7))
 
-    def form(self, step: Floats) -> float:
+    def quadratic_form(self, step: Floats) -> float:
         """Return step' information step."""
         parts = product(self.eigenvectors.T, step)
         return total(parts * parts * self.usable)
@@ -142,8 +145,8 @@ class Search:
         if probe.source.family == POISSON:
             ratio = max(ratio, 1 / probe.dispersion)
         signal = gradient.values * _signal_share(gradient.values, gradient.deviation)
-        widening = self._widening(probe, found)
-        self._slack *= widening
+        bound_factor = self._bound_factor(probe, found)
+        self._slack *= bound_factor
         is_far = total(signal * signal) > _FAR * _FAR
         # Far from the optimum, the effects that are not fitted yet would look like a tail.
         has_tail = not is_far and found.excess.values[0] > _CLIPPED * found.excess.deviation
@@ -152,26 +155,25 @@ class Search:
             total(signal * signal) < _NEAR * _NEAR + size * gradient.deviation * gradient.deviation
             and bool((np.abs(found.usable - 1) < 0.3 + found.noise).all())
             and 0.7 < ratio < 1.4
-            and widening < 1.2
+            and bound_factor < 1.2
             and not has_tail
         )
-        turned = found.eigenvectors * np.sqrt(ratio / found.usable)
-        probe = _moved(probe, step := _limited(probe, found.step(signal)))
+        whitening = found.eigenvectors * np.sqrt(ratio / found.usable)
+        probe = _moved(probe, step := _damped(probe, found.step(signal)))
         if is_far:
             # A second step with the same information costs much less than the next measurement.
-            (scores,) = yield from budget.spend(to_score, (size, share / 3), probe=probe)
-            gradient = self._averaged(scores, probe.score_max)
+            gradient = yield from self._gradient(probe, share / 3)
             after = gradient.values * _signal_share(gradient.values, gradient.deviation)
             # The first step has shown whether the information has grown on the way.
-            growth = max(total((signal - after) * step) / found.form(step), 1)
-            probe = _moved(probe, _limited(probe, found.step(after) / growth))
+            growth = max(total((signal - after) * step) / found.quadratic_form(step), 1)
+            probe = _moved(probe, _damped(probe, found.step(after) / growth))
         return replace(
             probe,
-            directions=matrix_product(probe.directions, turned),
+            directions=matrix_product(probe.directions, whitening),
             dispersion=probe.dispersion * ratio,
         ), has_arrived
 
-    def _widening(self, probe: Probe, found: _Measured) -> float:
+    def _bound_factor(self, probe: Probe, found: _Measured) -> float:
         """Return a factor for the bounds that balances the cost of the weights with the noise."""
         noise = self._budget.deviation(0.5) * probe.score_max
         target = min(_LOSS_PER_NOISE * noise * noise / self._people, _LOSS_MAX)
@@ -190,12 +192,11 @@ class Search:
         place, slope = np.zeros(size), found.gradient.values
         variance = found.gradient.deviation * found.gradient.deviation
         for share in [budget.left * each for each in _LAST_GRADIENTS]:
-            step = _limited(probe, found.step(slope))
+            step = _damped(probe, found.step(slope))
             probe = _moved(start, place + step)
-            (scores,) = yield from budget.spend(to_score, (size, share), probe=probe)
-            gradient = self._averaged(scores, probe.score_max)
+            gradient = yield from self._gradient(probe, share)
             # A gradient from farther away counts less.
-            doubt = variance + _curving(probe, place, step)
+            doubt = variance + _linearisation_error(probe, place, step)
             weight = doubt / (doubt + gradient.deviation * gradient.deviation)
             place, slope = place + weight * step, slope + weight * (gradient.values - slope)
             variance = weight * gradient.deviation * gradient.deviation
@@ -222,7 +223,9 @@ class Search:
         place = product(found.eigenvectors.T, place)
         square, step = 0.0, np.zeros(len(values))
         for _ in range(50):
-            errors = sampling + noise + matrix_noise * square + _curving(probe, place, step)
+            errors = (
+                sampling + noise + matrix_noise * square + _linearisation_error(probe, place, step)
+            )
             precisions = values * values + errors / (_PRIOR * _PRIOR)
             step, variances = values * gradient / precisions, errors / precisions
             square = total(step * step + variances)
@@ -296,6 +299,10 @@ class Search:
             excess,
         )
 
+    def _gradient(self, probe: Probe, share: float) -> Steps[NoisySum]:
+        (scores,) = yield from self._budget.spend(to_score, (probe.size, share), probe=probe)
+        return self._averaged(scores, probe.score_max)
+
     def _averaged(self, found: NoisySum, bound: float) -> NoisySum:
         return NoisySum(found.values * bound / self._people, found.deviation * bound / self._people)
 
@@ -307,7 +314,7 @@ def _length(probe: Probe, step: Floats) -> float:
     return math.sqrt(total(step * step) * probe.dispersion / probe.variance)
 
 
-def _curving(probe: Probe, place: Floats, step: Floats) -> float:
+def _linearisation_error(probe: Probe, place: Floats, step: Floats) -> float:
     """Return about the squared error in each direction of a step with the probe's information.
 
     The information changes by about the same fraction as the linear predictor.
@@ -316,7 +323,7 @@ def _curving(probe: Probe, place: Floats, step: Floats) -> float:
     return change * change * total(step * step) / len(step)
 
 
-def _limited(probe: Probe, step: Floats) -> Floats:
+def _damped(probe: Probe, step: Floats) -> Floats:
     """Shorten a long step. With a log link, Newton's method would overshoot by far."""
     length = _length(probe, step)
     return step / (max(length, 1) if probe.source.family == BINOMIAL else 1 + length)

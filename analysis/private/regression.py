@@ -17,7 +17,7 @@ from shoal.analysis.private.gaussian import Budget
 from shoal.analysis.private.newton import Search
 from shoal.analysis.private.plan import entry_of
 from shoal.analysis.private.scales import Scale, Scales
-from shoal.analysis.private.scores import REACH, Probe, Source, columns
+from shoal.analysis.private.scores import REACH, Probe, Source
 from shoal.analysis.private.units import require_one_unit
 from shoal.analysis.query import Steps
 from shoal.analysis.request import BINOMIAL, COX, GAUSSIAN, Request
@@ -101,7 +101,7 @@ def _find_scales(
     indicators += [True] * len(design.sites[1:]) + [bool(design.outcome.levels), False]
     if source.time or design.offset:
         ranges.append(declared_range(request, Factor(source.time)) if source.time else None)
-    scales = yield from Scales(budget, people, columns, source).find(ranges, indicators)
+    scales = yield from Scales(budget, people, source).find(ranges, indicators)
     if scales is None:
         return None
     numbers = {at: (name, scales[at]) for at, name in _without_units(request, source)}
@@ -112,9 +112,9 @@ def _find_scales(
 def _with_rare_as_empty(
     budget: Budget, people: float, design: Design, scales: Sequence[Scale]
 ) -> list[Scale]:
-    """Give up the categories for whose people the noise of all estimates would have to grow much.
+    """Mark the rare categories as empty, so that their people count with the reference.
 
-    A person in a rare category has a large leverage, which the information's bound must allow.
+    Such people have a high leverage. A bound that admits it would add noise to all estimates.
     """
     size = design.width + 1
     needed = budget.deviation(0.3) * math.sqrt(2 * size) / _RARE_NOISE

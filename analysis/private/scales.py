@@ -5,7 +5,7 @@ same spread. The scales affect its precision, but not what it estimates.
 """
 
 import math
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 import numpy as np
@@ -13,6 +13,7 @@ import numpy as np
 from shoal.analysis.linear_algebra import total
 from shoal.analysis.private.design import Range
 from shoal.analysis.private.gaussian import Budget, NoisySum
+from shoal.analysis.private.scores import Source, columns
 from shoal.analysis.query import Steps
 from shoal.analysis.site_data import Rows
 from shoal.tables.table import Floats, Integers
@@ -28,8 +29,6 @@ _CERTAIN, _LIKELY = 4.5, 2.5
 _BINS, _ZOOMS = 16, 4
 # The greatest shares of the budget for the magnitudes, and for all other histograms together.
 _MAGNITUDES_SHARE, _BINS_SHARE = 0.15, 0.06
-# Yields blocks of a site's people, with a column for each variable.
-Read = Callable[..., Iterable[Floats]]
 
 
 @dataclass(frozen=True)
@@ -41,15 +40,15 @@ class Scale:
     low: float
     high: float
     is_indicator: bool = False
-    # Whether it is an indicator that too few people have to be told from nobody.
+    # Whether it is an indicator whose count is too small to estimate a coefficient.
     is_empty: bool = False
 
 
 class Scales:
-    """The search for the scales of the columns that `read(rows, place, source)` yields."""
+    """The search for the scales of a model's `columns`."""
 
-    def __init__(self, budget: Budget, people: float, read: Read, source: object) -> None:
-        self._budget, self._people, self._read, self._source = budget, people, read, source
+    def __init__(self, budget: Budget, people: float, source: Source) -> None:
+        self._budget, self._people, self._source = budget, people, source
 
     def find(
         self, ranges: Sequence[Range | None], indicators: Sequence[bool]
@@ -97,7 +96,6 @@ class Scales:
         (cells,) = yield from self._budget.spend(
             in_cells,
             (sum(sizes), share),
-            read=self._read,
             source=self._source,
             edges=[*edges.items()],
         )
@@ -147,13 +145,12 @@ def _inner_edges(low: float, high: float) -> tuple[float, ...]:
 def in_cells(
     rows: Rows,
     place: int,
-    read: Read,
-    source: object,
+    source: Source,
     edges: Sequence[tuple[int, Sequence[float]]],
 ) -> Iterator[tuple[Floats]]:
     """Contribute to one cell of each column's histogram."""
     starts = np.cumsum([0, *(len(own) + 2 for _, own in edges)])
-    for block in read(rows, place, source):
+    for block in columns(rows, place, source):
         cells = np.zeros((len(block), starts[-1]))
         for start, (at, own) in zip(starts, edges, strict=False):
             cells[np.arange(len(block)), start + _cells_of(block[:, at], own)] = 1

@@ -73,8 +73,8 @@ class Probe:
     square_max: float = 1.0
     # Residuals of up to this many standard deviations are never clipped.
     reach: float = REACH
-    # Whether the information has the weights of the scores. Directions that were turned by such an
-    # information would grow wherever the weights are small, and so make them smaller still.
+    # Whether the information has the weights of the scores. Whitening with a weighted information
+    # would stretch the directions with small weights, and so make those weights smaller still.
     is_weighted: bool = True
 
     @property
