@@ -142,10 +142,29 @@ class RealNode(RunningNode):
         genesis, _, _ = load_genesis(self.directory / "genesis")
         self.training = TrainerProcess(child, genesis.schema.layout.total)
         await self.training.start(worker_configuration(self.settings, genesis))
+        self.has_trained, next_result = asyncio.Event(), self.training.next_result
+
+        async def noted_result():
+            result = await next_result()
+            self.has_trained.set()
+            return result
+
+        self.training.next_result = noted_result
         await self.start()
 
     def make_training(self, parameters, seed):
         return self.training
+
+
+def hold_rounds(monkeypatch, released):
+    """On a busy machine, the made-up peers would end the run before the member's first round."""
+    next_result = MadeUpTraining.next_result
+
+    async def held_result(self):
+        await released.wait()
+        return await next_result(self)
+
+    monkeypatch.setattr(MadeUpTraining, "next_result", held_result)
 
 
 async def as_outsider(node):
@@ -170,9 +189,10 @@ async def as_outsider(node):
     return replies
 
 
-async def observe(directories, follower, child, *, to_the_end):
+async def observe(directories, follower, child, monkeypatch, *, to_the_end):
     member = RealNode(directories[0], load_settings(directories[0], QUICK))
     await member.start_with(child)
+    hold_rounds(monkeypatch, member.has_trained)
     state, statuses = member.node.state, []
     try:
         async with running(directories[1:], rounds=0) as peers:
@@ -305,9 +325,8 @@ def test_only_what_is_declared_leaves_a_member(tmp_path, monkeypatch, child, tas
         *["mesh.epochs=1"] * has_end,
         *["mesh.local_steps=2"] * (not is_complete),
     )
-    seen = asyncio.run(
-        observe(directories, tmp_path / "follower", child, to_the_end=is_complete and has_end)
-    )
+    follower, to_the_end = tmp_path / "follower", is_complete and has_end
+    seen = asyncio.run(observe(directories, follower, child, monkeypatch, to_the_end=to_the_end))
 
     assert not undeclared(seen)
     for canary in (TEXT, FILE, FOLDER, ERROR, *[LABEL] * (not seen.genesis.workload.labels[1:])):
