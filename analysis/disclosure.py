@@ -1,7 +1,13 @@
 """What an analysis reveals, for those who approve it. Each sentence names an enforced check."""
 
+from shoal.analysis.accounting import DELTA
 from shoal.analysis.request import COX, FIT, STATS, SURVIVAL
 from shoal.analysis.study import Study
+
+
+def guarantee_text(epsilon: float) -> str:
+    """Return the guarantee of a private job."""
+    return f"differential privacy with epsilon {epsilon:g} and delta {DELTA:g}"
 
 
 def protection(study: Study) -> str:
@@ -18,8 +24,7 @@ def protection(study: Study) -> str:
             if study.is_pooled
             else "even if all other sites collude, since each site adds the full noise"
         )
-        guarantee = f"epsilon {epsilon:g} and delta {study.request.delta:g}"
-        return f"differential privacy with {guarantee} holds {against}; {masks}"
+        return f"{guarantee_text(epsilon)} holds {against}; {masks}"
     if least == 1:
         return f"{masks}; all sites have set min_cell_count = 1, so a sum may be one person's"
     if study.is_pooled:
@@ -33,12 +38,13 @@ def disclosures(study: Study) -> list[str]:
     request, least, is_limited = study.request, study.least, study.least > 1
     if request.epsilon:
         return [
-            "Only sums with noise leave a site. Ranges and categories come from the dictionary, "
-            "and a value outside them counts as missing, which only its own site is told.",
+            "Only sums with noise leave a site, and the names of categories whose counts stand out "
+            "from the noise. A value that does not fit its column counts as missing.",
             "The guarantee is for adding or removing one record at one site: all rows of a person "
             "if the dataset names a record column, and otherwise one row. A person counts once, "
             "with their first row in the cohort.",
-            "Each site reveals whether its file is a table with the columns that are needed.",
+            "Each site reveals whether its file is a table with the columns that are needed, "
+            "and whether it has changed since the same question was last asked.",
         ]
     has_bins = request.kind == STATS or request.additive or "ns(" in request.formula
     has_times = request.kind == SURVIVAL or request.common_baseline
@@ -81,7 +87,7 @@ def disclosures(study: Study) -> list[str]:
         "Validation reveals a histogram of the predictions, and the outcome in groups of them.": (
             request.validation and request.family != COX
         ),
-        "Each site compares the job with what it has disclosed before. Sums that differ by fewer "
-        f"than {least} people, or by single sites, are refused or merged.": is_limited,
+        "Together with another exact result, it can reveal single people. Each site is told of "
+        "those that it can see before it accepts.": True,
     }
     return [sentence for sentence, is_true in applies.items() if is_true]

@@ -72,10 +72,12 @@ def _inputs(request: Request, model: Model) -> tuple[list[Expression], list[str]
     return values, names, entries
 
 
-def unscorable_rows(request: Request, model: Model, source: str) -> tuple[Rows, Mask]:
+def unscorable_rows(
+    request: Request, model: Model, source: str, *, is_forgiving: bool = False
+) -> tuple[Rows, Mask]:
     """Return all rows of a table, and those that a model cannot score; raises TableError."""
     values, names, entries = _inputs(request, model)
-    rows = model.read(source, names, entries)
+    rows = model.read(source, names, entries, is_forgiving=is_forgiving)
     conditions = [rows.column(each).values for each in request.conditions]
     left = np.isnan(model.score(rows) + model.design.outcome.read(rows))
     left |= _any_missing(rows, values) | np.any([each != 1 for each in conditions], axis=0)

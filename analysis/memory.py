@@ -1,15 +1,14 @@
 """A site's memory of what it has answered, which outlasts its jobs and the paths of its data.
 
-Each job has one JSON file. It lists the *parts* that were disclosed: the columns that were summed,
-and each row's cell. Those arrays are stored once each, under their hashes.
+Each job has one JSON file. It lists the *parts* that were disclosed, and names the arrays of the
+job's footprint (overlaps.py). Those are stored once each, under their hashes.
 """
 
 import hashlib
 import json
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field, replace
-from functools import cached_property
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +23,8 @@ from shoal.tables.table import Integers
 ARRAYS = "arrays"
 # The subject of a part that counts rows.
 ROWS = "(rows)"
+# What earlier versions stored for comparisons within the protocol.
+_UNUSED = ("people", "earlier")
 
 
 @dataclass(frozen=True)
@@ -36,6 +37,7 @@ class Part(JsonForm):
     context: tuple[str, ...]
     # A checksum of the filters and the derived variables among them.
     selection: int
+    # The name of the array with each row's cell.
     cells: str
     # For the operator.
     text: str
@@ -54,12 +56,12 @@ class DisclosedSums(JsonForm):
     sites: dict[str, str] = field(default_factory=dict)
     is_secure: bool = False
     fingerprint: str = ""
-    # A hash of each cell, by which rows are recognised in a changed table, and each row's person.
-    columns: dict[str, str] = field(default_factory=dict)
-    people: str = ""
     parts: tuple[Part, ...] = ()
-    # The jobs that it was compared with.
-    earlier: tuple[str, ...] = ()
+    # The arrays of its `Footprint`.
+    records: str = ""
+    columns: dict[str, str] = field(default_factory=dict)
+    values: dict[str, str] = field(default_factory=dict)
+    divisions: tuple[str, ...] = ()
     # When the operator ended the comparisons with it. Only the log shows it from then on.
     forgotten: str = ""
 
@@ -77,17 +79,17 @@ class Shelf:
 
     def disclosures(self) -> list[DisclosedSums]:
         """Return the disclosures that new analyses are compared with; raises TableError."""
-        return [each for each in self.log() if not each.forgotten]
+        return [each for each in self.log() if each.parts and not each.forgotten]
 
     def log(self) -> list[DisclosedSums]:
         """Return all disclosures, oldest first; raises TableError."""
-        found = []
-        for path in self.directory.glob("*.json"):
-            try:
-                found.append(DisclosedSums.from_json(json.loads(path.read_bytes())))
-            except (AnalysisError, ValueError) as error:
-                raise _damaged(path, error) from None
+        found = map(_read, self.directory.glob("*.json"))
         return sorted(found, key=lambda each: (each.time, each.job))
+
+    def fingerprint(self, job: str) -> str:
+        """Return that of the table which a job has read here, or ""; raises TableError."""
+        path = self.directory / f"{job}.json"
+        return _read(path).fingerprint if path.exists() else ""
 
     def locked(self) -> AbstractContextManager[Any]:
         """Create the directory, and keep other processes from changing it."""
@@ -103,11 +105,11 @@ class Shelf:
             self.directory / f"{disclosure.job}.json", json.dumps(disclosure.to_json()).encode()
         )
 
-    def array(self, name: str) -> bytes:
+    def array(self, name: str) -> Integers:
         """Return an array; raises TableError."""
         path = self.directory / ARRAYS / name
         try:
-            return zstandard.decompress(path.read_bytes())
+            return _decoded(name, zstandard.decompress(path.read_bytes()))
         except (OSError, zstandard.ZstdError) as error:
             raise _damaged(path, error) from None
 
@@ -121,9 +123,21 @@ class Shelf:
                     path.unlink()
 
 
+def _read(path: Path) -> DisclosedSums:
+    try:
+        content = json.loads(path.read_bytes())
+        return DisclosedSums.from_json({it: content[it] for it in content if it not in _UNUSED})
+    except (AnalysisError, TypeError, ValueError) as error:
+        raise _damaged(path, error) from None
+
+
 def _arrays_of(disclosure: DisclosedSums) -> Iterator[str]:
-    yield from (*disclosure.columns.values(), disclosure.people)
-    yield from (each.cells for each in disclosure.parts)
+    yield from (disclosure.records, *disclosure.columns.values(), *disclosure.values.values())
+    yield from disclosure.divisions or (each.cells for each in disclosure.parts)
+
+
+def _decoded(name: str, content: bytes) -> Integers:
+    return np.frombuffer(content, f"<{name.rpartition('.')[2]}").astype(np.int64)
 
 
 def _damaged(path: Path, error: object) -> TableError:
@@ -132,59 +146,36 @@ def _damaged(path: Path, error: object) -> TableError:
 
 
 class Memory:
-    """The memory as one job sees it. Without a shelf, it knows only that job.
+    """What one job has disclosed so far. Without a shelf, nothing is stored."""
 
-    `parties` has each site's party by its id.
-    """
-
-    def __init__(
-        self, shelf: Shelf | None, own: DisclosedSums, parties: Mapping[str, object] | None = None
-    ) -> None:
-        self._shelf, self.own, self.parties = shelf, own, parties or {}
+    def __init__(self, shelf: Shelf | None, own: DisclosedSums) -> None:
+        self._shelf, self.own = shelf, own
         self._arrays: dict[str, bytes] = {}
-        self._unsaved: dict[str, bytes] = {}
-        self._saved = 0
-
-    @cached_property
-    def earlier(self) -> Sequence[DisclosedSums]:
-        """The disclosures before this job. A job that starts again must see the same ones."""
-        found = {each.job: each for each in self._shelf.disclosures()} if self._shelf else {}
-        if again := found.pop(self.own.job, None):
-            self._saved = len(again.parts)
-            return [found[each] for each in again.earlier if each in found]
-        return [*found.values()]
+        self._saved: DisclosedSums | None = None
 
     def put(self, values: Integers) -> str:
         """Return the name under which an array will be stored."""
         kind = np.min_scalar_type(-1 - int(np.abs(values).max(initial=0))).newbyteorder("<")
         content = values.astype(kind).tobytes()
         name = f"{hashlib.sha256(content).hexdigest()[:32]}.i{kind.itemsize}"
-        if name not in self._arrays:
-            self._arrays[name] = self._unsaved[name] = content
+        self._arrays[name] = content
         return name
 
     def get(self, name: str) -> Integers:
         """Return an array."""
-        if name not in self._arrays:
-            assert self._shelf, "a job's own arrays are in memory"
-            self._arrays[name] = self._shelf.array(name)
-        return np.frombuffer(self._arrays[name], f"<{name.rpartition('.')[2]}").astype(np.int64)
+        return _decoded(name, self._arrays[name])
 
     def add(self, part: Part) -> None:
         """Note a part. `save` must follow before its sums leave the site."""
         self.own = replace(self.own, parts=(*self.own.parts, part))
 
     def save(self) -> None:
-        """Store the new parts; raises TableError if another job has used their columns since."""
-        known = [each.job for each in self.earlier]
-        if self._shelf is None or len(self.own.parts) <= self._saved:
+        """Store what is new."""
+        if self._shelf is None or self.own is self._saved:
             return
+        needed = {*_arrays_of(self.own)}
         with self._shelf.locked():
-            for each in self._shelf.disclosures():
-                if (
-                    each.job not in (*known, self.own.job)
-                    and each.columns.keys() & self.own.columns
-                ):
-                    raise TableError(f"job {each.name} ran in the meantime; propose this one again")
-            self._shelf.keep(replace(self.own, earlier=tuple(known)), self._unsaved)
-        self._unsaved, self._saved = {}, len(self.own.parts)
+            self._shelf.keep(
+                self.own, {it: self._arrays[it] for it in needed & self._arrays.keys()}
+            )
+        self._saved = self.own

@@ -8,21 +8,24 @@ from dataclasses import replace
 
 from shoal.analysis.columns.cohort import count_cohort
 from shoal.analysis.columns.levels import check_literals
-from shoal.analysis.columns.overlap import check_sites, has_history
 from shoal.analysis.columns.profile import agree_on_columns, common_columns
 from shoal.analysis.disclosure import disclosures, protection
 from shoal.analysis.errors import AnalysisError
 from shoal.analysis.models.regression import fit
+from shoal.analysis.private.budget import Budget
+from shoal.analysis.private.discovery import complete
+from shoal.analysis.private.mechanism import Guarantee
+from shoal.analysis.private.plan import check_plan
 from shoal.analysis.private.regression import fit_privately
 from shoal.analysis.private.summary import summarise_privately
 from shoal.analysis.private.survival import estimate_privately
-from shoal.analysis.query import SITES_MAX, Steps, three
+from shoal.analysis.query import SITES_MAX, Steps, both
 from shoal.analysis.request import FIT, STATS
 from shoal.analysis.result import Result
 from shoal.analysis.study import PARTIES_MIN, Study
 from shoal.analysis.summaries.summary import summarise
 from shoal.analysis.summaries.survival import estimate_survival
-from shoal.analysis.threshold import anywhere, receive_keys, share_keys
+from shoal.analysis.threshold import receive_keys, share_keys
 
 
 def analyse(study: Study) -> Steps[Result]:
@@ -59,27 +62,29 @@ def _note_on_parties(study: Study) -> str:
 
 
 def _analyse_privately(study: Study) -> Steps[Result]:
-    """Ask nothing but sums with noise. The limits need exact counts, so none applies."""
-    frame = study.request, tuple(study.sites), study.limits
-    if study.request.kind == STATS:
-        people, summary = yield from summarise_privately(study)
-        return Result(*frame, people, 0, summary=summary)
-    if study.request.kind == FIT:
-        people, found = yield from fit_privately(study)
-        return Result(*frame, people, 0, fit=found)
-    people, survival = yield from estimate_privately(study)
-    return Result(*frame, people, 0, survival=survival)
+    """Ask only what private/mechanism.py answers. The limits need exact counts, so none applies."""
+    budget = Budget(Guarantee(study.request.epsilon, study.parties, study.is_secure))
+    completed = yield from complete(budget, study.request)
+    check_plan(request := completed.request)
+    counted = yield from budget.count_people()
+    estimate = float(counted.values[0])
+    people = max(estimate, counted.deviation)
+    result = Result(study.request, tuple(study.sites), study.limits, 0, 0)
+    if request.kind == STATS:
+        estimate, summary = yield from summarise_privately(study, budget, request, people)
+        result = replace(result, summary=summary)
+    elif request.kind == FIT:
+        result = replace(result, fit=(yield from fit_privately(study, budget, completed, people)))
+    else:
+        survival = yield from estimate_privately(study, budget, request, people)
+        result = replace(result, survival=survival)
+    return replace(result, rows_used=round(max(estimate, 0)))
 
 
 def _analyse(study: Study) -> Steps[Result]:
     request = study.request
-    sealed, (history,), names = yield from three(
-        share_keys(study), anywhere(study, has_history, 1), common_columns(study)
-    )
-    study.overlaps = bool(history)
-    _, _, profiles = yield from three(
-        receive_keys(sealed), check_sites(study), agree_on_columns(study, names)
-    )
+    sealed, names = yield from both(share_keys(study), common_columns(study))
+    _, profiles = yield from both(receive_keys(sealed), agree_on_columns(study, names))
     check_literals(study, profiles)
     if note := _note_on_parties(study):
         study.warn(note)

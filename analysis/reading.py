@@ -26,7 +26,8 @@ def read_rows(source: str, request: Request) -> Rows:
     declared = [name for name, each in request.entries.items() if each.kind is Kind.IDENTIFIER]
     record = record_column(source) or (declared[0] if len(declared) == 1 else "")
     table = _read(source, request, [*request.sources, *filter(None, [record])])
-    people = codes_of(table.columns[record]) + 1 if record else None
+    identifiers = table.columns[record] if record else None
+    people = codes_of(identifiers) + 1 if identifiers else None
     columns, faults = dict(table.columns), dict(table.faults)
     for name, column in table.columns.items():
         if is_identifier(name, column, is_declared=bool(request.entry(name))):
@@ -42,7 +43,7 @@ def read_rows(source: str, request: Request) -> Rows:
         raise TableError(f'the table has a column "{taken[0]}"; rename the derived variable')
     table = replace(table, columns=columns, faults=faults)
     called = _called_missing(source, table, request)
-    return Rows(table, np.arange(len(table)), people, is_strict=False, called_missing=called)
+    return Rows(table, np.arange(len(table)), people, False, called, identifiers)
 
 
 def _called_missing(source: str, table: Table, request: Request) -> dict[str, Mask]:

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field, fields
 from functools import cached_property
 from typing import Any, Self
 
+from shoal.analysis.accounting import EPSILON_MAX, EPSILON_MIN
 from shoal.analysis.errors import AnalysisError
 from shoal.analysis.expression import (
     COLUMN,
@@ -39,22 +40,21 @@ COLUMNS_MAX = 200
 NAME_CHARACTERS_MAX = 200
 RIDGE_MAX = 1e12
 VALIDATION_MAX = 0.5
-EPSILON_MIN, EPSILON_MAX = 0.01, 100
-FIT_DELTA = 1e-5
 CONDITIONS_MAX, DERIVED_MAX, HORIZONS_MAX = 20, 50, 10
-_ONLY_EXACT = (
-    "ridge",
-    "additive",
-    "validation",
-    "time_step",
-    "weights",
-    "propensity",
-    "robust",
-    "horizons",
-)
+TO_EXACT = "pass --exact (in Python, exact=True), to which each site must consent"
+_ONLY_EXACT = {
+    "ridge": "--ridge",
+    "additive": "--additive",
+    "validation": "--validation",
+    "time_step": "--time-step",
+    "weights": "--weights",
+    "propensity": "--propensity",
+    "robust": "--robust",
+    "horizons": "--horizon",
+}
 _COMMON = ("dictionary", "derive", "where")
 _OPTIONS = {
-    STATS: (*_COMMON, "by", "columns", "epsilon"),
+    STATS: (*_COMMON, "by", "columns", "epsilon", "header"),
     FIT: (
         *_COMMON,
         *("formula", "family", "ridge", "site_term", "common_baseline", "additive"),
@@ -62,11 +62,6 @@ _OPTIONS = {
     ),
     SURVIVAL: (*_COMMON, "formula", "time_step", "epsilon"),
 }
-
-
-def delta_of(kind: str, epsilon: float) -> float:
-    """Return the delta of an analysis. Only a fit, which has Gaussian noise, needs one."""
-    return FIT_DELTA if epsilon and kind == FIT else 0.0
 
 
 @dataclass(frozen=True)
@@ -102,6 +97,8 @@ class Request(JsonForm):
     horizons: tuple[float, ...] = ()
     # If positive, the analysis is differentially private.
     epsilon: float = 0.0
+    # For a private summary of all columns without a dictionary: those of the proposer's table.
+    header: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
         if self.kind not in _OPTIONS:
@@ -159,11 +156,6 @@ class Request(JsonForm):
         found = parser.sum()
         parser.end()
         return Variable(found)
-
-    @property
-    def delta(self) -> float:
-        """The delta of its differential privacy."""
-        return delta_of(self.kind, self.epsilon)
 
     @property
     def is_robust(self) -> bool:
@@ -257,9 +249,9 @@ class Request(JsonForm):
         return what + (f" ({chosen})" if chosen else "")
 
     def _check_columns(self) -> None:
-        if len(self.columns) > COLUMNS_MAX:
+        if max(len(self.columns), len(self.header)) > COLUMNS_MAX:
             raise AnalysisError(f"at most {COLUMNS_MAX} columns can be described at once")
-        for name in (*self.columns, *filter(None, [self.by])):
+        for name in (*self.columns, *self.header, *filter(None, [self.by])):
             if not (name.strip() and name.isprintable() and len(name) <= NAME_CHARACTERS_MAX):
                 raise AnalysisError(
                     f"a column name must have 1 to {NAME_CHARACTERS_MAX} printable characters"
@@ -268,17 +260,15 @@ class Request(JsonForm):
     def _check_privacy(self) -> None:
         if not EPSILON_MIN <= self.epsilon <= EPSILON_MAX:
             raise AnalysisError(f"epsilon must be between {EPSILON_MIN} and {EPSILON_MAX}")
-        if not self.dictionary:
-            raise AnalysisError(
-                "with epsilon, ranges and categories cannot come from the data; pass --dictionary"
-            )
-        if self.kind == SURVIVAL and self.parsed.strata is not None:
-            raise AnalysisError("private curves have no log-rank test, so remove strata()")
-        if self.kind == FIT:
-            chosen = [f'"{each}"' for each in _ONLY_EXACT if getattr(self, each)]
-            chosen += ["strata()"] if self.parsed.strata else []
-            if chosen:
-                raise AnalysisError(f"{chosen[0]} has no private form; remove it, or epsilon")
+        chosen = [
+            option
+            for name, option in _ONLY_EXACT.items()
+            if self.kind == FIT and getattr(self, name)
+        ]
+        if self.kind != STATS and self.parsed.strata:
+            chosen.append("strata()")
+        if chosen:
+            raise AnalysisError(f"{chosen[0]} has no private form; {TO_EXACT}")
 
     def _check_model(self) -> None:
         formula, is_cox = self.parsed, self.family == COX

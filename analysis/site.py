@@ -2,25 +2,24 @@
 
 from collections.abc import Callable, Mapping
 
-from shoal.analysis.private.reading import notes_for_operator, private_rows
+from shoal.analysis.chance import Key
+from shoal.analysis.private.mechanism import Guarantee, Mechanism
+from shoal.analysis.private.reading import PrivateTable
 from shoal.analysis.query import Query, integers
 from shoal.analysis.reading import read_rows, select_rows
 from shoal.analysis.request import COX, FIT, STATS, Limits, Request
 from shoal.analysis.site_data import USED, WHOLE, Rows, SiteData
 from shoal.analysis.spellings import spelling_notes
+from shoal.analysis.study import Study
 from shoal.tables.errors import TableError
 from shoal.tables.table import Integers
 
 Reader = Callable[[str, Request], Rows]
 
 
-def check_table(
-    source: str, request: Request, limits: Limits, read: Reader = read_rows
-) -> list[str]:
-    """Return what a site's operator should know about its table; raises TableError."""
-    if request.epsilon:
-        return notes_for_operator(source, request)
-    table = usable_rows(source, request, limits, read=read)[0][WHOLE].table
+def table_notes(rows: Mapping[str, Rows]) -> list[str]:
+    """Return what a site's operator should know about its `usable_rows`."""
+    table = rows[WHOLE].table
     notes = *table.notes, *spelling_notes(table)
     return ["the table has the columns and the rows that the analysis needs", *notes]
 
@@ -29,8 +28,6 @@ def usable_rows(
     source: str, request: Request, limits: Limits, place: int = 0, read: Reader = read_rows
 ) -> tuple[Mapping[str, Rows], Integers]:
     """Return the `rows` and `passed` of a `SiteData`; raises TableError unless they fit."""
-    if request.epsilon:
-        return {USED: private_rows(source, request)}, integers()
     if request.kind != STATS:
         _refuse_outcome_as_predictor(request)
     rows, passed = select_rows(read(source, request), request, place)
@@ -67,11 +64,18 @@ def _refuse_outcome_as_predictor(request: Request) -> None:
             )
 
 
+def private_site(table: PrivateTable, study: Study, place: int, secret: Key) -> Mechanism:
+    """Return the only thing that answers the queries of a private analysis."""
+    guarantee = Guarantee(study.request.epsilon, study.parties, study.is_secure)
+    return Mechanism(guarantee, place, table.view, secret, study.least)
+
+
 def answer_query(data: SiteData, query: Query) -> Integers:
     """Return a site's answer, once it has recorded what that discloses; raises TableError.
 
     A site must answer only the queries of its own run of `analyse`, which enforces the limits.
     """
+    assert not data.study.request.epsilon, "a private analysis asks only a `Mechanism`"
     answer = integers(*(each.function(data, **each.arguments) for each in query.questions))
     assert len(answer) == query.length
     data.memory.save()

@@ -34,6 +34,8 @@ class Rows:
     is_strict: bool = True
     # In the whole table, by `name_key`: the rows whose category the job's dictionary calls missing.
     called_missing: Mapping[str, Mask] = field(default_factory=dict)
+    # In the whole table: the column that identifies people.
+    record: Column | None = None
     _cache: dict[Hashable, Any] = field(default_factory=dict)
 
     def __len__(self) -> int:

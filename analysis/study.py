@@ -20,7 +20,7 @@ class Study:
     # Each site's party, as the place of its first site. One member may run all sites of a party.
     parties: Sequence[int]
     is_secure: bool
-    # Whether any sum could be subtracted from an earlier one.
+    # Whether a sum of this analysis could be subtracted from another one.
     overlaps: bool = False
     warnings: list[str] = field(default_factory=list)
     # The numbers that keep the random values of different questions apart.

@@ -45,6 +45,7 @@ SIMULATED = {
 }
 # The coefficients of "age + treated + stage", and each family's outcome and intercept.
 SLOPES = (0.03, -0.5, 0.3, 0.7)
+SIMULATED_TERMS = ("age", "treated", "stage[II]", "stage[III]")
 OUTCOMES = {
     "gaussian": ("pressure", [100.0]),
     "binomial": ("ill", [-2.5]),
@@ -67,7 +68,9 @@ def coefficients(request: Request, sites: dict[str, Path], seed: int) -> pd.Data
     return result.frames()["coefficients"].set_index("term").drop(columns="hidden", errors="ignore")
 
 
-def stroke(data: Path, folder: Path, epsilon: float, runs: int) -> Iterator[Figures]:
+def stroke(
+    data: Path, folder: Path, epsilon: float, runs: int, *, has_dictionary: bool
+) -> Iterator[Figures]:
     """Compare fits on the stroke trial. The largest countries are sites; the others form one."""
     rows = pd.read_csv(data / "stroke-trial" / "IST.csv", dtype=str, encoding="latin1")
     is_known = rows.FDEAD.isin(["Y", "N"]) & rows.RATRIAL.isin(["Y", "N"])
@@ -79,8 +82,13 @@ def stroke(data: Path, folder: Path, epsilon: float, runs: int) -> Iterator[Figu
         ("binomial", "FDEAD", 4000),
         ("cox", "Surv(TD, DIED)", len(rows)),
     ):
-        options = {"dictionary": STROKE, "derive": ("awake = RCONSC == 'F'",)}
-        request = Request("fit", f"{outcome} ~ {TERMS}", family=family, **options)  # type: ignore[arg-type]
+        request = Request(
+            "fit",
+            f"{outcome} ~ {TERMS}",
+            family=family,
+            dictionary=STROKE if has_dictionary else {},
+            derive=("awake = RCONSC == 'F'",),
+        )
         squares, ratios, stated, drowned = [], [], [], 0
         for run in range(runs):
             if run == 0 or people < len(rows):
@@ -88,6 +96,7 @@ def stroke(data: Path, folder: Path, epsilon: float, runs: int) -> Iterator[Figu
                 sites = written(sample, sample.site, folder)
                 exact = coefficients(request, sites, run)
             found = coefficients(replace(request, epsilon=epsilon), sites, run).astype(float)
+            found = found.reindex(exact.index)
             squares.append((((found.estimate - exact.estimate) / exact.std_error) ** 2).mean())
             ratios.append((found.std_error / exact.std_error).mean())
             stated.append(found.widening.mean())
@@ -126,7 +135,7 @@ def simulated(people: int, random: np.random.Generator) -> pd.DataFrame:
     return pd.DataFrame(columns)
 
 
-def coverage(folder: Path, epsilon: float, runs: int) -> Iterator[Figures]:
+def coverage(folder: Path, epsilon: float, runs: int, *, has_dictionary: bool) -> Iterator[Figures]:
     """Count the intervals that cover the true coefficient, among those that are shown."""
     random = np.random.default_rng(0)
     for people in (300, 1000, 4000, 20_000):
@@ -137,9 +146,16 @@ def coverage(folder: Path, epsilon: float, runs: int) -> Iterator[Figures]:
             for family, (outcome, intercept) in OUTCOMES.items():
                 formula = f"{outcome} ~ age + treated + stage"
                 request = Request(
-                    "fit", formula, family=family, dictionary=SIMULATED, epsilon=epsilon
+                    "fit",
+                    formula,
+                    family=family,
+                    dictionary=SIMULATED if has_dictionary else {},
+                    epsilon=epsilon,
                 )
                 found = coefficients(request, sites, people + run).astype(float)
+                terms = ["(Intercept)"] * len(intercept) + [*SIMULATED_TERMS]
+                # A flag is a number unless a dictionary says otherwise.
+                found = found.rename({"treated[yes]": "treated"}).reindex(terms)
                 tables[family].append(found.assign(truth=[*intercept, *SLOPES]))
         for family, each in tables.items():
             shown = (whole := pd.concat(each)).dropna()
@@ -158,15 +174,19 @@ def main() -> None:
     parser.add_argument("figures", choices=("stroke", "coverage"))
     parser.add_argument("data", type=Path, nargs="?")
     parser.add_argument("--epsilon", type=float, default=2.0)
+    parser.add_argument("--dictionary", action="store_true", help="declare ranges and categories")
     parser.add_argument("--runs", type=int, help="default: 30 for stroke, and 200 for coverage")
     arguments = parser.parse_args()
     if arguments.figures == "stroke" and not arguments.data:
         parser.error("stroke needs DATA")
     with tempfile.TemporaryDirectory() as folder:
+        frame = Path(folder), arguments.epsilon
         if arguments.figures == "stroke":
-            found = stroke(arguments.data, Path(folder), arguments.epsilon, arguments.runs or 30)
+            found = stroke(
+                arguments.data, *frame, arguments.runs or 30, has_dictionary=arguments.dictionary
+            )
         else:
-            found = coverage(Path(folder), arguments.epsilon, arguments.runs or 200)
+            found = coverage(*frame, arguments.runs or 200, has_dictionary=arguments.dictionary)
         for each in found:
             print(json.dumps(each), flush=True)
 

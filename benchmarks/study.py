@@ -51,19 +51,27 @@ def on_nodes(trial: Path, home: Path, nodes: int = len(SITES)) -> dict[str, Resu
     return {each.name: read_result(each) for each in (home / "runs/stroke/node0/jobs").iterdir()}
 
 
-def in_process(trial: Path, home: Path) -> dict[str, Result]:
-    """Run the guide's analyses in order, at sites that remember what they have disclosed."""
+def write_study(trial: Path, home: Path) -> dict[str, str]:
+    """Write the guide's files, and return each site's source."""
     write_exports(study_rows(trial), home)
-    places = (home / f"site{index}" for index in range(len(SITES)))
-    sources = {each.name: f"{each}?mapping={each}.toml" for each in places}
-    blocks, results = read_blocks(PAGE), {}
-    for block in blocks:
+    for block in read_blocks(PAGE):
         if block.title:
             (home / block.title).write_text(block.text)
+    places = (home / f"site{index}" for index in range(len(SITES)))
+    return {each.name: f"{each}?mapping={each}.toml" for each in places}
+
+
+def guide_commands() -> list[list[str]]:
+    """Return the words of the guide's analyses, after "shoal"."""
+    blocks = (each for each in read_blocks(PAGE) if "--job" in each.text)
+    return [shlex.split(command)[1:] for each in blocks for command in each.commands()]
+
+
+def in_process(trial: Path, home: Path) -> dict[str, Result]:
+    """Run the guide's analyses without nodes."""
+    sources, results = write_study(trial, home), {}
     root: Any = get_command(app)
-    for _, kind, *words in (
-        shlex.split(it) for b in blocks if "--job" in b.text for it in b.commands()
-    ):
+    for kind, *words in guide_commands():
         given = root.commands[kind].make_context(kind, words).params
         given |= {
             "horizons": given.get("horizon"),
@@ -72,7 +80,7 @@ def in_process(trial: Path, home: Path) -> dict[str, Result]:
         options = {it.name: given[it.name] for it in fields(Request) if given.get(it.name)}
         with chdir(home):
             request = request_with(kind, **options)
-        results[given["job"]] = run_in_process(request, sources, memories=home / "memories")
+        results[given["job"]] = run_in_process(request, sources)
     return results
 
 

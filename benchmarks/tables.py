@@ -18,7 +18,6 @@ import argparse
 import json
 import tempfile
 from collections.abc import Callable, Mapping
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -235,8 +234,7 @@ def main() -> None:
     arguments = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder:
         for name in arguments.only:
-            run = partial(run_in_process, memories=Path(folder, name, "memories"))
-            figures = COMPARISONS[name](arguments.data, Path(folder, name), run)
+            figures = COMPARISONS[name](arguments.data, Path(folder, name), run_in_process)
             for label, each in figures.items():
                 print(json.dumps({"comparison": label, **each}), flush=True)
 

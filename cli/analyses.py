@@ -2,6 +2,7 @@
 
 import sys
 from enum import StrEnum
+from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Annotated, Any
@@ -11,6 +12,8 @@ import typer
 from shoal.cli.consent import with_consent
 from shoal.cli.jobs import (
     DatasetOption,
+    Epsilon,
+    Exact,
     MinSites,
     Report,
     Secure,
@@ -21,7 +24,7 @@ from shoal.cli.jobs import (
     split_names,
     state_line,
 )
-from shoal.cli.options import AsJson, Directory
+from shoal.cli.options import AsJson, Directory, answer
 from shoal.node.common.errors import UserError
 from shoal.node.common.progress import progress_bar, report_progress
 
@@ -47,13 +50,10 @@ Derive = Annotated[
         metavar="NAME=VALUE", help='Define a variable, as in "bmi = kg / m^2". Repeatable.'
     ),
 ]
-Epsilon = Annotated[
-    float,
+Detach = Annotated[
+    bool,
     typer.Option(
-        min=0,
-        help="Add noise for differential privacy, and spend this much of the dataset's budget. "
-        "Needs --dictionary.",
-        show_default=False,
+        "--detach", help="Only propose the job, so that the sites can accept several at once."
     ),
 ]
 
@@ -68,13 +68,21 @@ class Family(StrEnum):
 
 
 def _analyse(
-    kind: str, directory: Path, report: Path | None, as_json: bool, sites: str, **options: Any
+    kind: str,
+    directory: Path,
+    report: Path | None,
+    as_json: bool,
+    sites: str,
+    detach: bool,
+    **options: Any,
 ) -> None:
     """Run an analysis with a command's arguments, which `Jobs` takes under the same names."""
     # Checked first, since other operators may take days to accept.
     needed = ["scipy"] * (kind != "stats") + ["matplotlib"] * bool(report)
     if missing := [each for each in needed if find_spec(each) is None]:
         raise ModuleNotFoundError(name=missing[0])
+    if report and detach:
+        raise UserError("--detach gets no result; pass --report to `shoal job wait` instead")
     if report and not report.parent.is_dir():
         raise UserError(f"--report: the directory {report.parent} does not exist")
 
@@ -83,12 +91,19 @@ def _analyse(
             jobs = jobs_of(directory, agrees)
             return jobs.propose_analysis(kind, sites=split_names(sites), **options)
 
-    jobs, name = jobs_of(directory), with_consent(proposed)["name"]
+    jobs, name = jobs_of(directory), (facts := with_consent(proposed))["name"]
+    if detach:
+        line = f"proposed job {name}; get its result with `shoal job wait {directory} {name}`"
+        answer(facts, [line], as_json=as_json)
+        return
     print(
         f"proposed job {name}; after Ctrl-C, continue with `shoal job wait {directory} {name}`",
         file=sys.stderr,
     )
     with progress_bar("waiting"):
+        # Loaded while the other sites work, instead of afterwards.
+        for each in ("shoal.node.storage.result_reading", *["scipy.special"] * (kind != "stats")):
+            import_module(each)
         jobs.wait(name, progress=lambda now: report_progress(state_line(now)))
     print_result(jobs, name, report, as_json=as_json)
 
@@ -109,7 +124,9 @@ def stats(
     dictionary: Dictionary = None,
     where: Where = None,
     derive: Derive = None,
-    epsilon: Epsilon = 0.0,
+    epsilon: Epsilon = None,
+    exact: Exact = False,
+    detach: Detach = False,
     report: Report = None,
     job: Name = None,
     sites: Sites = "",
@@ -187,7 +204,9 @@ def fit(
     dictionary: Dictionary = None,
     where: Where = None,
     derive: Derive = None,
-    epsilon: Epsilon = 0.0,
+    epsilon: Epsilon = None,
+    exact: Exact = False,
+    detach: Detach = False,
     report: Report = None,
     job: Name = None,
     sites: Sites = "",
@@ -213,7 +232,9 @@ def survival(
     dictionary: Dictionary = None,
     where: Where = None,
     derive: Derive = None,
-    epsilon: Epsilon = 0.0,
+    epsilon: Epsilon = None,
+    exact: Exact = False,
+    detach: Detach = False,
     report: Report = None,
     job: Name = None,
     sites: Sites = "",

@@ -1,4 +1,4 @@
-"""Ask at a terminal before another operator can read this node's updates."""
+"""Ask at a terminal before another operator can read this node's updates or get exact results."""
 
 import sys
 from collections.abc import Callable, Mapping
@@ -9,6 +9,7 @@ import typer
 from shoal.cli.options import parse_overrides
 from shoal.node.common.errors import UserError
 
+READABLE_UPDATES, EXACT_RESULTS = "allow_readable_updates", "allow_exact_results"
 Consent = Annotated[
     list[str],
     typer.Option(
@@ -20,14 +21,15 @@ Consent = Annotated[
 ]
 
 
-def without_consent(flags: Mapping[str, object]) -> tuple[dict[str, object], bool]:
-    """Return the other flags of a command, and whether one gives consent."""
-    from shoal.node.membership.readable_updates import SETTING
+def without_consent(
+    flags: Mapping[str, object], name: str = READABLE_UPDATES
+) -> tuple[dict[str, object], bool]:
+    """Return the other flags of a command, and whether one gives this consent."""
     from shoal.node.settings.node_settings import load_settings
 
-    others = dict(flags)
-    given = {SETTING: others.pop(SETTING, False)}
-    return others, load_settings(None, given).policy.allow_readable_updates
+    others, setting = dict(flags), f"policy.{name}"
+    policy = load_settings(None, {setting: others.pop(setting, False)}).policy
+    return others, getattr(policy, name)
 
 
 def consent_in(settings: list[str]) -> bool:

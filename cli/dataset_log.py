@@ -13,11 +13,12 @@ from shoal.node.common.terminal import printable
 
 def _lines(entry: Mapping[str, Any]) -> Iterator[str]:
     protection = f"{'with' if entry['secure_aggregation'] else 'without'} secure aggregation"
+    epsilon, total = entry["epsilon"], entry["total_epsilon"]
     details = [
         ("what", entry["description"]),
         ("proposer", entry["proposer"]),
         ("sites", f"{', '.join(entry['sites'])}, {protection}"),
-        ("epsilon", entry["epsilon"] and f"{entry['epsilon']:g}"),
+        ("epsilon", epsilon and f"{epsilon:g}; the dataset's total is now {total:g}"),
         ("outcome", entry["outcome"]),
         *(("disclosed", each) for each in entry["released"]),
         ("forgotten", entry["forgotten"]),
@@ -64,9 +65,9 @@ def forget(
         raise UserError(
             printable(
                 f"{', '.join(entry['sites'])} have the sums of job {entry['job']}, "
-                f"{entry['description']}. If this site forgets it, they can subtract those from "
-                "later sums, and so learn the values of single people at this site. That cannot "
-                "be undone; to do it, add --yes"
+                f"{entry['description']}. If this site forgets it, you will not be told when a "
+                "later analysis reveals single people together with it. That cannot be undone; to "
+                "do it, add --yes"
             )
         )
     entry = jobs.forget_disclosure(job)

@@ -4,7 +4,16 @@ from typing import Annotated
 
 import typer
 
-from shoal.cli.jobs import DatasetOption, JobName, MinSites, Wait, jobs_of, split_names
+from shoal.cli.jobs import (
+    DatasetOption,
+    Epsilon,
+    Exact,
+    JobName,
+    MinSites,
+    Wait,
+    jobs_of,
+    split_names,
+)
 from shoal.cli.options import AsJson, Directory, answer
 
 Sites = Annotated[
@@ -34,6 +43,8 @@ def evaluate(
     ] = False,
     min_sites: MinSites = None,
     wait: Wait = None,
+    epsilon: Epsilon = None,
+    exact: Exact = False,
     as_json: AsJson = False,
 ) -> None:
     """Ask sites to score models on data that those were not trained on.
@@ -51,6 +62,8 @@ def evaluate(
         alone=alone,
         min_sites=min_sites,
         wait=wait,
+        epsilon=epsilon,
+        exact=exact,
     )
     answer(facts, facts["description"], as_json=as_json)
 
@@ -65,6 +78,8 @@ def labels(
     ] = "text-classification",
     min_sites: MinSites = None,
     wait: Wait = None,
+    epsilon: Epsilon = None,
+    exact: Exact = False,
     as_json: AsJson = False,
 ) -> None:
     """Ask sites for the names of their labels, for `shoal job propose --labels-from`.
@@ -72,6 +87,13 @@ def labels(
     Example: shoal job labels runs/mesh/node0 names --dataset notes
     """
     facts = jobs_of(directory).propose_labels(
-        job, dataset=dataset, sites=split_names(sites), task=task, min_sites=min_sites, wait=wait
+        job,
+        dataset=dataset,
+        sites=split_names(sites),
+        task=task,
+        min_sites=min_sites,
+        wait=wait,
+        epsilon=epsilon,
+        exact=exact,
     )
     answer(facts, facts["description"], as_json=as_json)

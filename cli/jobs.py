@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from shoal.cli import init
-from shoal.cli.consent import with_consent, without_consent
+from shoal.cli.consent import EXACT_RESULTS, with_consent, without_consent
 from shoal.cli.options import (
     AsJson,
     Directory,
@@ -81,6 +81,17 @@ Report = Annotated[
     Path | None,
     typer.Option(metavar="FILE", help="Write the analysis as a self-contained HTML page."),
 ]
+Epsilon = Annotated[
+    float | None,
+    typer.Option(
+        min=0,
+        help="The differential privacy of the result; a larger epsilon adds less noise. Default: "
+        "2, but exact results among nodes that were created together.",
+    ),
+]
+Exact = Annotated[
+    bool, typer.Option("--exact", help="Add no noise. Each other operator must consent to that.")
+]
 Reason = Annotated[str, typer.Option(help="A reason that all members can read.")]
 
 
@@ -91,14 +102,14 @@ class Until(StrEnum):
     FINISHED = "finished"
 
 
-def jobs_of(directory: Path, agrees: bool = False) -> Jobs:
+def jobs_of(directory: Path, agrees: bool = False, allows_exact: bool = False) -> Jobs:
     """Open a node's jobs, with notes on stderr."""
     from shoal.node.jobs.api import Jobs
 
     def notify(note: str) -> None:
         print(printable(f"note: {note}"), file=sys.stderr)
 
-    return Jobs(directory, notify, allow_readable_updates=agrees)
+    return Jobs(directory, notify, allow_readable_updates=agrees, allow_exact_results=allows_exact)
 
 
 def split_names(text: str) -> list[str]:
@@ -123,7 +134,10 @@ def print_result(jobs: Jobs, name: str, report: Path | None, *, as_json: bool) -
     if as_json:
         facts = {"job": job.name, "directory": str(place), "sites": sites, "notes": notes}
         content = {"secure_aggregation": is_secure, "warnings": result.all_warnings()}
-        rows = {"rows_used": result.rows_used, "rows_dropped": result.rows_dropped}
+        rows: dict[str, Any] = {"rows_used": result.rows_used, "rows_dropped": result.rows_dropped}
+        if epsilon := result.request.epsilon:
+            # The number of rows that are used has noise, and the others are not counted.
+            rows = {"rows_used": result.rows_used, "rows_dropped": None, "epsilon": epsilon}
         answer({**facts, **content, **rows, "tables": result.tables()}, [], as_json=True)
     else:
         how = f"{len(sites)} sites {'with' if is_secure else 'without'} secure aggregation"
@@ -377,7 +391,7 @@ def check(
 
     Example: shoal job check runs/mesh/node0 first
     """
-    own, _ = without_consent(parse_overrides(settings))
+    own, _ = without_consent(without_consent(parse_overrides(settings))[0], EXACT_RESULTS)
     with progress_bar("checking"):
         facts = jobs_of(directory).check(job, base=base, task=task, strategy=strategy, settings=own)
     answer(facts, [*_data_lines(facts), f"this site can run job {facts['name']}"], as_json=as_json)
@@ -386,29 +400,32 @@ def check(
 @job_commands.command()
 def accept(
     directory: Directory,
-    job: JobName,
+    jobs: Annotated[list[str], typer.Argument(metavar="JOB...", help="The names of the jobs.")],
     base: Base = None,
     task: TaskClass = None,
     strategy: StrategyClass = None,
     settings: Overrides = [],  # noqa: B006 - typer reads the default, nobody changes it
     as_json: AsJson = False,
 ) -> None:
-    """Agree to a job, after checking it as `shoal job check` does.
+    """Agree to jobs, after checking them as `shoal job check` does.
 
-    If other operators could read this site's updates, the command asks first. In a script, pass
-    --set policy.allow_readable_updates=true.
+    If other operators could read this site's updates or would get exact results, the command asks
+    first, once for all jobs. In a script, pass --set policy.allow_readable_updates=true or --set
+    policy.allow_exact_results=true.
 
     Example: shoal job accept runs/mesh/node0 first
     """
-    own, agrees = without_consent(parse_overrides(settings))
+    own, allows_readable = without_consent(parse_overrides(settings))
+    own, allows_exact = without_consent(own, EXACT_RESULTS)
 
     def accepted(agrees: bool) -> dict[str, Any]:
         with progress_bar("checking"):
-            jobs = jobs_of(directory, agrees)
-            return jobs.accept(job, base=base, task=task, strategy=strategy, settings=own)
+            site = jobs_of(directory, agrees or allows_readable, agrees or allows_exact)
+            return site.accept(*jobs, base=base, task=task, strategy=strategy, settings=own)
 
-    facts = with_consent(accepted, agrees)
-    answer(facts, [*_data_lines(facts), f"accepted job {facts['name']}"], as_json=as_json)
+    facts = with_consent(accepted)
+    names = (facts["name"], *jobs[1:])
+    answer(facts, [*_data_lines(facts), *(f"accepted job {it}" for it in names)], as_json=as_json)
 
 
 @job_commands.command()

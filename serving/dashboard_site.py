@@ -51,17 +51,18 @@ class Decision(BaseModel):
     task: str | None = None
     strategy: str | None = None
     reason: str = ""
-    allow_readable_updates: bool = False
+    # To the risk that the page names.
+    agrees: bool = False
 
 
 def open_jobs(
-    directory: Path, notify: Callable[[str], None] = lambda note: None, *, agrees: bool = False
+    directory: Path, notify: Callable[[str], None] = lambda note: None, **consent: bool
 ) -> Jobs:
     """Open a node's jobs with its present policy; raises UserError."""
     # Most nodes have no jobs, and this is slow to import.
     from shoal.node.jobs.api import Jobs
 
-    return Jobs(directory, notify, allow_readable_updates=agrees)
+    return Jobs(directory, notify, **consent)
 
 
 @asynccontextmanager
@@ -146,7 +147,8 @@ class _Site:
 
         site = open_jobs(self._node).site
         try:
-            require_consent(site, site.job(job).terms)
+            checked = site.data_check(found := site.job(job))
+            require_consent(site, found.terms, checked.overlaps if checked else ())
         except UserError as error:
             # The job's description has any other obstacle.
             return error.risk if isinstance(error, NeedsConsent) else ""
@@ -185,17 +187,33 @@ class _Site:
         from shoal.node.membership.join import MissingOptionsError
 
         notes: list[str] = []
-        jobs = open_jobs(self._node, notes.append, agrees=decision.allow_readable_updates)
+        agrees = decision.agrees
+        jobs = open_jobs(
+            self._node, notes.append, allow_readable_updates=agrees, allow_exact_results=agrees
+        )
         if action == "decline":
             jobs.decline(name, decision.reason)
             return JSONResponse({"lines": notes})
         act = jobs.accept if action == "accept" else jobs.check
         try:
             with self._checking:
+                if action == "accept" and agrees:
+                    _require_seen(jobs, name)
                 facts = act(name, **decision.model_dump(include={"base", "task", "strategy"}))
         except MissingOptionsError as error:
             return refusal(error, options=error.options)
         return JSONResponse({"lines": [*facts["data"], *notes]})
+
+
+def _require_seen(jobs: Jobs, name: str) -> None:
+    """Raise UserError if an analysis has overlaps that its page has not shown."""
+    job = jobs.site.job(name)
+    if job.terms.analysis:
+        shown = jobs.site.data_check(job)
+        jobs.check(name)
+        found = jobs.site.data_check(job)
+        if new := {*(found.overlaps if found else ())} - {*(shown.overlaps if shown else ())}:
+            raise UserError(f"{'; '.join(sorted(new))}. To agree to that too, accept again")
 
 
 def _is_live(job: Facts) -> bool:

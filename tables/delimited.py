@@ -103,6 +103,8 @@ class _Text:
     @cached_property
     def mark(self) -> str:
         """The decimal mark of the first rows in all columns, so that no selection changes it."""
+        if self.reading.is_forgiving:
+            return "," if self.separator == ";" else "."
         if self.separator == "," and common_width(self.sample[1])[0]:
             return "."
         cells = {cell for row in self.sample[1] for cell in row if "." in cell or "," in cell}

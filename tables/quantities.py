@@ -139,6 +139,10 @@ def _settled(
     if stated and SURE[OTHER_MARK[stated]] in present:
         refuse(SURE[OTHER_MARK[stated]], "has another decimal mark than the mapping states")
     own = {stated} if stated else set() if rule.is_cellwise else shown_marks(present)
+    if rule.is_forgiving and not stated:
+        # No other cell may settle "1,234". Its mark is a decimal one where semicolons suggest that.
+        is_grouped = having(Style.UNSURE_COMMA) & (file_mark != ",")
+        return np.where(is_grouped, np.rint(1000 * numbers), numbers)
     for mark, style in UNSURE.items():
         if style not in present or own == {mark}:
             continue

@@ -65,7 +65,7 @@ def read_table(
             An ambiguous column among the latter goes to `faults`.
         strict: If false, an unknown category and a value out of range become missing.
         is_forgiving: Read each cell of the dictionary's variables on its own, and as missing if it
-            does not fit. The decimal mark is the mapping's, or else a point.
+            does not fit.
     """
     stored = read_cells(source, names, dictionary, with_others, is_forgiving=is_forgiving)
     columns, faults = dict[str, Column](), dict(stored.faults)
@@ -75,7 +75,7 @@ def read_table(
     for name, rule in stored.rules.items():
         try:
             rule = replace(rule, is_categorical=name in categorical, is_strict=strict)
-            read = _read_forgivingly if is_forgiving else read_column
+            read = read_forgivingly if is_forgiving else read_column
             columns[name] = read(stored.cells.pop(name), rule)
         except TableError as error:
             faults[name] = error
@@ -84,10 +84,9 @@ def read_table(
     return Table(columns, stored.lines, faults, stored.notes)
 
 
-def _read_forgivingly(parts: Sequence[Cells], rule: Rule) -> Column:
-    own = replace(rule.own, decimal=rule.own.decimal or ".")
-    rule = replace(rule, own=own, is_strict=False, is_cellwise=True, is_forgiving=True)
-    return read_column([replace(each, mark=own.decimal) for each in parts], rule)
+def read_forgivingly(parts: Sequence[Cells], rule: Rule) -> Column:
+    """Read each cell on its own, and as missing if it does not fit the rule's entry."""
+    return read_column(parts, replace(rule, is_strict=False, is_cellwise=True, is_forgiving=True))
 
 
 def table_of(rows: Any, dictionary: Mapping[str, Entry]) -> Table:

@@ -6,6 +6,7 @@ import unicodedata
 from collections.abc import Collection, Sequence
 from datetime import UTC, datetime
 from enum import Enum, auto
+from functools import lru_cache
 
 DASHES = frozenset({"-", "--", "\N{EN DASH}", "\N{EM DASH}", "\N{MINUS SIGN}"})
 # What programs write for a missing value, and nobody uses as a category.
@@ -130,6 +131,7 @@ def find_name(name: str, names: Sequence[str]) -> list[int]:
     return exact or [place for place, each in enumerate(names) if name_key(each) == name_key(name)]
 
 
+@lru_cache(4096)
 def name_key(name: str) -> str:
     """Return what identifies a column, whatever its letter case and spacing."""
     return " ".join(tidy(name).casefold().split())

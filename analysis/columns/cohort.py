@@ -5,13 +5,13 @@ from dataclasses import dataclass
 import numpy as np
 
 from shoal.analysis.columns.cells import Axis, people_in
-from shoal.analysis.columns.overlap import COUNTS, Wanted, near, open_sums, refusal
+from shoal.analysis.columns.overlap import COUNTS, Wanted, open_sums
 from shoal.analysis.columns.suppression import join_neighbours
 from shoal.analysis.errors import AnalysisError
 from shoal.analysis.expression import COMPLETE, columns_of
 from shoal.analysis.json_form import JsonForm
 from shoal.analysis.memory import ROWS
-from shoal.analysis.query import Steps, ask, integers, three, together
+from shoal.analysis.query import Steps, ask, both, integers
 from shoal.analysis.site_data import HELD_OUT, WHOLE, SiteData
 from shoal.analysis.study import Study
 from shoal.analysis.threshold import enough, few
@@ -58,17 +58,14 @@ def count_cohort(study: Study) -> Steps[Cohort]:
         return found & np.isin(np.arange(len(found)), selective) & (study.least > 1)
 
     everyone = Wanted(COUNTS, (ROWS,), rows=WHOLE)
-    is_small, (is_total_near, *are_near), steps = yield from three(
+    is_small, steps = yield from both(
         few(study, people_in, study.limits.min_rows < study.least, axes=()),
-        together(near(study, each) for each in (everyone, *sets)),
         join_neighbours(len(conditions), are_small),
     )
     if is_small.any():
         raise AnalysisError(f"the cohort has fewer than {study.least} people at the other sites")
-    if any(each[:, 0].any() for each in are_near):
-        raise AnalysisError(f"this cohort is refused: {(yield from refusal(study, sets))}")
-    if chosen and (steps is None or is_total_near[:, 0].any()):
-        steps, sets = None, sets[-1:]
+    if chosen and steps is None:
+        sets = sets[-1:]
     elif chosen and steps:
         # Only the counts at the ends of steps are opened.
         ends = [at for at, each in zip(steps, conditions, strict=True) if each in chosen]

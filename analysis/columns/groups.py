@@ -7,7 +7,7 @@ import numpy as np
 
 from shoal.analysis.columns.cells import Axes, people_at
 from shoal.analysis.columns.levels import levels_of
-from shoal.analysis.columns.overlap import COUNTS, Wanted, near, open_counts, refusal
+from shoal.analysis.columns.overlap import COUNTS, Wanted, near, open_counts
 from shoal.analysis.columns.profile import Profiles
 from shoal.analysis.columns.suppression import hide_cells
 from shoal.analysis.errors import AnalysisError
@@ -49,19 +49,14 @@ def find_groups(study: Study, profiles: Profiles, *, has_missing: bool) -> Steps
     shown = yield from hide_cells(
         axis, [*levels.sizes, 0], lambda it: unsafe_cells(study, Wanted(COUNTS, subjects, (it,)))
     )
-    if shown.hidden and shown.axis.size == 1:
-        whole = Wanted(COUNTS, subjects, (axis,))
-        if (yield from near(study, whole)).any():
-            why = yield from refusal(study, [whole])
-            raise AnalysisError(f'the groups of "{variable.name}" are refused: {why}')
     rows = yield from open_counts(Wanted(COUNTS, subjects, (shown.axis,)))
     if np.count_nonzero(rows) > GROUPS_MAX:
         raise AnalysisError(f'"{variable.name}" has more than {GROUPS_MAX} groups')
     axis = shown.axis.only(rows > 0)
     if shown.hidden:
         study.warn(
-            f'a group of "{variable.name}" has fewer than {study.least} people, or differs by so '
-            f'few from an earlier one; it is part of the group "{levels.labels(axis)[-1]}"'
+            f'a group of "{variable.name}" has fewer than {study.least} people; it is '
+            f'part of the group "{levels.labels(axis)[-1]}"'
         )
     return Groups((axis,), levels.labels(axis), rows[rows > 0].tolist())
 

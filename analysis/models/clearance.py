@@ -3,12 +3,12 @@
 from dataclasses import dataclass
 
 from shoal.analysis.columns.cells import Axis, people_in
-from shoal.analysis.columns.overlap import MODEL, SUMS, Wanted, near, refusal
+from shoal.analysis.columns.overlap import MODEL, SUMS, Wanted
 from shoal.analysis.errors import AnalysisError
 from shoal.analysis.expression import NUMBER, Expression, column, columns_of
 from shoal.analysis.models.design import Design, axes_of
 from shoal.analysis.models.isolation import Crossing, refuse_spikes, sparse_pair
-from shoal.analysis.query import Steps, both, three, together
+from shoal.analysis.query import Steps, three
 from shoal.analysis.request import BINOMIAL, COX, GAUSSIAN, POISSON
 from shoal.analysis.site_data import WEIGHT
 from shoal.analysis.study import PARTIES_MIN, Study
@@ -29,7 +29,7 @@ class Clearance:
 
 
 def clear(study: Study, design: Design, family: str) -> Steps[Clearance]:
-    """Raise AnalysisError if the fit would reveal people, alone or beside an earlier job."""
+    """Raise AnalysisError if the fit would reveal people."""
     request, formula, outcome = study.request, study.request.parsed, design.outcome
     numbers = [each.value for each in (outcome, *design.factors) if not each.levels]
     numbers += [*filter(None, [design.offset]), *[WEIGHT] * request.is_weighted]
@@ -58,27 +58,16 @@ def clear(study: Study, design: Design, family: str) -> Steps[Clearance]:
         for each in dict.fromkeys([*numbers, *inputs] if crossings else ())
         for usual in (Expression(NUMBER, text="0"), Expression(NUMBER, text="1"))
     ]
-    (sparse, _, are_few), (near_sums, near_models) = yield from both(
-        three(
-            sparse_pair(study, [*crossings, *others]),
-            refuse_spikes(study, values, numbers),
-            few(study, people_in, 2 * (family == COX), axes=status),
-        ),
-        both(
-            together(near(study, each) for each in sums),
-            together(near(study, each) for each in models),
-        ),
+    sparse, _, are_few = yield from three(
+        sparse_pair(study, [*crossings, *others]),
+        refuse_spikes(study, values, numbers),
+        few(study, people_in, 2 * (family == COX), axes=status),
     )
     if are_few[1:].any() or (are_few.any() and request.common_baseline):
         raise AnalysisError(f'"{outcome.name}" has fewer than {study.least} people in a category')
-    is_near = any(each.any() for each in near_sums)
     # The estimates of such a model are linear in its sums, or nearly so.
     is_linear = family == GAUSSIAN or (family != COX and all(f.levels for f in design.factors))
     shows_sums = bool(is_linear or request.ridge or request.common_baseline or family == POISSON)
-    if any(each.any() for each in near_models):
-        raise AnalysisError(f"this model is refused: {(yield from refusal(study, models))}")
-    if is_near and (shows_sums or not study.is_pooled):
-        raise AnalysisError(f"this model is refused: {(yield from refusal(study, sums))}")
     # A site that is alone is the only one to see its sums.
     if sparse := sparse and len(study.sites) > 1:
         fault = f"a combination of categories or outcomes has fewer than {study.least} people"
@@ -90,10 +79,8 @@ def clear(study: Study, design: Design, family: str) -> Steps[Clearance]:
             )
         if design.width < _SMALL or len(design.terms) + bool(design.sites) == 1:
             raise AnalysisError(f"{fault}, which so small a model would reveal; {advice}")
-    hides_outcome = bool(are_few.any()) or (
-        is_near and any(each.any() for each in near_sums[:1] + near_sums[len(tables) :])
-    )
-    is_concealed = study.is_pooled and study.least > 1 and bool(sparse or is_near or design.sites)
+    hides_outcome = bool(are_few.any())
+    is_concealed = study.is_pooled and study.least > 1 and bool(sparse or design.sites)
     if is_concealed and not shows_sums:
         sums = [Wanted(SUMS, outcomes)] * (not hides_outcome)
     return Clearance(is_concealed, hides_outcome, (*sums, *models))

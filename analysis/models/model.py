@@ -102,13 +102,25 @@ class Model(JsonForm):
             return -np.expm1(-baselines * mean_of(COX, linear))
 
     def read(
-        self, rows: Any, names: Sequence[str], entries: Mapping[str, Entry] = NO_DICTIONARY
+        self,
+        rows: Any,
+        names: Sequence[str],
+        entries: Mapping[str, Entry] = NO_DICTIONARY,
+        *,
+        is_forgiving: bool = False,
     ) -> Rows:
         """Read columns, by `entries` or else as the model does; raises TableError."""
         entries = {**self.entries, **entries}
         if isinstance(rows, str | os.PathLike):
             known = entries if names else {}
-            table = read_table(os.fspath(rows), names, known, with_others=not names, strict=False)
+            table = read_table(
+                os.fspath(rows),
+                names,
+                known,
+                with_others=not names,
+                strict=False,
+                is_forgiving=is_forgiving,
+            )
         else:
             table = table_of(rows, {name: entries[name] for name in names})
         columns = dict(table.columns)

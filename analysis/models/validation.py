@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 import numpy as np
 
 from shoal.analysis.columns.cells import Axis, cells_in, people_in, size_of
-from shoal.analysis.columns.overlap import SUMS, Wanted, near, open_sums
+from shoal.analysis.columns.overlap import SUMS, Wanted, open_sums
 from shoal.analysis.columns.quantiles import Distribution, Grid, Ranks, search
 from shoal.analysis.columns.rough import Source
 from shoal.analysis.columns.suppression import join_neighbours
@@ -16,7 +16,7 @@ from shoal.analysis.models.concordance import concordant_pairs
 from shoal.analysis.models.design import axes_of
 from shoal.analysis.models.glm import deviances, mean_of
 from shoal.analysis.models.model import Model
-from shoal.analysis.query import Steps, ask, both, integers, three, together
+from shoal.analysis.query import Steps, ask, both, integers
 from shoal.analysis.request import BINOMIAL, COX, GAUSSIAN
 from shoal.analysis.site_data import HELD_OUT, SCORE, TIME, USABLE, SiteData
 from shoal.analysis.study import Study
@@ -54,19 +54,15 @@ def validate(study: Study, model: Model) -> Steps[Validation | None]:
     wanted, size = Wanted(SUMS, tuple(outcome.value.columns), rows=HELD_OUT), size_of(classes)
     # The totals of the fit and of the held-out rows add up.
     joined = replace(wanted, rows=USABLE if study.request.validation else HELD_OUT)
-    _, (are_few, are_filled), are_near = yield from three(
+    _, (are_few, are_filled) = yield from both(
         ask(score_rows, 1, model=model),
         both(
             few(study, people_in, size, axes=classes, rows=HELD_OUT),
             anywhere(study, people_in, size, axes=classes, rows=HELD_OUT),
         ),
-        together(near(study, each) for each in (wanted, joined)),
     )
-    if (are_few | ~are_filled)[int(model.family == COX) :].any() or np.any(are_near):
-        study.warn(
-            "there are no validation metrics, because too few rows or events are held out, or too "
-            "few differ from those of an earlier job"
-        )
+    if (are_few | ~are_filled)[int(model.family == COX) :].any():
+        study.warn("there are no validation metrics, because too few rows or events are held out")
         return None
     if model.family == COX:
         return (yield from _within_sites(model, "concordance"))

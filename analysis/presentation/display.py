@@ -259,6 +259,8 @@ def survival_sections(
     survival: Survival, by: str, least: int, *, has_noise: bool = False
 ) -> list[Section]:
     """Return each group's median survival, the log-rank test, and the numbers at risk."""
+    if not survival.curves:
+        return []
     found, about = tables.of_survival(survival), "~" * (not survival.is_exact)
     rows = [[by, "rows", "events", "median survival", "95% interval"]]
     for each in found["groups"]:
@@ -281,6 +283,11 @@ def survival_sections(
             f"Log-rank test ({how}{', approximate' * (not test['is_exact'])}): chi-squared "
             f"{number(test['chi_squared'])}, degrees of freedom {test['degrees']}, p-value "
             f"{_p_value(test['p_value'])}."
+        )
+    if survival.widening:
+        notes.append(
+            f"The test includes the noise, which has widened its standard errors by "
+            f"{survival.widening - 1:.0%}."
         )
     if has_noise:
         notes.append("All values have noise. Intervals include it and the sampling error.")

@@ -56,7 +56,7 @@ def figures(result: Result) -> Iterator[Figure]:
     """Yield the figures of a result."""
     if result.fit:
         yield from _fit_figures(result.fit, result.tables())
-    if result.survival:
+    if result.survival and result.survival.curves:
         yield from _survival_figures(result.survival, result.request)
     for column in result.summary.columns if result.summary else ():
         if column.histogram:

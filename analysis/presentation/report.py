@@ -6,6 +6,7 @@ from itertools import groupby, zip_longest
 
 from jinja2 import Environment, StrictUndefined
 
+from shoal.analysis.accounting import DELTA
 from shoal.analysis.presentation.display import number
 from shoal.analysis.presentation.plots import figures
 from shoal.analysis.presentation.tables import of_flow
@@ -143,7 +144,7 @@ def html_report(result: Result, provenance: Mapping[str, str]) -> str:
     images = [(name, [*own]) for name, own in groupby(figures(result), lambda it: it.heading)]
     limit, captions = {"Minimum cell count": str(result.limits.min_cell_count)}, _CAPTIONS
     if epsilon := result.request.epsilon:
-        limit = {"Differential privacy": f"epsilon {epsilon:g}, delta {result.request.delta:g}"}
+        limit = {"Differential privacy": f"epsilon {epsilon:g}, delta {DELTA:g}"}
         captions = _PRIVATE_CAPTIONS
     facts = {"Sites": ", ".join(result.sites), **limit, **provenance}
     environment = Environment(autoescape=True, undefined=StrictUndefined, trim_blocks=True)

@@ -51,7 +51,12 @@ def of_variables(request: Request) -> list[Row]:
 def of_summary(summary: Summary) -> dict[str, list[Row]]:
     """Return the tables `columns`, `categories`, `histograms`, `groups` and `differences`."""
     columns, categories, histograms = [], [], []
-    used = {name for c in summary.columns for each in c.statistics for name in each.quantiles or ()}
+    used = {
+        name
+        for c in summary.columns
+        for each in c.statistics
+        for name in (*(each.quantiles or ()), *each.intervals)
+    }
     for column in summary.columns:
         for group, each in zip((ALL, *summary.groups), column.statistics, strict=True):
             place: Row = {"column": column.name, "group": group}
@@ -210,6 +215,7 @@ def of_survival(survival: Survival) -> dict[str, list[Row]]:
         test.append(
             _chi_squared(survival.log_rank, len(survival.curves) - 1)
             | {"strata": [*survival.strata], "is_exact": survival.is_exact or bool(survival.strata)}
+            | ({"widening": survival.widening} if survival.widening else {})
         )
     name, _, level = survival.event.partition(" = ")
     event = [{"model": "outcome", "variable": name, "role": EVENT, "level": level}] * bool(level)

@@ -12,8 +12,8 @@ from itertools import accumulate, groupby, pairwise
 import numpy as np
 
 from shoal.analysis.linear_algebra import total
-from shoal.analysis.private.gaussian import Budget
-from shoal.analysis.private.scores import Baseline, Source, columns
+from shoal.analysis.private.budget import Budget
+from shoal.analysis.private.scores import Baseline, Source
 from shoal.analysis.query import Steps
 from shoal.analysis.site_data import Rows
 from shoal.tables.table import Floats, Mask
@@ -50,7 +50,7 @@ def find_baseline(
 
 def by_exit(rows: Rows, place: int, source: Source, edges: Floats) -> Iterator[tuple[Floats]]:
     """Contribute to the events of an interval, or to those who are censored in it."""
-    for block in columns(rows, place, source):
+    for block in source.blocks(rows, place):
         is_last = np.searchsorted(edges[1:], block[:, -1])[:, None] == np.arange(len(edges) - 1)
         event = block[:, -2:-1]
         yield (np.hstack([is_last * event, is_last * (1 - event)]),)
@@ -67,7 +67,9 @@ def _knots(expected: Floats, events: float) -> list[int]:
     """Return intervals at quantiles of the events."""
     # A spline's bias falls with the square of its knots, and a standard error with the square root
     # of the events.
-    count = min(max(int(0.55 * math.sqrt(math.sqrt(events))), 2), _KNOTS_MAX)
+    count = min(int(0.5 * math.sqrt(math.sqrt(events))), _KNOTS_MAX)
+    if count < 2:
+        return [0]
     levels = (0.02 + 0.97 * np.arange(count) / (count - 1)) * total(expected)
     return sorted({*np.searchsorted(expected.cumsum(), levels).tolist()})
 

@@ -1,4 +1,4 @@
-"""The design of a private fit. It follows from the request and its dictionary, never from data."""
+"""The design of a private fit. It follows from the request and its completed dictionary."""
 
 import math
 from itertools import product
@@ -9,12 +9,11 @@ from shoal.analysis.expression import COLUMN
 from shoal.analysis.formula import Variable
 from shoal.analysis.models.design import Design, Factor, coded
 from shoal.analysis.private.plan import domain_of, empty_column
-from shoal.analysis.request import BINOMIAL, Request
+from shoal.analysis.private.scales import Range
+from shoal.analysis.request import BINOMIAL, TO_EXACT, Request
 from shoal.analysis.variables import BINARY, has_numbers
 from shoal.tables.dictionary import Kind
 from shoal.tables.spelling import truth
-
-Range = tuple[float, float]
 
 
 def design_of(request: Request, sites: tuple[str, ...] = ()) -> Design:
@@ -24,8 +23,7 @@ def design_of(request: Request, sites: tuple[str, ...] = ()) -> Design:
     if formula.time or request.family == BINOMIAL:
         if empty_column(request, formula.response.value).kind is Kind.NUMBER:
             raise AnalysisError(
-                f"with epsilon, the outcome must have the type yes_no in the dictionary, or say "
-                f"what the event is, as in {formula.response.name} == 1"
+                f"the outcome must be yes or no, as in {formula.response.name} == 1"
             )
         outcome = _factor(request, Variable(formula.response.value, is_category=True))
         if len(outcome.names) != 2:
@@ -72,7 +70,10 @@ def _factor(request: Request, variable: Variable) -> Factor:
     is_binary = kind is Kind.YES_NO
     names = BINARY if is_binary else labels
     if len(names) < 2:
-        raise AnalysisError(f'"{variable.name}" needs at least two categories')
+        raise AnalysisError(
+            f'"{variable.name}" needs two categories that stand out from the noise; list its '
+            "categories in a dictionary"
+        )
     if reference and is_binary:
         reference = f"{truth(reference):g}"
     if reference and reference not in names:
@@ -90,8 +91,8 @@ def _number(request: Request, variable: Variable) -> Factor:
         return Factor(variable.value)
     if not (variable.knots and variable.boundary):
         raise AnalysisError(
-            f"with epsilon, knots cannot come from the data; write them, as in "
-            f"ns({variable.name}, knots=c(50, 65), Boundary.knots=c(30, 85))"
+            f"knots from the data have no private form; write them, as in ns({variable.name}, "
+            f"knots=c(50, 65), Boundary.knots=c(30, 85)), or {TO_EXACT}"
         )
     low, high = variable.boundary
     return Factor(variable.value, knots=(low, *variable.knots, high), is_natural=True)

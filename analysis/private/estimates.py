@@ -5,7 +5,6 @@ from dataclasses import replace
 
 import numpy as np
 
-from shoal.analysis.expression import columns_of
 from shoal.analysis.linear_algebra import product, total
 from shoal.analysis.models.design import Design
 from shoal.analysis.models.estimates import INTERCEPT, Coefficient
@@ -79,7 +78,7 @@ def _uncertainty(solution: Solution, weights: Floats) -> tuple[float, float | No
 def _model(request: Request, design: Design) -> Model:
     """Return a model without effects. The sites' own baseline hazards are no part of it."""
     design = design if request.site_term else replace(design, sites=())
-    sources = columns_of([each.value for each in request.parsed.variables])
+    sources = request.sources
     inputs = plain_dictionary({name: entry_of(request, name) for name in sources})
     return Model(request.family, design, 0.0, (0.0,) * design.width, inputs)
 

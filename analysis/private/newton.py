@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 import numpy as np
 
 from shoal.analysis.linear_algebra import eigen, matrix_product, product, total
-from shoal.analysis.private.gaussian import Budget, NoisySum
+from shoal.analysis.private.budget import Budget, NoisySum
 from shoal.analysis.private.scores import REACH, Probe, to_derivatives, to_limited, to_score
 from shoal.analysis.query import Steps
 from shoal.analysis.request import BINOMIAL, GAUSSIAN, POISSON
@@ -38,7 +38,7 @@ _LAST_GRADIENTS = (0.2, 0.4, 0.4)
 # The share of the budget for finding the columns with extreme values.
 _LIMITED_SHARE = 0.01
 # The final information matrix may have this much noise for the sake of wider bounds.
-_FINAL_NOISE = 0.1
+_FINAL_NOISE, _COX_NOISE = 0.1, 0.3
 # The search is taken to end within about this distance of the optimum in each direction. That only
 # matters where the noise hides the information, and no estimate is reported for which it does.
 _PRIOR = 0.7
@@ -87,7 +87,8 @@ class _Measured:
     def usable(self) -> Floats:
         """The eigenvalues, moved toward 1 as far as they differ from it by noise, and positive."""
         size, excess = len(self.eigenvalues), self.eigenvalues - 1
-        kept = _signal_share(excess, self.deviation * math.sqrt((size + 1) / 2))
+        # The noise of few eigenvalues often has much more than its expected size.
+        kept = _signal_share(excess, self.deviation * math.sqrt((size + 1) / 2 * (1 + 6 / size)))
         return np.maximum(1 + kept * excess, min(self.noise, 0.7))
 
     def quadratic_form(self, step: Floats) -> float:
@@ -184,6 +185,11 @@ class Search:
         budget, size, rest = self._budget, probe.size, self._budget.left
         least, most = (rest * each for each in _INFORMATION)
         probe = start = self._bounded(probe, budget.deviation(least), _FINAL_NOISE)
+        if probe.baseline:
+            # This bound censors those at high risk, which shifts a hazard ratio that changes with
+            # time. So it is as wide as the noise in the information can bear.
+            affordable = self._affordable(probe, budget.deviation(least), _COX_NOISE)
+            probe = start = replace(probe, information_max=max(probe.information_max, affordable))
         share = max(self._share_for(probe, 2 * _FINAL_NOISE, most), least)
         found = yield from self._measure(probe, rest * _FIRST_GRADIENT, share)
         columns = probe.source.design.width + 1
@@ -246,6 +252,10 @@ class Search:
         spread = probe.information_max * math.sqrt(2 * probe.size)
         return self._budget.share_for(noise * self._people / spread, most)
 
+    def _affordable(self, probe: Probe, deviation: float, noise: float) -> float:
+        """Return the bound of the information with which its eigenvalues have this noise."""
+        return noise * self._people / deviation / math.sqrt(2 * probe.size)
+
     def _bounded(self, probe: Probe, deviation: float, noise: float) -> Probe:
         """Return a probe with bounds that are wider if there are more people for the same noise.
 
@@ -260,7 +270,7 @@ class Search:
         # A Cox model loses its information at the other bound.
         margin = (1 if probe.baseline else self._slack) * max(1.0, math.sqrt(clarity / 2))
         least = max(2 * self._slack * size, self._leverage)
-        most = noise * self._people / deviation / math.sqrt(2 * size)
+        most = self._affordable(probe, deviation, noise)
         return replace(
             probe,
             score_max=self._tail * margin * typical,

@@ -1,4 +1,4 @@
-"""The categories and ranges of a private analysis. They come from its request, never from data."""
+"""The categories and ranges of a private analysis, as far as its dictionary gives them."""
 
 import math
 from dataclasses import dataclass
@@ -14,21 +14,19 @@ from shoal.analysis.expression import (
     MERGE,
     TEXT,
     Expression,
-    columns_of,
 )
 from shoal.analysis.formula import Variable
 from shoal.analysis.identifiers import identifier_fault, is_identifier
-from shoal.analysis.request import COLUMNS_MAX, FIT, STATS, Request
+from shoal.analysis.request import BINOMIAL, COLUMNS_MAX, FIT, STATS, TO_EXACT, Request
 from shoal.analysis.site_data import Rows
 from shoal.analysis.variables import BINARY, VALUE_MAX, evaluate
 from shoal.tables.dictionary import Entry, Kind
 from shoal.tables.errors import TableError
+from shoal.tables.spelling import name_key
 from shoal.tables.table import Column, Integers, Table
-from shoal.tables.toml_text import toml_line
 
 # The most cells of one column in one group, besides a few for the ends and the missing values.
 BINS_MAX = 100
-# Each cell's noise takes some tens of microseconds to draw.
 CELLS_MAX = 200_000
 
 
@@ -41,25 +39,65 @@ class Domain:
     low: float = 0.0
     high: float = 0.0
     unit: str = ""
+    # Why it cannot be described.
+    fault: str = ""
+
+    @property
+    def has_range(self) -> bool:
+        """Whether it is a number whose range is known."""
+        return self.low < self.high
+
+    @property
+    def size(self) -> int:
+        """The number of its `cells`."""
+        return len(self.labels) + 1
 
     def cells(self, rows: Rows) -> Integers:
         """Return each row's category. A missing value comes after the last."""
         return np.nan_to_num(rows.column(self.value).values, nan=len(self.labels)).astype(np.int64)
 
 
-def checked_columns(request: Request) -> dict[str, Entry]:
-    """Return the columns that are read; raises AnalysisError unless the request can be private."""
+def columns_read(request: Request) -> list[str]:
+    """Return the columns that the sites read; raises AnalysisError."""
+    names = [*request.sources]
+    if request.kind == STATS and not request.columns:
+        listed = [name for name, it in request.entries.items() if not identifies(name, it)]
+        known = {*map(name_key, names)}
+        names += [each for each in listed or request.header if name_key(each) not in known]
+    for name in names:
+        if identifies(name, request.entry(name) or Entry(Kind.NUMBER)):
+            raise AnalysisError(identifier_fault(name))
+    if not names:
+        raise AnalysisError("there is no column to describe")
+    return names
+
+
+def is_declared(request: Request, name: str) -> bool:
+    """Whether the dictionary gives a column's type, and its categories if it has to have any."""
+    entry = request.entry(name)
+    if entry and entry.kind is Kind.NUMBER:
+        return name not in request.coded and name != event_column(request)
+    return bool(entry and (entry.kind is not Kind.CATEGORY or entry.categories))
+
+
+def event_column(request: Request) -> str:
+    """Return the column that is an outcome of yes or no as it stands, or ""."""
+    if request.kind == STATS or not (request.parsed.time or request.family == BINOMIAL):
+        return ""
+    value = request.parsed.response.value.definition
+    return value.text if value.operator == COLUMN else ""
+
+
+def check_plan(request: Request) -> None:
+    """Raise AnalysisError unless a request fits its complete dictionary."""
     for each in request.conditions:
         empty_column(request, each)
-    if request.kind == FIT:
-        return {name: entry_of(request, name) for name in request.sources}
-    groups = groups_of(request)
-    domains = described(request) if request.kind == STATS else follow_up(request)
-    cells = sum(len(each.labels) or BINS_MAX for each in domains)
-    if len(domains) > COLUMNS_MAX or cells * len(groups.labels if groups else "1") > CELLS_MAX:
-        raise AnalysisError("the tables have too many cells; use fewer columns or groups")
-    names = [*request.sources, *columns_of(each.value for each in domains)]
-    return {name: entry_of(request, name) for name in names}
+    if request.kind != FIT:
+        groups = groups_of(request)
+        domains = described(request) if request.kind == STATS else follow_up(request)
+        cells = sum(len(each.labels) or BINS_MAX for each in domains)
+        if len(domains) > COLUMNS_MAX or cells * (groups.size if groups else 1) > CELLS_MAX:
+            raise AnalysisError("the tables have too many cells; use fewer columns or groups")
 
 
 def groups_of(request: Request) -> Domain | None:
@@ -72,14 +110,16 @@ def described(request: Request) -> list[Domain]:
     names = [
         name
         for name, each in request.entries.items()
-        if each.kind is not Kind.DATE and not _identifies(name, each)
+        if each.kind is not Kind.DATE and not identifies(name, each)
     ]
     names += [
         name
         for name, each in request.derived.items()
-        if empty_column(request, each).kind in (Kind.CATEGORY, Kind.YES_NO)
+        if empty_column(request, each).kind is not Kind.DATE
     ]
     chosen = request.described or [request.variable(it) for it in names if it != request.by]
+    if not chosen:
+        raise AnalysisError("there is no number or category to describe")
     return [domain_of(request, each) for each in dict.fromkeys(chosen)]
 
 
@@ -95,8 +135,6 @@ def follow_up(request: Request) -> list[Domain]:
         raise AnalysisError(
             f'the event must be yes or no, as in {formula.response.name} == "{event.labels[0]}"'
         )
-    if request.time_step and time.high > BINS_MAX * request.time_step:
-        raise AnalysisError(f"with epsilon, the time step must be {time.high / BINS_MAX:g} or more")
     return [time, event]
 
 
@@ -108,15 +146,18 @@ def domain_of(request: Request, variable: Variable) -> Domain:
         return Domain(value, tuple(YES_NO))
     if column.kind is Kind.CATEGORY:
         return Domain(value, tuple(column.categories))
-    if variable.is_category or column.kind is Kind.DATE or value.definition.operator != COLUMN:
+    if variable.is_category:
+        raise AnalysisError(f'"{name}" has no categories; divide it with cut()')
+    if column.kind is Kind.DATE:
         raise AnalysisError(
-            f'with epsilon, "{name}" needs categories or a range that the dictionary gives; '
-            "declare those, or derive categories with cut() or a comparison"
+            f'the date "{name}" has no private summary; subtract another date, or {TO_EXACT}'
         )
+    if value.definition.operator != COLUMN:
+        return Domain(value)
     entry = entry_of(request, value.columns[0])
     low, high = entry.range or (0, 0)
     if not (-VALUE_MAX <= low < high <= VALUE_MAX and high - low > 1e6 * math.ulp(abs(high) + 1)):
-        raise _undeclared(value.columns[0], type="number", range=[0, 100])
+        low = high = 0
     return Domain(value, (), low, high, entry.unit)
 
 
@@ -137,7 +178,7 @@ def empty_column(request: Request, value: Expression) -> Column:
 def _check_categories(part: Expression, source: Column) -> None:
     name = part.operands[0].name
     if part.operator == MERGE and source.kind not in (Kind.CATEGORY, Kind.YES_NO):
-        raise AnalysisError(f'with epsilon, merge() needs categories, but "{name}" has numbers')
+        raise AnalysisError(f'merge() needs categories, but "{name}" has numbers')
     if source.kind is Kind.CATEGORY or part.operator == MERGE:
         for each in (it for operand in part.operands[1:] for it in operand.parts()):
             if each.operator == TEXT and each.text not in (source.categories or BINARY):
@@ -145,23 +186,12 @@ def _check_categories(part: Expression, source: Column) -> None:
 
 
 def entry_of(request: Request, name: str) -> Entry:
-    """Return a column's entry in the dictionary; raises AnalysisError if it says too little."""
+    """Return a column's entry in a complete dictionary."""
     entry = request.entry(name)
-    if entry is None:
-        raise _undeclared(name, type="number", range=[0, 100])
-    if _identifies(name, entry):
-        raise AnalysisError(identifier_fault(name))
-    if entry.kind is Kind.CATEGORY and not entry.categories:
-        raise _undeclared(name, type="category", categories=["A", "B"])
+    assert entry, "discovery.py has completed the dictionary"
     return entry
 
 
-def _identifies(name: str, entry: Entry) -> bool:
+def identifies(name: str, entry: Entry) -> bool:
+    """Whether a column's type or name says that it identifies people."""
     return is_identifier(name, Column(entry.kind, np.zeros(0)), is_declared=True)
-
-
-def _undeclared(name: str, **example: object) -> AnalysisError:
-    return AnalysisError(
-        f'with epsilon, the dictionary must give the range or the categories of "{name}", as in '
-        f"`{toml_line(name, example)}`"
-    )

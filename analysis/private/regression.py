@@ -11,43 +11,45 @@ from shoal.analysis.linear_algebra import logarithm
 from shoal.analysis.models.design import Design, Factor
 from shoal.analysis.models.regression import Fit
 from shoal.analysis.private.baseline import find_baseline
+from shoal.analysis.private.budget import Budget
 from shoal.analysis.private.design import declared_range, declared_ranges, design_of
+from shoal.analysis.private.discovery import Completed
 from shoal.analysis.private.estimates import fit_of, unknown_fit
-from shoal.analysis.private.gaussian import Budget
 from shoal.analysis.private.newton import Search
 from shoal.analysis.private.plan import entry_of
 from shoal.analysis.private.scales import Scale, Scales
 from shoal.analysis.private.scores import REACH, Probe, Source
-from shoal.analysis.private.units import require_one_unit
+from shoal.analysis.private.units import find_other_unit
 from shoal.analysis.query import Steps
-from shoal.analysis.request import BINOMIAL, COX, GAUSSIAN, Request
-from shoal.analysis.site_data import Rows
+from shoal.analysis.request import BINOMIAL, COX, GAUSSIAN, TO_EXACT, Request
 from shoal.analysis.study import Study
 from shoal.tables.dictionary import Kind
-from shoal.tables.table import Floats
 
 # The noise in an information matrix grows with the square of its size, and so does its cost.
 PARAMETERS_MAX = 60
-_COUNT_SHARE = 0.01
 # The noise in the eigenvalues of the information that a rare category may cause.
 _RARE_NOISE = 0.2
+# Sites get their own baseline hazards if their people outnumber the least noise by this factor.
+_SITE_CLARITY = 50
 
 
-def fit_privately(study: Study) -> Steps[tuple[int, Fit]]:
-    """Return the number of people and their fit."""
-    request, budget = study.request, Budget(study)
+def fit_privately(study: Study, budget: Budget, completed: Completed, people: float) -> Steps[Fit]:
+    """Return the fit to about this many people."""
+    request = completed.request
     has_sites = request.site_term or (request.family == COX and not request.common_baseline)
+    is_small = people / len(study.sites) < _SITE_CLARITY * budget.deviation(1)
+    if has_sites and is_small and not request.site_term and len(study.sites) > 1:
+        has_sites = False
+        study.warn("the noise would drown a baseline hazard for each site, so the sites share one")
     design = design_of(request, tuple(study.sites) if has_sites else ())
     if design.width >= PARAMETERS_MAX:
         raise AnalysisError(
-            f"with epsilon, a model may have at most {PARAMETERS_MAX} parameters, and a Cox model "
-            "without --common-baseline has one for each site"
+            f"a private model may have at most {PARAMETERS_MAX} parameters, and a Cox model "
+            f"without --common-baseline has one for each site; {TO_EXACT}"
         )
     time = request.parsed.time
     source = Source(design, request.family, time.value if time else None)
-    (count,) = yield from budget.spend(as_one, (1, _COUNT_SHARE))
-    people = max(float(count.values[0]), count.deviation)
-    if scales := (yield from _find_scales(study, budget, people, source)):
+    if scales := (yield from _find_scales(study, budget, completed, people, source)):
         scales = _with_rare_as_empty(budget, people, design, scales)
         probe, reach = yield from _first_probe(budget, people, source, scales)
         shares = (
@@ -78,34 +80,30 @@ def fit_privately(study: Study) -> Steps[tuple[int, Fit]]:
             f"the noise drowns the estimates of {', '.join(drowned):.500}, so they are not shown; "
             "use fewer terms, merge rare categories, or include more people"
         )
-    return round(max(float(count.values[0]), 0)), fit
-
-
-def as_one(rows: Rows, place: int) -> Iterator[tuple[Floats]]:
-    """Contribute to the number of people."""
-    del place
-    yield (np.ones((len(rows), 1)),)
+    return fit
 
 
 def _find_scales(
-    study: Study, budget: Budget, people: float, source: Source
+    study: Study, budget: Budget, completed: Completed, people: float, source: Source
 ) -> Steps[list[Scale] | None]:
     """Return the scales of `columns`; raises AnalysisError if the sites' units differ."""
-    request, design = study.request, source.design
+    request, design = completed.request, source.design
     ranges = [*declared_ranges(request, design), declared_range(request, design.outcome)]
     indicators = [
-        all(factor.levels for factor in term)
+        all(it.levels or it.value.definition.text in completed.flags for it in term)
         for term, span in zip(design.terms, design.spans, strict=True)
         for _ in range(span.start, span.stop)
     ]
     indicators += [True] * len(design.sites[1:]) + [bool(design.outcome.levels), False]
     if source.time or design.offset:
         ranges.append(declared_range(request, Factor(source.time)) if source.time else None)
-    scales = yield from Scales(budget, people, source).find(ranges, indicators)
-    if scales is None:
+    ranges = [(0.0, 1.0) if is_on else it for it, is_on in zip(ranges, indicators, strict=False)]
+    found = yield from Scales(budget, people, source).find(ranges, indicators)
+    if len(scales := [each for each in found if each]) < len(found):
         return None
     numbers = {at: (name, scales[at]) for at, name in _without_units(request, source)}
-    yield from require_one_unit(study, budget, people, source, numbers)
+    if other := (yield from find_other_unit(study, budget, people, source, numbers)):
+        raise AnalysisError(other[1])
     return scales
 
 
@@ -118,7 +116,7 @@ def _with_rare_as_empty(
     """
     size = design.width + 1
     needed = budget.deviation(0.3) * math.sqrt(2 * size) / _RARE_NOISE
-    least = min(needed / people, 1 / (2 * size))
+    least = min(needed / people, 1 / (2 * size + 8))
     return [
         replace(each, is_empty=each.is_empty or each.mean < least) if each.is_indicator else each
         for each in scales

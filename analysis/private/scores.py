@@ -39,6 +39,15 @@ class Source:
     # For a Cox model.
     time: Expression | None
 
+    def blocks(self, rows: Rows, place: int) -> Iterator[Floats]:
+        """Yield the columns of the design, then the outcome, then the time or the exposure."""
+        design = self.design
+        last = rows.numbers(self.time) if self.time else np.exp(design.offsets(rows))
+        outcome, height = design.outcome.read(rows), _BLOCK_VALUES // (design.width + 10) ** 2
+        for own, block in design.blocks(rows, place):
+            whole = np.column_stack([block.T, outcome[own], last[own]])
+            yield from np.array_split(whole, math.ceil(len(whole) / height))
+
 
 @dataclass(frozen=True, eq=False)
 class Baseline:
@@ -95,16 +104,6 @@ class _Derivatives(NamedTuple):
     weights: Floats
 
 
-def columns(rows: Rows, place: int, source: Source) -> Iterator[Floats]:
-    """Yield the columns of the design, then the outcome, then the time or the exposure."""
-    design = source.design
-    last = rows.numbers(source.time) if source.time else np.exp(design.offsets(rows))
-    outcome, height = design.outcome.read(rows), _BLOCK_VALUES // (design.width + 10) ** 2
-    for own, block in design.blocks(rows, place):
-        whole = np.column_stack([block.T, outcome[own], last[own]])
-        yield from np.array_split(whole, math.ceil(len(whole) / height))
-
-
 def to_score(rows: Rows, place: int, probe: Probe) -> Iterator[tuple[Floats]]:
     """Contribute to the gradient."""
     for each in _derivatives(rows, place, probe):
@@ -128,7 +127,7 @@ def to_derivatives(rows: Rows, place: int, probe: Probe) -> Iterator[tuple[Float
 
 def to_limited(rows: Rows, place: int, probe: Probe) -> Iterator[tuple[Floats]]:
     """Contribute to the column whose extreme value has cost a person half of their influence."""
-    blocks = columns(rows, place, probe.source)
+    blocks = probe.source.blocks(rows, place)
     for block, each in zip(blocks, _derivatives(rows, place, probe), strict=True):
         distances = np.abs((block[:, :-1] - probe.centres) / probe.units)
         distances[:, -1] = _EXTREME
@@ -145,7 +144,7 @@ def _excess(probe: Probe, found: _Derivatives) -> Floats:
 
 def _derivatives(rows: Rows, place: int, probe: Probe) -> Iterator[_Derivatives]:
     first = len(probe.point) - probe.source.design.width
-    for block in columns(rows, place, probe.source):
+    for block in probe.source.blocks(rows, place):
         standard = (block[:, :-1] - probe.centres) / probe.units
         predictors, outcome = standard[:, :-1], standard[:, -1]
         linear, vectors = predictors @ probe.point[first:], predictors @ probe.directions[first:]

@@ -4,33 +4,39 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from fractions import Fraction
+from typing import Any, NamedTuple
 
 import numpy as np
 
-from shoal.analysis.columns.cells import MISSING
+from shoal.analysis.columns.cells import MISSING, OTHER
 from shoal.analysis.columns.quantiles import round_step
+from shoal.analysis.private.budget import Z95, Budget, Tally
+from shoal.analysis.private.intervals import Interval, around, around_count, within
+from shoal.analysis.private.mechanism import Cells
 from shoal.analysis.private.plan import BINS_MAX, Domain, described, groups_of
-from shoal.analysis.private.sums import (
-    REACH,
-    Interval,
-    Noisy,
-    around,
-    around_count,
-    everyone,
-    noisy_table,
-    within,
-)
+from shoal.analysis.private.ranges import find_ranges
 from shoal.analysis.query import Steps, both, together
+from shoal.analysis.request import Request
 from shoal.analysis.site_data import Rows
 from shoal.analysis.study import Study
 from shoal.analysis.summaries.numeric_summary import QUANTILES, HistogramBin, Statistics
 from shoal.analysis.summaries.summary import ColumnSummary, Summary
 from shoal.tables.table import Floats, Integers
 
-# The resolution of a person's part in the moments.
-_UNIT = 1 << 20
+# A value is drowned if its interval covers this part of all that it could be. Most people are in a
+# small part of a number's range.
+_DROWNED_SHARE, _DROWNED_NUMBER = 0.5, 0.25
+# With this many bins, a quantile is the round value in the middle of its bin.
+_FINE = 20
 # The weights of the moments' cells in the mean of a value between 0 and 1, and of its square.
 _FIRST, _SECOND = np.array([0, 0.5, 1, 0]), np.array([0.0, 0, 1, 0])
+
+
+class _Table(NamedTuple):
+    """A row of cells for each group, and the variance of the noise in each cell."""
+
+    cells: Floats
+    variance: float
 
 
 @dataclass(frozen=True)
@@ -51,7 +57,7 @@ class _Cells:
         return self.variance * spread + self.size_variance * mean * mean
 
     def reach(self, weights: Floats) -> float:
-        return REACH * math.sqrt(self.variance_of(weights))
+        return Z95 * math.sqrt(self.variance_of(weights))
 
     @property
     def present(self) -> Floats:
@@ -72,67 +78,101 @@ class _Cells:
             name: around_count(self.total(each), self.variance_of(each))
             for name, each in parts.items()
         }
-        return Statistics(count, size - count, intervals=intervals)
+        missing = size - count if intervals["missing"][0] > 0 else None
+        return Statistics(
+            count if intervals["count"][0] > 0 else None, missing, intervals=intervals
+        )
 
 
-def summarise_privately(study: Study) -> Steps[tuple[int, Summary]]:
-    """Return the number of people and their summary. All tables get the same part of epsilon."""
-    domains, groups = described(study.request), groups_of(study.request)
-    share = Fraction(1, 1 + sum(1 if each.labels else 2 for each in domains))
-    first = yield from noisy_table(study, share, everyone, 1)
+def summarise_privately(
+    study: Study, budget: Budget, request: Request, people: float
+) -> Steps[tuple[float, Summary]]:
+    """Return a better estimate of the number of people, and their summary."""
+    groups = groups_of(request)
+    domains = yield from find_ranges(study, budget, people, described(request))
+    for each in domains:
+        if each.fault:
+            study.warn(f"left out: {each.fault}")
+    if not (domains := [each for each in domains if not each.fault]):
+        return people, Summary((), (), ())
+    share = budget.left / sum(1 if each.labels else 2 for each in domains)
     # Finer bins make a quantile more exact, until the noise of their many counts outweighs that.
-    size = max(0, math.fsum(first.cells[:, 0])) / (len(groups.labels) if groups else 1)
-    bins = max(
-        it for it in range(1, BINS_MAX + 1) if it <= 4 or it**3 * first.variance <= size * size
-    )
-    found = yield from together(_tables(study, share, each, bins) for each in domains)
-    sizes, size_variance = _sizes([first, *(table for tables in found for table in tables)])
-    names = [*groups.labels, MISSING] if groups else []
-    if names and sizes[-1] <= 2 * REACH * math.sqrt(size_variance):
-        names.pop()
+    clarity = people / (len(groups.labels) if groups else 1) / budget.deviation(share)
+    bins = max(it for it in range(1, BINS_MAX + 1) if it <= 4 or it**3 <= clarity * clarity)
+    found = yield from together(_tables(budget, share, groups, each, bins) for each in domains)
+    sizes, size_variance = _sizes([table for tables in found for table in tables])
+    labels = [*groups.labels, MISSING] if groups else []
+    is_clear = sizes > 2 * Z95 * math.sqrt(size_variance)
+    shown = [at for at, it in enumerate(labels) if it not in (OTHER, MISSING) or is_clear[at]]
     columns = []
     for domain, tables in zip(domains, found, strict=True):
-        cells = [_adjusted(each, sizes, size_variance)[: 1 + len(names)] for each in tables]
+        cells = [_adjusted(each, sizes, size_variance, shown) for each in tables]
         if domain.labels:
             statistics = tuple(map(_categories, cells[0]))
             columns.append(ColumnSummary(domain.value.name, statistics, domain.labels))
         else:
             columns.append(_numbers(domain, bins, *cells))
-    rows = tuple(round(within(each)) for each in sizes[: len(names)])
-    return round(within(math.fsum(sizes))), Summary(tuple(columns), tuple(names), rows)
+    rows = tuple(round(within(sizes[at])) for at in shown)
+    return math.fsum(sizes), Summary(tuple(columns), tuple(labels[at] for at in shown), rows)
 
 
-def _tables(study: Study, share: Fraction, domain: Domain, bins: int) -> Steps[Sequence[Noisy]]:
+def _tables(
+    budget: Budget, share: float, groups: Domain | None, domain: Domain, bins: int
+) -> Steps[Sequence[_Table]]:
+    def table(tally: Tally, width: int, **arguments: Any) -> Steps[_Table]:
+        call = {"groups": groups, "width": width, "own": tally, "given": [*arguments.items()]}
+        found = yield from budget.count(in_groups, width * _size(groups), share, **call)
+        return _Table(found.values.reshape(-1, width), found.deviation * found.deviation)
+
     if domain.labels:
-        width = len(domain.labels) + 1
-        return [(yield from noisy_table(study, share, by_category, width, domain=domain))]
+        return [(yield from table(by_category, domain.size, domain=domain))]
     _, edges = _grid(domain, bins)
     return (
         yield from both(
-            noisy_table(study, share, by_moment, len(_FIRST), _UNIT, domain=domain),
-            noisy_table(study, share, by_bin, len(edges), domain=domain, edges=edges[1:-1]),
+            table(by_moment, len(_FIRST), domain=domain),
+            table(by_bin, len(edges), domain=domain, edges=edges[1:-1]),
         )
     )
 
 
-def by_category(rows: Rows, domain: Domain) -> tuple[Integers, int]:
+def _size(groups: Domain | None) -> int:
+    return groups.size if groups else 1
+
+
+def in_groups(
+    rows: Rows,
+    place: int,
+    groups: Domain | None,
+    width: int,
+    own: Tally,
+    given: Sequence[tuple[str, Any]],
+) -> Integers | Cells:
+    """Tally each row in the cells of its group. The last group has the rows without one."""
+    del place
+    found = own(rows, **dict(given))
+    starts = width * groups.cells(rows) if groups else np.zeros(len(rows), np.int64)
+    if isinstance(found, Cells):
+        return Cells(found.places + starts[:, None], found.amounts)
+    return found + starts
+
+
+def by_category(rows: Rows, domain: Domain) -> Integers:
     """Tally each row in its category."""
-    return domain.cells(rows), 1
+    return domain.cells(rows)
 
 
-def by_bin(rows: Rows, domain: Domain, edges: Sequence[float]) -> tuple[Integers, int]:
+def by_bin(rows: Rows, domain: Domain, edges: Sequence[float]) -> Integers:
     """Tally each row between two edges."""
     values = rows.column(domain.value).values
-    return np.where(np.isnan(values), len(edges) + 1, np.searchsorted(edges, values, "right")), 1
+    return np.where(np.isnan(values), len(edges) + 1, np.searchsorted(edges, values, "right"))
 
 
-def by_moment(rows: Rows, domain: Domain) -> tuple[Integers, Integers]:
+def by_moment(rows: Rows, domain: Domain) -> Cells:
     """Divide each row into (1 - x)^2, 2x(1 - x) and x^2: three moments for the price of one."""
     scaled = (rows.column(domain.value).values - domain.low) / (domain.high - domain.low)
-    x, present = np.clip(np.nan_to_num(scaled), 0, 1), _UNIT * ~np.isnan(scaled)
-    low, high = ((present * each * each).astype(np.int64) for each in (1 - x, x))
-    amounts = np.array([low, present - low - high, high, _UNIT - present])
-    return np.asarray(np.indices(amounts.shape)[0]), amounts
+    x, is_missing = np.clip(np.nan_to_num(scaled), 0, 1), np.isnan(scaled)
+    amounts = np.column_stack([(1 - x) ** 2 * ~is_missing, 2 * x * (1 - x), x * x, is_missing])
+    return Cells(np.broadcast_to(np.arange(len(_FIRST)), amounts.shape), amounts)
 
 
 def _grid(domain: Domain, bins: int) -> tuple[list[float], list[float]]:
@@ -145,7 +185,7 @@ def _grid(domain: Domain, bins: int) -> tuple[list[float], list[float]]:
     return values, [*map(float, edges)]
 
 
-def _sizes(tables: Sequence[Noisy]) -> tuple[Floats, float]:
+def _sizes(tables: Sequence[_Table]) -> tuple[Floats, float]:
     """Return the best estimate of each group's size from all tables, and its variance."""
     weights = np.array([1 / (each.variance * each.cells.shape[1]) for each in tables])
     totals = np.array([[*map(math.fsum, each.cells)] for each in tables])
@@ -153,21 +193,28 @@ def _sizes(tables: Sequence[Noisy]) -> tuple[Floats, float]:
     return np.array([variance * math.fsum(weights * each) for each in totals.T]), variance
 
 
-def _adjusted(table: Noisy, sizes: Floats, size_variance: float) -> list[_Cells]:
-    """Return the cells of all groups together, and of each group."""
+def _adjusted(
+    table: _Table, sizes: Floats, size_variance: float, shown: Sequence[int]
+) -> list[_Cells]:
+    """Return the cells of all groups together, and of each group that is shown."""
     groups, width = table.cells.shape
     cells = table.cells + ((sizes - [*map(math.fsum, table.cells)]) / width)[:, None]
     overall = np.array([*map(math.fsum, cells.T)])
     return [
         _Cells(overall, groups * table.variance, groups * size_variance),
-        *(_Cells(each, table.variance, size_variance) for each in cells),
+        *(_Cells(cells[at], table.variance, size_variance) for at in shown),
     ]
 
 
 def _categories(cells: _Cells) -> Statistics:
     found = cells.counted()
-    counts = tuple(round(within(each, 0, found.count or 0)) for each in cells.values[:-1])
-    shares = (around(*cells.average(each), 0, 1) for each in np.eye(len(cells.values))[:-1])
+    shares = [around(*cells.average(each), 0, 1) for each in np.eye(len(cells.values))[:-1]]
+    counts = tuple(
+        round(within(count, 0, found.count))
+        if found.count and lower > 0 and upper - lower < _DROWNED_SHARE
+        else None
+        for count, (lower, upper) in zip(cells.values, shares, strict=False)
+    )
     return replace(found, counts=counts, share_intervals=tuple(shares))
 
 
@@ -181,13 +228,35 @@ def _numbers(
         for name, level in ((name, it) for name, it in QUANTILES.items() if 0 < it < 1):
             lower, middle, upper = _quantile_bins(histogram, float(level))
             quantiles[name], intervals[name] = values[middle], (edges[lower], edges[upper + 1])
+            if bins < _FINE:
+                # The middle of a wide bin would mislead.
+                below = np.maximum(histogram.values[:-1], 1e-9).cumsum()
+                quantiles[name] = _interpolated(
+                    float(level) * below[-1], below, edges, intervals[name]
+                )
         intervals = found.intervals | intervals
-        statistics.append(
-            replace(found, mean=mean, sd=sd, quantiles=quantiles, intervals=intervals)
+        most = _DROWNED_NUMBER * (domain.high - domain.low) if found.count else 0
+        widths = {name: upper - lower for name, (lower, upper) in intervals.items()}
+        widths["mean"] = 2 * (domain.high - domain.low) * own.average(_FIRST)[1]
+        known = {name for name, width in widths.items() if width < most}
+        found = replace(
+            found,
+            mean=mean if "mean" in known else None,
+            sd=sd if "mean" in known and intervals["sd"][0] > 0 else None,
+            quantiles={name: each for name, each in quantiles.items() if name in known},
+            intervals=intervals,
         )
+        statistics.append(found)
     counts = (round(within(each)) for each in histograms[0].values[:-1])
     shown = tuple(map(HistogramBin, edges[:-1], edges[1:], counts, strict=True))
     return ColumnSummary(domain.value.name, tuple(statistics), (), shown, True, domain.unit)
+
+
+def _interpolated(rank: float, below: Floats, edges: Sequence[float], interval: Interval) -> float:
+    at = min(int(np.searchsorted(below, rank)), len(below) - 1)
+    before = float(below[at - 1]) if at else 0.0
+    value = edges[at] + (edges[at + 1] - edges[at]) * (rank - before) / (below[at] - before)
+    return within(value, *interval)
 
 
 def _moments(domain: Domain, cells: _Cells) -> tuple[float, float, dict[str, Interval]]:

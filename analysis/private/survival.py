@@ -6,59 +6,92 @@ from fractions import Fraction
 
 import numpy as np
 
+from shoal.analysis.columns.cells import OTHER
 from shoal.analysis.columns.quantiles import round_step
+from shoal.analysis.errors import AnalysisError
+from shoal.analysis.linear_algebra import logarithm
+from shoal.analysis.private.budget import Z95, Budget
+from shoal.analysis.private.intervals import around, within
+from shoal.analysis.private.log_rank import log_rank
 from shoal.analysis.private.plan import BINS_MAX, Domain, follow_up, groups_of
-from shoal.analysis.private.sums import REACH, around, everyone, noisy_table, within
+from shoal.analysis.private.ranges import find_ranges
 from shoal.analysis.query import Steps
+from shoal.analysis.request import Request
 from shoal.analysis.site_data import Rows
 from shoal.analysis.study import Study
 from shoal.analysis.summaries.survival import Curve, Survival, round_times
 from shoal.tables.table import Floats, Integers
 
-# The part of epsilon that chooses the number of steps, unless the request has a time step.
-_CHOICE = Fraction(1, 10)
-_NORMAL_REACH = 1.96
+# The part of the budget for the test, if there are groups to compare.
+_TEST = 0.4
+# By how many standard deviations of their noise those at risk must exceed zero.
+_CLEAR = 3.0
 
 
-def estimate_privately(study: Study) -> Steps[tuple[int, Survival]]:
-    """Return the number of people and their curves."""
-    request = study.request
+def estimate_privately(
+    study: Study, budget: Budget, request: Request, people: float
+) -> Steps[Survival]:
+    """Return the curves of about this many people."""
     (time, event), groups = follow_up(request), groups_of(request)
-    names = groups.labels if groups else ("all",)
-    step, share = Fraction(repr(request.time_step)), Fraction(1)
-    if not step:
-        first = yield from noisy_table(study, _CHOICE, everyone, 1)
-        share -= _CHOICE
-        size = math.fsum(first.cells[: len(names), 0]) / len(names)
-        # With more steps, the noise of their counts would approach the sampling error.
-        steps = within(size / (16 * first.variance * float((_CHOICE / share) ** 2)), 5, BINS_MAX)
-        step = round_step(Fraction(time.high) / int(steps))
-    count = math.ceil(Fraction(repr(time.high)) / step)
-    times = [*(float(step * each) for each in range(1, count)), time.high]
-    table = yield from noisy_table(
-        study, share, by_exit, 2 * len(times) + 1, time=time, event=event, times=times
-    )
-    marks = round_times(time.high)
-    curves = tuple(
-        _curve(name, cells, table.variance, times, marks)
-        for name, cells in zip(names, table.cells, strict=False)
-    )
-    if len(curves) > 1:
-        study.warn("private curves have no log-rank test; compare their intervals")
     meaning = f"{event.value.name} = {event.labels[1]}"
-    return sum(each.rows for each in curves), Survival(curves, None, meaning, tuple(marks))
+    (time,) = yield from find_ranges(study, budget, people, [time])
+    if time.fault:
+        study.warn(f"there are no curves: {time.fault}")
+        return Survival((), None, meaning)
+    names = groups.labels if groups else ("all",)
+    share = budget.left * (1 - _TEST * (len(names) > 1))
+    times = _times(request, time.high, people / len(names) / budget.deviation(share) ** 2)
+    width = 2 * len(times) + 1
+    call = {"follow_up": (time, event), "groups": groups, "times": times}
+    table = yield from budget.count(by_exit, width * len(names), share, **call)
+    cells, variance = table.values.reshape(-1, width), table.deviation * table.deviation
+    marks = round_times(time.high)
+    curves = [_curve(*each, variance, times, marks) for each in zip(names, cells, strict=True)]
+    tested = [at for at, each in enumerate(curves) if each.times]
+    common = _curve("", np.array([*map(math.fsum, cells.T)]), len(names) * variance, times, ())
+    test = None
+    if groups and len(tested) > 1 and common.times:
+        hazards = np.array([0.0, *(-logarithm(max(each, 0.01)) for each in common.survival)])
+        steps = np.array([0.0, *common.times])
+        test = yield from log_rank(budget, (time, event), groups, tested, steps, hazards)
+    if drowned := [each.group for each in curves if not each.times and each.group != OTHER]:
+        study.warn(f"the noise drowns the curve of {', '.join(drowned):.500}, so it is left out")
+    if len(names) > 1 and not test:
+        study.warn("the noise drowns the log-rank test")
+    statistic, widening = test or (None, None)
+    shown = tuple(curves[at] for at in tested)
+    return Survival(shown, statistic, meaning, tuple(marks) if shown else (), widening=widening)
+
+
+def _times(request: Request, end: float, clarity: float) -> list[float]:
+    """Return the ends of the steps. `clarity` is a group's people over a cell's variance."""
+    step = Fraction(repr(request.time_step))
+    if not step:
+        # With more steps, the noise of their counts would approach the sampling error.
+        step = round_step(Fraction(end) / int(within(clarity / 4, 5, BINS_MAX)))
+    elif end > 10 * BINS_MAX * step:
+        raise AnalysisError(f"the time step must be {end / BINS_MAX / 10:g} or more")
+    count = math.ceil(Fraction(repr(end)) / step)
+    return [*(float(step * each) for each in range(1, count)), end]
 
 
 def by_exit(
-    rows: Rows, time: Domain, event: Domain, times: Sequence[float]
-) -> tuple[Integers, int]:
+    rows: Rows,
+    place: int,
+    follow_up: Sequence[Domain],
+    groups: Domain | None,
+    times: Sequence[float],
+) -> Integers:
     """Tally each row as an event or as censored in a step. The last cell has those who remain."""
+    del place
+    time, event = follow_up
     values, is_event = rows.column(time.value).values, event.cells(rows) == 1
     # Whoever is censored at the end of a step was at risk throughout it.
     steps = np.where(
         is_event, np.searchsorted(times, values, "left"), np.searchsorted(times, values, "right")
     )
-    return np.minimum(2 * steps + ~is_event, 2 * len(times)), 1
+    cells = np.minimum(2 * steps + ~is_event, 2 * len(times))
+    return np.asarray(cells + (2 * len(times) + 1) * (groups.cells(rows) if groups else 0))
 
 
 def _curve(
@@ -68,7 +101,7 @@ def _curve(
     left = np.cumsum(cells[::-1])[::-1]
     events, censored = cells[:-1:2], cells[1::2]
     at_risk = left[:-1:2] - censored / 2
-    doubt = REACH * np.sqrt(variance * np.arange(len(cells), 1, -2))
+    doubt = _CLEAR * np.sqrt(variance * np.arange(len(cells), 1, -2))
     known = int(np.append(at_risk > np.maximum(doubt, 1), False).argmin())
     # The derivative of the estimate by each cell, and Greenwood's sum.
     slopes, greenwood, value = np.zeros(len(cells)), 0.0, 1.0
@@ -82,8 +115,7 @@ def _curve(
         greenwood = (greenwood * (1 - hazard) + value * value * hazard / risk) * (1 - hazard)
         value *= 1 - hazard
         values.append(value)
-        noise = REACH * REACH * variance * math.fsum(slopes * slopes)
-        errors.append(math.sqrt(max(0, greenwood) + noise / (_NORMAL_REACH * _NORMAL_REACH)))
+        errors.append(math.sqrt(max(0, greenwood) + variance * math.fsum(slopes * slopes)))
     survival = _descending(np.array(values))
     rows, ends = round(within(left[0])), [0.0, *times]
     return Curve(
@@ -99,8 +131,7 @@ def _curve(
             _at_risk(mark, ends, left[::2]) if mark <= ends[known] else None for mark in marks
         ),
         intervals=tuple(
-            around(each, _NORMAL_REACH * error, 0, 1)
-            for each, error in zip(survival, errors, strict=True)
+            around(each, Z95 * error, 0, 1) for each, error in zip(survival, errors, strict=True)
         ),
     )
 

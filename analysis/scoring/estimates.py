@@ -25,9 +25,11 @@ _DIRECTIONS = {
     **dict.fromkeys(("wer", "cer", "rmse", "mae", "loss", "log_loss", "brier", "deviance"), -1),
     **dict.fromkeys(("exact_match", "mean_bleu", "f1", "auc"), 1),
 }
+METRICS = tuple(_DIRECTIONS)
 _SHARES = ("accuracy", "exact_match")
 # These count pairs. Each pair is in the terms of two records, which halves their deviations.
-_OF_PAIRS = ("auroc", "concordance")
+OF_PAIRS = ("auroc", "concordance")
+UP_TO_ONE = (*OF_PAIRS, *_SHARES, "micro_f1")
 
 
 def totals_of(terms: Mapping[str, Floats], records: int) -> Totals:
@@ -63,7 +65,7 @@ def _metric(name: str, sums: Sequence[float], records: int) -> Metric | None:
     def variance(signs: Mapping[int, int]) -> float:
         gradient: dict[int, float] = {}
         for model, sign in signs.items():
-            slope = sign / sums[2 + 2 * model] * (1 + (name in _OF_PAIRS))
+            slope = sign / sums[2 + 2 * model] * (1 + (name in OF_PAIRS))
             slope /= (2 * values[model] or math.inf) if is_root else 1
             gradient |= {1 + 2 * model: slope, 2 + 2 * model: -slope * ratios[model]}
         pairs = ((a, b) for a in gradient for b in gradient)
@@ -80,18 +82,20 @@ def _metric(name: str, sums: Sequence[float], records: int) -> Metric | None:
         margin = _student(units - 1) * math.sqrt(variance(signs))
         if len(signs) > 1:
             return Estimate(value, value - margin, value + margin)
-        most = 1.0 if name in (*_OF_PAIRS, "micro_f1") else math.inf
+        most = 1.0 if name in UP_TO_ONE else math.inf
         return Estimate(value, max(0.0, value - margin), min(most, value + margin))
 
     differences = tuple(estimate({0: -1, model: 1}) for model in range(1, len(values)))
-    verdicts = tuple(_verdict(each, _DIRECTIONS.get(name, 0), records) for each in differences)
+    verdicts = tuple(verdict_of(each, name, has_interval=records > 0) for each in differences)
     own = tuple(estimate({model: 1}) for model in range(len(values)))
     return Metric(name, own, differences, verdicts)
 
 
-def _verdict(difference: Estimate, direction: int, records: int) -> str:
+def verdict_of(difference: Estimate, metric: str, *, has_interval: bool) -> str:
+    """Return whether a model is better than the first."""
+    direction = _DIRECTIONS.get(metric, 0)
     # A program's metrics have no interval, so only the sign is known.
-    ends = (difference.low, difference.high) if records else (difference.value,)
+    ends = (difference.low, difference.high) if has_interval else (difference.value,)
     gains = [direction * (each or 0.0) for each in ends]
     return BETTER if min(gains) > 0 else WORSE if max(gains) < 0 else UNCLEAR
 

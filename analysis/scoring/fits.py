@@ -13,8 +13,9 @@ from shoal.analysis.models.model import Model
 from shoal.analysis.reading import read_rows, select_rows
 from shoal.analysis.request import BINOMIAL, COX, GAUSSIAN, Request
 from shoal.analysis.site_data import USED
+from shoal.tables.cells import Cells
 from shoal.tables.dictionary import Entry, Kind
-from shoal.tables.read import fingerprint, read_table, record_column
+from shoal.tables.read import fingerprint, read_cells, read_table, record_column
 from shoal.tables.table import Column, Floats, Mask
 
 # Counting each row's pairs takes quadratic time, so a larger table is sampled.
@@ -37,6 +38,8 @@ class Scored(NamedTuple):
     records: list[int]
     trained: int = 0
     unusable: int = 0
+    # For a metric of pairs: the `Records.values` of each person's first row.
+    ranked: Floats | None = None
 
 
 def hash_of(*content: object) -> int:
@@ -44,10 +47,16 @@ def hash_of(*content: object) -> int:
     return int.from_bytes(hashlib.sha256(repr(content).encode()).digest()[:8])
 
 
-def score_fits(fits: Sequence[Fitted], source: str) -> Scored:
-    """Return the terms of each person's rows; raises TableError."""
-    cells, people = _cells(source), _people(source, fits[0].request)
-    read = [unscorable_rows(each.request, each.model, source) for each in fits]
+def score_fits(fits: Sequence[Fitted], source: str, *, is_forgiving: bool = False) -> Scored:
+    """Return the terms of each person's rows; raises TableError.
+
+    With `is_forgiving`, a cell that cannot be read leaves out only its own row.
+    """
+    cells, people = _cells(source, is_forgiving), _people(source, fits[0].request)
+    read = [
+        unscorable_rows(each.request, each.model, source, is_forgiving=is_forgiving)
+        for each in fits
+    ]
     is_trained = np.any([_trained(each, source, len(read[0][1])) for each in fits], axis=0)
     is_unusable = np.any([left for _, left in read], axis=0) & ~is_trained
     # Equal rows without an id are different people.
@@ -61,17 +70,24 @@ def score_fits(fits: Sequence[Fitted], source: str) -> Scored:
     rows = np.array([row for _, own in chosen for row in own], np.int64)
     starts = np.cumsum([0, *(len(own) for _, own in chosen)])[:-1]
     terms: dict[str, list[Floats]] = {}
+    risks, follow_up = list[Floats](), list[Floats]()
     for (request, model, *_), (table, _) in zip(fits, read, strict=True) if chosen else ():
         time = request.parsed.time
-        linear, outcome = model.score(table)[rows], model.design.outcome.read(table)[rows]
-        times = table.numbers(time.value)[rows] if time else -outcome
-        for name, pair in _terms(model.family, linear, outcome, times).items():
+        linear, outcome = model.score(table), model.design.outcome.read(table)
+        times = table.numbers(time.value) if time else -outcome
+        risks, follow_up = [*risks, linear], [times, outcome]
+        for name, pair in _terms(model.family, linear[rows], outcome[rows], times[rows]).items():
             terms.setdefault(name, []).append(np.add.reduceat(pair, starts))
+    ranked: Floats | None = None
+    if chosen and fits[0].model.family in (BINOMIAL, COX):
+        firsts = np.column_stack([*follow_up, *risks])[[own[0] for own in rows_of.values()]]
+        ranked = np.column_stack([np.array([it >> 12 for it in rows_of], np.float64), firsts])
     return Scored(
         {name: np.stack(each, axis=1) for name, each in terms.items()},
         [hash_of(person, [contents[row] for row in own]) for person, own in chosen],
         int(is_trained.sum()),
         int(is_unusable.sum()),
+        ranked,
     )
 
 
@@ -107,8 +123,15 @@ def _trained(fit: Fitted, source: str, count: int) -> Mask:
     """Return the rows of a table that a model was fitted to, or whose people it was."""
     if not fit.source:
         return np.zeros(count, bool)
-    whole = read_rows(fit.source, fit.request)
-    used = select_rows(whole, fit.request, fit.place)[0][USED].places
+    if fit.request.epsilon:
+        # A private fit holds nothing out.
+        used = np.flatnonzero(
+            ~unscorable_rows(fit.request, fit.model, fit.source, is_forgiving=True)[1]
+        )
+    else:
+        used = select_rows(read_rows(fit.source, fit.request), fit.request, fit.place)[0][
+            USED
+        ].places
     if fingerprint(fit.source) == fingerprint(source):
         return np.isin(np.arange(count), used)
     old, new = _people(fit.source, fit.request), _people(source, fit.request)
@@ -125,7 +148,14 @@ def _trained(fit: Fitted, source: str, count: int) -> Mask:
     return np.array([each in known for each in new], bool)
 
 
-def _cells(source: str) -> dict[str, list[object]]:
+def _cells(source: str, as_texts: bool = False) -> dict[str, list[object]]:
+    if as_texts:
+        stored = read_cells(source, [], {}, with_others=True, is_forgiving=True)
+        texts = {name: map(Cells.distinct, parts) for name, parts in sorted(stored.cells.items())}
+        return {
+            name: [own[at] for own, places in parts for at in places.tolist()]
+            for name, parts in texts.items()
+        }
     columns = read_table(source, [], with_others=True, strict=False).columns
     return {name: [*_values(each)] for name, each in sorted(columns.items())}
 

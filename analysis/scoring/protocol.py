@@ -18,6 +18,7 @@ from shoal.analysis.scoring.request import (
     FAILED,
     HIDDEN,
     KEPT,
+    ONLY_EXACT,
     OPEN,
     TOO_FEW,
     Findings,
@@ -25,16 +26,17 @@ from shoal.analysis.scoring.request import (
     Totals,
 )
 from shoal.analysis.scoring.result import Evaluation, Scores
-from shoal.analysis.scoring.union import names_in, table_length, table_of
 from shoal.analysis.study import PARTIES_MIN
+from shoal.analysis.union import names_in, table_length, table_of
 from shoal.tables.table import Integers
 
 # Squared errors are squared again, which needs a wide range.
 _LIMBS = 8
-_WITHHELD = {
+WITHHELD = {
     FAILED: "could not use its data; only that site sees why",
     KEPT: "keeps its figures to itself, as its policy says",
     TOO_FEW: "has too few held-out records, or too few that differ from an earlier evaluation's",
+    ONLY_EXACT: "has a program's metrics, which have no private form; pass --exact",
     HIDDEN: f"joins only a sum of {PARTIES_MIN} independent sites that all require secure "
     "aggregation, with the sites and the records of its earlier sums",
 }
@@ -89,9 +91,9 @@ def evaluate(
             yield from ask(commitment, 1, group=hidden)
     places = sorted(opened + hidden * bool(may_hide))
     notes = [
-        f"{names[place]} {_WITHHELD[each]}"
+        f"{names[place]} {WITHHELD[each]}"
         for place, each in enumerate(stances)
-        if each in _WITHHELD and place not in places
+        if each in WITHHELD and place not in places
     ]
     result = replace(result, pooled_sites=tuple(names[it] for it in places), notes=tuple(notes))
     if not places:

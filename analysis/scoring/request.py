@@ -2,14 +2,15 @@
 
 from dataclasses import dataclass
 
+from shoal.analysis.accounting import EPSILON_MAX, EPSILON_MIN
 from shoal.analysis.errors import AnalysisError
 from shoal.analysis.json_form import JsonForm
 from shoal.analysis.scoring.result import ModelId, Scores
 
 MODELS_MAX = 8
 # What a site contributes: nothing, for one of four reasons, or figures that others may work out,
-# or figures that must stay hidden in a sum.
-NOT_ASKED, FAILED, KEPT, TOO_FEW, OPEN, HIDDEN = range(6)
+# or figures that must stay hidden in a sum, or nothing because its figures can have no noise.
+NOT_ASKED, FAILED, KEPT, TOO_FEW, OPEN, HIDDEN, ONLY_EXACT = range(7)
 
 
 @dataclass(frozen=True)
@@ -25,10 +26,14 @@ class Scoring(JsonForm):
     task: str = ""
     # The id of the job whose terms include this evaluation.
     follows: str = ""
+    # If positive, the evaluation is differentially private.
+    epsilon: float = 0.0
 
     def __post_init__(self) -> None:
         if len(self.models) > MODELS_MAX or bool(self.models) == bool(self.task):
             raise AnalysisError(f"an evaluation needs 1 to {MODELS_MAX} models")
+        if self.epsilon and not EPSILON_MIN <= self.epsilon <= EPSILON_MAX:
+            raise AnalysisError(f"epsilon must be between {EPSILON_MIN} and {EPSILON_MAX}")
         if self.alone and len(self.models) != 1:
             raise AnalysisError("--alone compares one model with training alone; name only one")
 

@@ -13,12 +13,10 @@ from shoal.analysis.columns.overlap import (
     Wanted,
     near,
     open_counts,
-    refusal,
 )
 from shoal.analysis.columns.profile import Profiles
 from shoal.analysis.columns.quantiles import PARTS_MAX
 from shoal.analysis.columns.suppression import Shown, hide_cells
-from shoal.analysis.errors import AnalysisError
 from shoal.analysis.formula import Variable
 from shoal.analysis.json_form import JsonForm
 from shoal.analysis.models.isolation import refuse_spikes
@@ -75,12 +73,11 @@ def summarise(study: Study, profiles: Profiles, rows: int) -> Steps[Summary]:
         described = yield from together(_describe(study, v, profiles, groups, parts) for v in turn)
         found.update(zip(turn, described, strict=True))
     if refused := [each for each in variables if found[each] is None]:
-        wanted = [Wanted(SUMS, tuple(each.value.columns), groups.axes) for each in refused]
         names = ", ".join(each.name for each in refused)
-        why = f'"{names:.200}": {(yield from refusal(study, wanted))}'
-        if len(refused) == len(variables):
-            raise AnalysisError(f"refused for {why}")
-        study.warn(f"left out {why}")
+        study.warn(
+            f'left out "{names:.200}": its rows differ by fewer than {study.least} people from '
+            "those of another variable here, so the difference would describe those people"
+        )
     totals = [rows, *groups.rows]
     columns = (
         replace(each, statistics=tuple(map(_with_missing, each.statistics, totals, strict=True)))

@@ -8,11 +8,10 @@ import numpy as np
 
 from shoal.analysis.columns.cells import Axes, people_in
 from shoal.analysis.columns.groups import Groups, find_groups, single_cell
-from shoal.analysis.columns.overlap import COUNTS, SUMS, Wanted, near, refusal, remember
+from shoal.analysis.columns.overlap import COUNTS, SUMS, Wanted, remember
 from shoal.analysis.columns.profile import Profiles
 from shoal.analysis.columns.quantiles import Distribution, Grid, Ranks, find_extreme, round_step
 from shoal.analysis.columns.rough import Source
-from shoal.analysis.errors import AnalysisError
 from shoal.analysis.json_form import JsonForm
 from shoal.analysis.models.design import Factor, axes_of
 from shoal.analysis.models.event_times import (
@@ -69,6 +68,8 @@ class Survival(JsonForm):
     is_exact: bool = False
     # What the test is stratified by. It is always exact, and has no strata only with exact times.
     strata: tuple[str, ...] = ()
+    # For a private test, the factor by which the noise has widened its standard errors.
+    widening: float | None = None
 
 
 def estimate_survival(study: Study, profiles: Profiles, rows: int) -> Steps[Survival]:
@@ -84,8 +85,6 @@ def estimate_survival(study: Study, profiles: Profiles, rows: int) -> Steps[Surv
     groups = yield from find_groups(study, profiles, has_missing=False)
     groups = groups if groups.axes else Groups((), ["all"], [rows])
     times = Wanted(SUMS, tuple(formula.time.value.columns), groups.axes)
-    if (yield from near(study, times)).any():
-        raise AnalysisError(f"these curves are refused: {(yield from refusal(study, [times]))}")
     statistic, names = None, tuple[str, ...]()
     if study.least == 1:
         curves, marks, table = yield from _exact_curves(study, profiles, outcome, groups)
@@ -140,17 +139,14 @@ def _stepped_curves(
     """Combine the bins of each group's event times with those of its censoring times."""
     status = axes_of([outcome])
     cells = Wanted(COUNTS, tuple(outcome.value.columns), (*groups.axes, *status))
-    grid, (are_few, are_filled), (are_near, are_rows_near) = yield from three(
+    grid, (are_few, are_filled) = yield from both(
         time_grid(study, profiles),
         both(
             few(study, people_in, cells.size, axes=cells.axes),
             anywhere(study, people_in, cells.size, axes=cells.axes),
         ),
-        both(near(study, cells), near(study, Wanted(SUMS, cells.subjects))),
     )
-    hidden = np.asarray(
-        (are_few | are_near[:, : cells.size].any(0)).reshape(-1, 2).any(1) | are_rows_near.any()
-    )
+    hidden = np.asarray(are_few.reshape(-1, 2).any(1))
     if hidden.sum() == 1 < groups.size:
         # The events of all groups together may be known.
         hidden[min(np.flatnonzero(~hidden).tolist(), key=lambda each: groups.rows[each])] = True

@@ -105,6 +105,9 @@ def finished(site: Site, job: Job) -> Finished:
     ]
     notes = [f"the result does not include {each}" for each in job.absences()]
     notes += [f"{job.site_names(unsigned)} has not signed this result"] if unsigned else []
+    if job.repeats:
+        earlier = site.job(job.repeats).name
+        notes.append(f"this is the stored answer of job {earlier}, since no table has changed")
     provenance = {
         "Job": f"{job.name} ({job.id})",
         "Mesh": site.mesh,

@@ -1,6 +1,6 @@
-"""`python -m shoal.node.jobs.analysis_process`: one site's table during one analysis.
+"""`python -m shoal.node.jobs.analysis_process`: one site's table during an analysis.
 
-A line of input with "check" makes it read the table, and answer {"summary": LINES}. The last order
+A line of input with "check" makes it read the table, and answer {"checked": FIELDS}. The next order
 is JSON with a `Plan` and the site's paths. For each sum, the process then stores its summand and
 prints {"sum": N}; the daemon fetches the other sites' summands and answers with an empty line. The
 last line is {"root": HASH}, and any fault is {"local": TEXT, "shared": TEXT}. After a restart it
@@ -21,25 +21,23 @@ from shoal.aggregation.sums.ciphers import KEY_BYTES, derived_key, public_key
 from shoal.analysis.chance import Key
 from shoal.analysis.errors import AnalysisError
 from shoal.analysis.memory import DisclosedSums, Memory
+from shoal.analysis.overlaps import footprint_of, keep_footprint
 from shoal.analysis.protocol import analyse
 from shoal.analysis.query import Query, Steps, drive
-from shoal.analysis.reading import read_rows
 from shoal.analysis.request import Limits, Request
 from shoal.analysis.result_file import RESULT_FILE
-from shoal.analysis.site import answer_query, check_table, usable_rows
-from shoal.analysis.site_data import Rows, SiteData
+from shoal.analysis.site import answer_query, private_site, usable_rows
+from shoal.analysis.site_data import SiteData
 from shoal.analysis.study import Study
 from shoal.node.common.atomic_files import write_durably
 from shoal.node.common.errors import PeerError
 from shoal.node.identity.identity import Identity
 from shoal.node.jobs.disclosed_sums import shelf_of
 from shoal.node.jobs.summands import SEED_FILE, SUMS_MAX, SignedSum, file_name, pair_keys
+from shoal.node.jobs.table_check import CHANGED, Reading, check
 from shoal.tables.errors import TableError
-from shoal.tables.read import fingerprint
 from shoal.tables.table import Integers
 from shoal.training.process import take_stdout
-
-CHANGED = "its table has changed since the analysis began; propose the analysis again"
 
 
 class Plan(NamedTuple):
@@ -59,10 +57,13 @@ class Plan(NamedTuple):
         """Return the generator of the job's result."""
         if not self.scored:
             return analyse(self.study())
+        from shoal.analysis.scoring.private import evaluate_privately
         from shoal.analysis.scoring.protocol import evaluate
         from shoal.analysis.scoring.request import Scoring
 
-        return evaluate(Scoring.from_json(self.request), self.scored, self.sites, self.parties)
+        request = Scoring.from_json(self.request)
+        steps = evaluate_privately if request.epsilon else evaluate
+        return steps(request, self.scored, self.sites, self.parties)
 
     def study(self) -> Study:
         """Return the analysis, under the disclosure control that satisfies every site."""
@@ -153,54 +154,29 @@ class Summer:
         return hashlib.sha256(result).hexdigest()
 
 
-class _Reading:
-    """Reads a table once, for its check and for the analysis, as long as it stays the same."""
-
-    def __init__(self) -> None:
-        self.fingerprint = ""
-        self._rows: Rows | None = None
-
-    def refresh(self, source: str) -> None:
-        if (now := fingerprint(source)) != self.fingerprint:
-            self.fingerprint, self._rows = now, None
-
-    def read(self, source: str, request: Request) -> Rows:
-        if self._rows is None:
-            rows = read_rows(source, request)
-            if fingerprint(source) != self.fingerprint:
-                raise TableError(CHANGED)
-            self._rows = rows
-        return self._rows
-
-
-def _check(order: Mapping[str, Any], reading: _Reading) -> list[str]:
-    reading.refresh(order["source"])
-    request, limits = Request.from_json(order["request"]), Limits.from_json(order["limits"])
-    return check_table(order["source"], request, limits, reading.read)
-
-
-def _take_part(order: Mapping[str, Any], reading: _Reading, tell: Callable[[object], None]) -> str:
+def _take_part(order: Mapping[str, Any], reading: Reading, tell: Callable[[object], None]) -> str:
     plan, place, source = Plan(**order["plan"]), Path(order["place"]), order["source"]
     identity, study = Identity.load(Path(order["node"], "identity.key")), plan.study()
-    own = [*plan.sites].index(identity.node_id.hex())
+    request = study.request
     reading.refresh(source)
-    before = reading.fingerprint
-    rows, passed = usable_rows(source, study.request, study.limits, own, reading.read)
-    if study.request.epsilon and fingerprint(source) != before:
-        raise TableError(CHANGED)
     disclosure = DisclosedSums(
         **order["disclosure"],
-        analysis=study.request.describe(),
+        analysis=request.describe(),
         sites=dict(plan.sites),
         is_secure=plan.is_secure,
-        fingerprint=before,
+        fingerprint=reading.fingerprint,
     )
-    memory = Memory(shelf_of(Path(order["node"])), disclosure, plan.parties)
-    earlier = () if study.request.epsilon else memory.earlier
-    state = json.dumps([before, [each.job for each in earlier]]).encode()
-    summer = Summer(plan, place, identity, state, tell)
+    memory = Memory(shelf_of(Path(order["node"])), disclosure)
+    summer = Summer(plan, place, identity, reading.fingerprint.encode(), tell)
+    if request.epsilon:
+        secret = Key(derived_key(summer.private, b"SHOAL-ANALYSIS-NOISE\x01"))
+        mechanism = private_site(reading.private(source, request), study, summer.own, secret)
+        memory.save()
+        return summer.run(lambda query, _: mechanism.answer(query))
+    rows, passed = usable_rows(source, request, study.limits, summer.own, reading.rows)
+    keep_footprint(memory, footprint_of("", reading.fingerprint, request, rows))
     lasting = Key(derived_key(identity.shared_with(identity.node_id), b"SHOAL-ANALYSIS-BLUR\x01"))
-    data = SiteData(study, own, rows, passed, [], lasting, memory)
+    data = SiteData(study, summer.own, rows, passed, [], lasting, memory)
 
     def answer(query: Query, keys: Sequence[bytes]) -> Integers:
         data.keys = data.keys or [*map(Key, keys)]
@@ -210,17 +186,17 @@ def _take_part(order: Mapping[str, Any], reading: _Reading, tell: Callable[[obje
 
 
 def main() -> None:
-    """Take part in the analysis that the first line of input describes."""
+    """Check tables and take part in analyses, as the lines of input order."""
     with os.fdopen(take_stdout(), "w", encoding="ascii") as answers:
 
         def tell(message: object) -> None:
             print(json.dumps(message), file=answers, flush=True)
 
-        reading, order = _Reading(), {"check": None}
-        while "check" in order and (line := sys.stdin.readline()):
+        reading = Reading()
+        while line := sys.stdin.readline():
             try:
                 if "check" in (order := json.loads(line)):
-                    tell({"summary": _check(order["check"], reading), "is_check": True})
+                    tell({"checked": check(order["check"], reading), "is_check": True})
                 else:
                     tell({"root": _take_part(order, reading, tell)})
             except TableError as error:
@@ -228,7 +204,9 @@ def main() -> None:
             except AnalysisError as error:
                 fault = {"local": str(error), "shared": str(error), "is_general": True}
                 tell(fault | {"is_check": "check" in order})
-    # Unloading the libraries would delay the site's signature.
+            if "check" not in order:
+                reading = Reading()
+    # Unloading the libraries would only delay the daemon.
     os._exit(0)
 
 

@@ -5,13 +5,15 @@ import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any, Literal
 
+from shoal.analysis.accounting import DEFAULT_EPSILON
 from shoal.node.common.errors import UserError
 from shoal.node.common.grpc_environment import configure_grpc
-from shoal.node.jobs import analyses, consent, dataset_log, protection
+from shoal.node.jobs import analyses, budgets, consent, dataset_log, protection
 from shoal.node.jobs.activity import Condition
 from shoal.node.jobs.analysis_run import keep_certificate
 from shoal.node.jobs.continuing import (
@@ -25,6 +27,7 @@ from shoal.node.jobs.datasets import add_dataset, new_dataset, read_datasets, re
 from shoal.node.jobs.description import described, listing
 from shoal.node.jobs.draft import DRAFT
 from shoal.node.jobs.evaluation.proposing import models_named, propose_evaluation, scoring_with
+from shoal.node.jobs.exact_results import chosen_epsilon
 from shoal.node.jobs.job import Job
 from shoal.node.jobs.places import clear_out
 from shoal.node.jobs.propose import (
@@ -77,6 +80,8 @@ class Jobs:
         notify: Receives notes for the user. The default issues them as warnings.
         allow_readable_updates: Agree to jobs without secure aggregation, in which other operators
             can read this site's updates. The default is the node's [policy] setting of this name.
+        allow_exact_results: Agree to analyses and evaluations without differential privacy, also
+            if they overlap with earlier ones.
     """
 
     def __init__(
@@ -85,9 +90,11 @@ class Jobs:
         notify: Callable[[str], None] = _warn,
         *,
         allow_readable_updates: bool = False,
+        allow_exact_results: bool = False,
     ) -> None:
         configure_grpc()
-        self.site = Site.load(Path(directory)).agreeing(allow_readable_updates)
+        site = Site.load(Path(directory)).agreeing(allow_readable_updates)
+        self.site = replace(site, allows_exact=allow_exact_results)
         self._notify = notify
 
     def add_dataset(
@@ -125,7 +132,7 @@ class Jobs:
         site = self.site
         with site.store() as store:
             return [
-                {"name": name, **it._asdict(), "spent": consent.spent_on(store, site, name)}
+                {"name": name, **it._asdict(), "spent": budgets.spent_on(store, site, name)}
                 | {"unit": it.unit}
                 for name, it in read_datasets(site.directory).items()
             ]
@@ -234,16 +241,16 @@ class Jobs:
 
     @contextmanager
     def _protecting(
-        self, ask: Asking, stated: bool | None, recipe: Mapping[str, Any]
+        self, ask: Asking, stated: bool | None, recipe: Mapping[str, Any], has_noise: bool = False
     ) -> Iterator[tuple[Site, bool]]:
         """Yield the proposing site, and whether its job is secure, before any data is read."""
         is_secure, why = protection.choice(len(ask.sites), stated, recipe)
         # Whoever turns it off agrees to that.
         site = self.site.agreeing(stated is False)
-        risk = protection.readable_risk(site, ask.sites, is_secure=is_secure)
+        risk = protection.readable_risk(site, ask.sites, is_hidden=is_secure or has_noise)
         risk = f"{risk} ({why})" if why and risk else risk
         protection.require_job_consent(site, risk, protection.TO_PROPOSE)
-        if why and len(ask.sites) > 1:
+        if why and len(ask.sites) > 1 and not has_noise:
             self._notify(f"{why}, so the sites see each other's own updates or sums")
         with protection.naming_the_default(is_secure and stated is None):
             yield site, is_secure
@@ -258,7 +265,7 @@ class Jobs:
         if unused := sorted(it for it in request.preset.settings if not it.startswith("train.")):
             self._notify(f"each site uses its own {unused[0]} instead of the preset's")
         machine = site.settings.train.model_dump(include={*consent.OF_MACHINE}, exclude_unset=True)
-        policy = consent.policy_for(site.settings.policy, dataset).model_dump(exclude_defaults=True)
+        policy = budgets.policy_for(site.settings.policy, dataset).model_dump(exclude_defaults=True)
         flags = {f"train.{name}": each for name, each in machine.items()}
         flags |= {f"policy.{name}": each for name, each in policy.items()}
         request = replace(request, nodes=1, data=dataset.source, flags={**flags, **request.flags})
@@ -325,13 +332,17 @@ class Jobs:
         alone: bool = False,
         min_sites: int | None = None,
         wait: float | None = None,
+        epsilon: float | None = None,
+        exact: bool = False,
     ) -> Facts:
         """Run `shoal job evaluate`. The job's `outcome` will have `own` and `evaluation`."""
         named = models_named(
             self.site, [models] if isinstance(models, str) else models, alone=alone
         )
         ask = asking(self.site, job, dataset, sites, min_sites, wait, reads_own=False)
-        return self._ask_to_score(ask, sites, models=named, by_site=by_site, alone=alone)
+        return self._ask_to_score(
+            ask, sites, epsilon, exact, models=named, by_site=by_site, alone=alone
+        )
 
     def propose_labels(
         self,
@@ -342,16 +353,23 @@ class Jobs:
         task: str = "text-classification",
         min_sites: int | None = None,
         wait: float | None = None,
+        epsilon: float | None = None,
+        exact: bool = False,
     ) -> Facts:
         """Run `shoal job labels`. The labels will be in the job's `outcome["evaluation"]`."""
         if task not in TASKS:
             raise UserError(f"--task {task} is not a built-in task; use one of {', '.join(TASKS)}")
         ask = asking(self.site, job, dataset, sites, min_sites, wait, reads_own=False)
-        return self._ask_to_score(ask, sites, models=(), task=task)
+        return self._ask_to_score(ask, sites, epsilon, exact, models=(), task=task)
 
-    def _ask_to_score(self, ask: Asking, sites: Names, **fields: Any) -> Facts:
+    def _ask_to_score(
+        self, ask: Asking, sites: Names, epsilon: float | None, exact: bool, **fields: Any
+    ) -> Facts:
         request = scoring_with(ask, ids_named(self.site, sites) if sites else ask.sites, **fields)
-        return self._facts(propose_evaluation(self.site, ask, request, members_of(self.site)), True)
+        choose = partial(chosen_epsilon, self.site, epsilon=epsilon, exact=exact)
+        return self._facts(
+            propose_evaluation(self.site, ask, request, members_of(self.site), choose), True
+        )
 
     def propose_analysis(
         self,
@@ -363,15 +381,32 @@ class Jobs:
         min_sites: int | None = None,
         wait: float | None = None,
         secure_aggregation: bool | None = None,
+        epsilon: float | None = None,
+        exact: bool = False,
         **options: Any,
     ) -> Facts:
-        """Propose an analysis without waiting for it. `options` are those of its command."""
+        """Propose an analysis without waiting for it. `options` are those of its command.
+
+        Between operators it is differentially private, with an epsilon of 2 by default. With
+        `exact`, it has no noise, and each site must consent.
+        """
         request = analyses.request_with(kind, **options)
         ask = self.asking(
             job or analyses.new_name(self.site, kind), dataset, sites, min_sites, wait
         )
-        with self._protecting(ask, secure_aggregation, {}) as (site, is_secure):
-            return self._facts(propose_analysis(site, ask, request, is_secure=is_secure))
+        if not (exact or epsilon) and budgets.budget_of(self.site, dataset):
+            epsilon = DEFAULT_EPSILON
+        if epsilon := chosen_epsilon(self.site, ask.sites, epsilon, exact=exact):
+            request = analyses.request_with(kind, epsilon=epsilon, **options)
+        with self._protecting(ask, secure_aggregation, {}, bool(epsilon)) as (site, is_secure):
+            proposed = propose_analysis(site, ask, request, is_secure=is_secure)
+        checked = self.site.data_check(proposed)
+        # A private analysis reads on where an exact one would stop.
+        for note in (
+            (*checked.overlaps, *(checked.summary[1:] if epsilon else ())) if checked else ()
+        ):
+            self._notify(f"at this site, {note}")
+        return self._facts(proposed)
 
     def result(self, job: str, *, report: str | Path | None = None) -> Result:
         """Wait for an analysis. The result's `frames()` are its tables as pandas data frames."""
@@ -407,33 +442,40 @@ class Jobs:
         checked = self._check_data(found, **options)
         if found.decision(self.site.id) != "accepted":
             keep_data_check(self.site.place(found), checked)
-        return self._facts(found, True) | {"data": checked.summary}
+        return self._facts(found, True) | {"data": [*checked.summary, *checked.overlaps]}
 
     def accept(
         self,
         job: str,
-        *,
+        *further: str,
         base: str | Path | None = None,
         task: str | None = None,
         strategy: str | None = None,
         settings: Mapping[str, object] | None = None,
     ) -> Facts:
-        """Check the data, and agree to a job.
+        """Check the data, and agree to a job, and to `further` ones with the same consent.
 
         `base`, `task` and `strategy` allow the base model or the installed code that the job needs.
         `settings` has this site's own [train] settings, such as `{"train.device": "cuda:1"}`.
         """
-        found = self.site.job(job)
-        if found.decision(self.site.id) != "accepted":
-            consent.require_open(self.site, found)
-            consent.review(self.site, found)
-            consent.require_consent(self.site, found.terms)
-            checked = self._check_data(
-                found, base=base, task=task, strategy=strategy, settings=settings
-            )
-            consent.accept(self.site, found, checked)
-        stored = self.site.data_check(found)
-        return self._changed(found) | {"data": stored.summary if stored else ()}
+        named = [*map(self.site.job, dict.fromkeys((job, *further)))]
+        undecided = [each for each in named if each.decision(self.site.id) != "accepted"]
+        for each in undecided:
+            consent.require_open(self.site, each)
+            consent.review(self.site, each)
+            # What an analysis must consent to depends on its table.
+            if not each.terms.analysis:
+                consent.require_consent(self.site, each.terms)
+        checks = [
+            self._check_data(each, base, task, strategy, settings, beside=undecided[:at])
+            for at, each in enumerate(undecided)
+        ]
+        consent.require_one_consent(self.site, undecided, checks)
+        for each, checked in zip(undecided, checks, strict=True):
+            consent.accept(self.site, each, checked)
+        stored = filter(None, map(self.site.data_check, named))
+        notes = dict.fromkeys(note for each in stored for note in (*each.summary, *each.overlaps))
+        return self._changed(named[0]) | {"data": [*notes]}
 
     def _check_data(
         self,
@@ -442,6 +484,7 @@ class Jobs:
         task: str | None = None,
         strategy: str | None = None,
         settings: Mapping[str, object] | None = None,
+        beside: Sequence[Job] = (),
     ) -> DataCheck:
         settings = settings or {}
         if other := sorted(n for n in settings if not n.startswith("train.") or n == "train.data"):
@@ -449,7 +492,7 @@ class Jobs:
         options = {"train.base": base_setting(Path(base) if base else None), "train.task": task}
         try:
             return consent.check_data(
-                self.site, job, {**options, "train.strategy": strategy, **settings}
+                self.site, job, {**options, "train.strategy": strategy, **settings}, beside
             )
         except MissingOptionsError as error:
             text = consent.missing_options_text(self.site, job, error)

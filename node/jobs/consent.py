@@ -4,32 +4,38 @@ Only `check_data` reads the data. All calls block, and raise UserError.
 """
 
 import os
-from collections.abc import Iterable, Mapping
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
 from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any
 
+from shoal.analysis.accounting import DELTA
 from shoal.analysis.errors import AnalysisError
-from shoal.analysis.request import Limits, Request, delta_of
+from shoal.analysis.request import Limits, Request
 from shoal.node.common.errors import UserError
 from shoal.node.common.memory import needed_bytes, require_memory
-from shoal.node.jobs.datasets import Dataset, names_of_data, read_datasets
+from shoal.node.jobs import exact_results
+from shoal.node.jobs.budgets import jobs_on, overdraft, policy_for, require_automatic
+from shoal.node.jobs.datasets import Dataset, read_datasets
 from shoal.node.jobs.draft import TOKENIZER, read_draft, require_arrived
 from shoal.node.jobs.evaluation.lineage import lineage, scoring_of
 from shoal.node.jobs.evaluation.terms import only_consents
+from shoal.node.jobs.exact_results import sends_nothing
 from shoal.node.jobs.job import ACCEPTED, NOT_ASKED, Job
 from shoal.node.jobs.parties import parties_of, statement
 from shoal.node.jobs.protection import TO_ACCEPT, readable_risk, require_job_consent
 from shoal.node.jobs.records import REASON_MAX, Accept, Decline, Propose
 from shoal.node.jobs.site import DataCheck, Site, keep_data_check
 from shoal.node.jobs.store import Store
+from shoal.node.jobs.stored_answers import answered, stored_answer
 from shoal.node.membership.join import (
     MissingOptionsError,
     require_options,
     suggestion,
     train_settings,
 )
-from shoal.node.membership.readable_updates import SETTING, NeedsConsent
+from shoal.node.membership.readable_updates import NeedsConsent
 from shoal.node.settings.disclosures import Disclosed
 from shoal.node.settings.hub import PREFIX, base_setting
 from shoal.node.settings.node_settings import PolicySettings
@@ -47,9 +53,6 @@ WITHDRAWN = "the site has withdrawn its dataset"
 AGAINST_POLICY = "the job is against the site's policy"
 OVER_BUDGET = "the job would exceed the dataset's privacy budget"
 DOES_NOT_FIT = "the site's data or machine does not fit the job"
-# A private analysis is exempt from the limits on cells, so little noise needs the site's consent.
-UNBUDGETED_EPSILON = 1.0
-_WITH_NOISE = "pass --epsilon and --dictionary"
 
 
 class Unacceptable(UserError):
@@ -60,37 +63,10 @@ class Unacceptable(UserError):
         self.shared = shared
 
 
-def policy_for(policy: PolicySettings, dataset: Dataset) -> PolicySettings:
-    """Return a site's policy with a dataset's privacy budget as its limit."""
-    limit = min(filter(None, (policy.max_epsilon, dataset.epsilon)), default=0.0)
-    return policy.model_copy(update={"max_epsilon": limit})
-
-
-def spent_on(store: Store, site: Site, dataset: str, *, besides: str = "") -> float:
-    """Return the epsilon of the jobs that this site has agreed to run on a dataset's files."""
-    jobs = (
-        job
-        for name in sorted(names_of_data(site.directory, dataset))
-        for job in store.jobs_on(name)
-    )
-    return sum(each.epsilon_at(site.id) for each in jobs if each.id != besides)
-
-
 def require_budget(store: Store, site: Site, terms: Propose, job_id: str = "") -> None:
     """Refuse a job whose epsilon and that of earlier jobs exceed the dataset's budget."""
-    if not terms.epsilon:
-        return
-    limit = policy_for(site.settings.policy, site.dataset(terms.dataset)).max_epsilon
-    spent = spent_on(store, site, terms.dataset, besides=job_id)
-    # The tolerance lets ten jobs with 0.1 use a budget of 1.
-    if spent + terms.epsilon > (limit or terms.epsilon) + 1e-9:
-        budget = f"its budget of {limit:g}" if limit else "one job's, since it has no budget"
-        raise Unacceptable(
-            f"earlier jobs have spent or reserved epsilon {spent:g} of dataset {terms.dataset}, so "
-            f"{terms.epsilon:g} more would exceed {budget}; `shoal dataset add --epsilon` sets the "
-            "total budget",
-            OVER_BUDGET,
-        )
+    if not sends_nothing(site, terms) and (why := overdraft(store, site, terms, job_id)):
+        raise Unacceptable(why, OVER_BUDGET)
 
 
 def _require_covered(dataset: str, budget: float, genesis: Genesis) -> None:
@@ -119,26 +95,21 @@ def require_permitted(site: Site, terms: Propose, genesis: Genesis | None) -> Da
         dataset = site.dataset(terms.dataset)
     except UserError as error:
         raise Unacceptable(error, NO_DATASET) from None
-    # The policy decides only what leaves the site (evaluation/scored_records.py).
-    if terms.kind == "evaluation":
-        return dataset
-    # Budgets count the epsilon of the terms, but an analysis adds the noise of its request.
-    if genesis is None and terms.epsilon != (terms.analysis or {}).get("epsilon", 0):
+    # Budgets count the epsilon of the terms, but the sites add the noise of the request.
+    if terms.is_summed and terms.epsilon != (terms.analysis or terms.evaluation or {}).get(
+        "epsilon", 0
+    ):
         raise Unacceptable(
-            f"job {terms.name} is invalid: it states another epsilon than its analysis has",
+            f"job {terms.name} is invalid: it states another epsilon than its request has",
             AGAINST_POLICY,
         )
+    # The policy decides only what leaves the site (exact_results.py).
+    if terms.kind == "evaluation":
+        return dataset
     if dataset.epsilon and not terms.epsilon:
         raise Unacceptable(
             f"dataset {terms.dataset} has a privacy budget, but this job has no differential "
-            f"privacy; {_WITH_NOISE if genesis is None else 'pass --set privacy.epsilon=E'}",
-            AGAINST_POLICY,
-        )
-    budget = policy_for(site.settings.policy, dataset).max_epsilon
-    if genesis is None and not budget and terms.epsilon > UNBUDGETED_EPSILON:
-        raise Unacceptable(
-            f"dataset {terms.dataset} has no privacy budget, so an analysis may have an epsilon of "
-            f"at most {UNBUDGETED_EPSILON:g}; `shoal dataset add --epsilon` sets a budget",
+            f"privacy; {'pass --set privacy.epsilon=E' if genesis else 'leave out --exact'}",
             AGAINST_POLICY,
         )
     if dataset.epsilon and genesis and genesis.origin:
@@ -152,18 +123,46 @@ def require_permitted(site: Site, terms: Propose, genesis: Genesis | None) -> Da
     return dataset
 
 
-def require_consent(site: Site, terms: Propose, option: str = TO_ACCEPT) -> None:
-    """Raise NeedsConsent if other operators could read the site's updates unasked."""
-    # An evaluation sends metrics, which `policy.share_metrics` covers.
-    if terms.kind != "evaluation":
-        risk = readable_risk(site, terms.sites, is_secure=terms.is_secure)
-        require_job_consent(site, risk, option)
+def require_consent(
+    site: Site, terms: Propose, overlaps: Sequence[str] = (), option: str = TO_ACCEPT
+) -> None:
+    """Raise NeedsConsent if other operators would get exact results, or could read updates."""
+    policy = site.settings.policy
+    # An evaluation always has masks.
+    is_hidden = terms.is_hidden or terms.kind == "evaluation" or policy.allow_readable_updates
+    readable = readable_risk(site, terms.sites, is_hidden=is_hidden)
+    is_allowed = site.allows_exact or (policy.allow_exact_results and not overlaps)
+    if not is_allowed and exact_results.needs_consent(site, terms):
+        raise NeedsConsent(
+            "; ".join(filter(None, (exact_results.RISK, *overlaps, readable))),
+            " and ".join([exact_results.TO_ACCEPT, *[option] * bool(readable)]),
+            "" if overlaps or readable else exact_results.SETTING,
+        )
+    require_job_consent(site, readable, option)
+
+
+def require_one_consent(site: Site, jobs: Sequence[Job], checks: Sequence[DataCheck]) -> None:
+    """Raise a single NeedsConsent that names all that several jobs need consent for."""
+    needed = {}
+    for job, checked in zip(jobs, checks, strict=True):
+        keep_data_check(site.place(job), checked)
+        try:
+            require_consent(site, job.terms, checked.overlaps)
+        except NeedsConsent as error:
+            needed[job.name] = error
+    if len(jobs) == 1 and needed:
+        raise needed[jobs[0].name]
+    if needed:
+        names = defaultdict[str, list[str]](list)
+        for name, each in needed.items():
+            names[each.risk].append(name)
+        risks = ". ".join(f"For {', '.join(own)}: {risk}" for risk, own in names.items())
+        raise NeedsConsent(risks, max((each.option for each in needed.values()), key=len), "")
 
 
 def _protection(terms: Propose) -> Privacy:
     """Return what an analysis promises, in the terms of a model's privacy."""
-    mode = EXAMPLES if terms.epsilon else NONE
-    delta = delta_of(str((terms.analysis or {}).get("kind")), terms.epsilon)
+    mode, delta = (EXAMPLES, DELTA) if terms.epsilon else (NONE, 0.0)
     return Privacy(
         mode=mode, secure_aggregation=terms.is_secure, epsilon=terms.epsilon, delta=delta
     )
@@ -193,7 +192,10 @@ def renewed(site: Site, job: Job) -> DataCheck:
         raise Unacceptable(f"dataset {job.terms.dataset} has been removed", WITHDRAWN)
     genesis = read_draft(job, site.place(job)) if job.terms.draft else None
     dataset = require_permitted(site, job.terms, genesis)
-    if policy_for(site.settings.policy, dataset).max_epsilon:
+    if job.terms.analysis and job.participants[site.id].body.is_free and not job.repeats:
+        why = "this site has accepted only a stored answer, but the sites or a table have changed"
+        raise Unacceptable(why, OVER_BUDGET)
+    if policy_for(site.settings.policy, dataset).max_epsilon and not job.repeats:
         with site.store() as store:
             require_budget(store, site, job.terms, job.id)
     if _is_policy_stricter(site, job):
@@ -219,7 +221,12 @@ def review(site: Site, job: Job) -> tuple[Dataset, Genesis | None]:
     genesis = read_draft(job, site.place(job)) if job.terms.draft else None
     dataset = require_permitted(site, job.terms, genesis)
     with site.store() as store:
-        require_budget(store, site, job.terms, job.id)
+        try:
+            require_budget(store, site, job.terms, job.id)
+        except Unacceptable:
+            # Only the table can tell whether a stored answer makes the job free.
+            if not answered(store, site, job.terms):
+                raise
     return dataset, genesis
 
 
@@ -231,16 +238,20 @@ def require_open(site: Site, job: Job) -> None:
         raise UserError(f"job {job.name} has already {'stopped' if job.stop else 'started'}")
 
 
-def check_data(site: Site, job: Job, options: Mapping[str, object]) -> DataCheck:
+def check_data(
+    site: Site, job: Job, options: Mapping[str, object], beside: Sequence[Job] = ()
+) -> DataCheck:
     """Read the site's data as the job would. `options` are the operator's [train] settings.
 
+    `beside` are jobs that the operator is about to accept too.
     Raises MissingOptionsError if the job needs a model or code that the operator has not allowed.
     """
     if job.terms.kind == "evaluation":
         return check_evaluation(site, job.terms, options)
     dataset, genesis = review(site, job)
     if genesis is None:
-        return check_table(site, request_of(job), dataset)
+        request_of(job)
+        return check_table(site, job.terms, dataset, job.id, beside)
     require_arrived(job, (site.place(job) / TOKENIZER / it for it in genesis.tokenizer_hashes))
     own = site.settings.train.model_dump(include={*OF_MACHINE}, exclude_unset=True)
     chosen: dict[str, Any] = {f"train.{key}": it for key, it in (own | job.terms.train).items()}
@@ -309,19 +320,59 @@ def _check_model(
     )
 
 
-def check_table(site: Site, request: Request, dataset: Dataset) -> DataCheck:
+def check_order(
+    site: Site, terms: Propose, dataset: Dataset, job_id: str = "", beside: Sequence[Job] = ()
+) -> dict[str, Any]:
+    """Return what table_check.py needs for an analysis, as JSON values."""
+    compares, others = exact_results.needs_consent(site, terms), list[Job]()
+    if compares:
+        with site.store() as store:
+            others = jobs_on(store, site, terms.dataset, job_id)
+    accepted = (it for it in others if it.decision(site.id) == ACCEPTED and not it.stop)
+    planned = (it for it in (*accepted, *beside) if site.id not in it.ends and not it.terms.epsilon)
+    return {
+        "node": str(site.directory),
+        "source": dataset.source,
+        "request": terms.analysis,
+        "limits": limits_of(site.settings.policy).to_json(),
+        "compares": compares,
+        "planned": {
+            it.name: it.terms.analysis
+            for it in planned
+            if it.terms.analysis and it.terms.dataset == terms.dataset
+        },
+        "sites": [*exact_results.exposed_sites(terms, others)],
+    }
+
+
+def check_table(
+    site: Site, terms: Propose, dataset: Dataset, job_id: str = "", beside: Sequence[Job] = ()
+) -> DataCheck:
     """Read a site's table as an analysis would."""
-    from shoal.analysis import site as table
+    from shoal.node.jobs.table_check import Reading, check
 
     try:
-        summary = table.check_table(dataset.source, request, limits_of(site.settings.policy))
+        return DataCheck(
+            dataset, **check(check_order(site, terms, dataset, job_id, beside), Reading())
+        )
     except TableError as error:
         raise Unacceptable(error.local, error.shared) from None
-    return DataCheck(dataset, summary)
 
 
-def acceptance(site: Site, job: Job, checked: DataCheck) -> Accept:
-    """Return this site's acceptance of a job."""
+def acceptance(
+    store: Store, site: Site, job: Job, checked: DataCheck, *, is_automatic: bool = False
+) -> Accept:
+    """Return this site's acceptance of a job; raises UserError unless the site can afford it."""
+    earlier = stored_answer(store, site, job.terms, checked.fingerprint)
+    is_free = sends_nothing(site, job.terms)
+    try:
+        require_budget(store, site, job.terms, job.id)
+        if is_automatic and not is_free:
+            require_automatic(store, site, job)
+    except UserError:
+        if earlier is None:
+            raise
+        is_free = True
     terms, policy = job.terms, site.settings.policy
     is_analysis = terms.kind == "analysis"
     return Accept(
@@ -329,6 +380,9 @@ def acceptance(site: Site, job: Job, checked: DataCheck) -> Accept:
         size=0 if terms.is_summed else _stated_size(site, job, checked.size),
         limits=limits_of(policy).to_json() if is_analysis else None,
         invited_by=statement(site, terms.sites, job.proposal.author) if terms.is_summed else {},
+        repeats=earlier.id if earlier else None,
+        repeated_sites=len(earlier.participants) if earlier else 0,
+        is_free=is_free,
     )
 
 
@@ -355,10 +409,9 @@ def accept(site: Site, job: Job, checked: DataCheck, *, unless_decided: bool = F
         if job.decision(site.id) == ACCEPTED or (unless_decided and site.id in job.decisions):
             return
         require_open(site, job)
-        require_consent(site, job.terms)
-        require_budget(store, site, job.terms, job.id)
         keep_data_check(site.place(job), checked)
-        site.say(store, job, acceptance(site, job, checked))
+        require_consent(site, job.terms, checked.overlaps)
+        site.say(store, job, acceptance(store, site, job, checked, is_automatic=unless_decided))
 
 
 def decline(site: Site, job: Job, refusal: Decline, *, unless_decided: bool = False) -> None:
@@ -386,12 +439,15 @@ def decide(site: Site, job: Job, outcome: DataCheck | Unacceptable | None = None
         # The proposer configures such a task, and a configuration may name files.
         if (genesis := review(site, job)[1]) and genesis.workload.runs_user_code:
             return f"it runs the task {genesis.workload.task}, so only the operator can accept it"
-        require_consent(site, job.terms)
+        # Before its consent, a site tells nothing about its table, not even that it does not fit.
+        if not isinstance(outcome, DataCheck):
+            require_consent(site, job.terms)
         if isinstance(outcome, Unacceptable):
             raise outcome
         accept(site, job, outcome or check_data(site, job, {}), unless_decided=True)
     except NeedsConsent as error:
-        return f"{error.risk}; only the operator can accept it, unless {SETTING} is set"
+        unless = f", unless {error.setting} is set" if error.setting else ""
+        return f"{error.risk}; only the operator can accept it{unless}"
     except MissingOptionsError as error:
         return missing_options_text(site, job, error)
     except Unacceptable as error:

@@ -3,8 +3,8 @@
 import math
 import re
 import time
-from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -56,17 +56,22 @@ def parent_named(site: Site, text: str) -> Parent:
     return Parent(job, model.height, place / f"checkpoints/{model.height}", read_draft(job, place))
 
 
-def common_labels(site: Site, task: str, source: str) -> list[str]:
-    """Return the labels that enough records have for their names to be public."""
+def labels_by_record(task: str, source: str) -> list[set[str]]:
+    """Return the labels of each record of a dataset."""
     from shoal.training.tasks.dataset import read_examples
     from shoal.training.tasks.registry import task_of
 
-    reader, records = task_of({BUILTIN_TASK: task}, Path()), defaultdict[str, set[object]](set)
+    reader, labels = task_of({BUILTIN_TASK: task}, Path()), defaultdict[object, set[str]](set)
     for number, each in enumerate(read_examples(reader, local_data(source)).examples):
-        for label in reader.labels_in(each.target):
-            records[label].add(each.record or number)
+        labels[each.record or number].update(reader.labels_in(each.target))
+    return [*labels.values()]
+
+
+def common_labels(site: Site, labels: Iterable[set[str]]) -> list[str]:
+    """Return the labels that enough records have for their names to be public."""
     least = max(RARE_BELOW, site.settings.policy.min_cell_count)
-    return sorted(label for label, own in records.items() if len(own) >= least)
+    counts = Counter(label for own in labels for label in own)
+    return sorted(label for label, count in counts.items() if count >= least)
 
 
 def continued(
@@ -97,7 +102,9 @@ def continued(
             known = [each.removeprefix("B-") for each in known if each.startswith("B-")]
         # With differential privacy, the labels must not depend on the data.
         if not labels and request.dp is None:
-            labels = common_labels(site, workload.task, site.dataset(dataset).source)
+            labels = common_labels(
+                site, labels_by_record(workload.task, site.dataset(dataset).source)
+            )
         labels = known + labels
     task = workload.task or None
     return replace(request, model=parent.checkpoint, task=task, labels=_distinct(labels))

@@ -9,6 +9,7 @@ from shoal.analysis.memory import DisclosedSums
 from shoal.analysis.scoring.request import OPEN
 from shoal.node.common.clock import time_text
 from shoal.node.common.errors import DamagedError, UserError
+from shoal.node.jobs.budgets import total_of
 from shoal.node.jobs.consent import request_of
 from shoal.node.jobs.datasets import names_of_data
 from shoal.node.jobs.disclosed_sums import shelf_of
@@ -30,12 +31,19 @@ def entries(site: Site, dataset: str = "") -> list[Entry]:
     found = [
         _entry(site, jobs.get(each), disclosures.get(each)) for each in jobs.keys() | disclosures
     ]
+    found.sort(key=lambda each: (each["time"], each["job"]))
+    for count, each in enumerate(found, start=1):
+        names = names_of_data(site.directory, each["dataset"]) if each["epsilon"] else ()
+        so_far = (
+            jobs[it["id"]] for it in found[:count] if it["epsilon"] and it["dataset"] in names
+        )
+        each["total_epsilon"] = total_of(site, so_far) if each["epsilon"] else None
     if dataset:
         names = names_of_data(site.directory, dataset)
         if not (found := [each for each in found if each["dataset"] in names]):
             # A misspelt name must not look like a dataset of which nothing was disclosed.
             site.dataset(dataset)
-    return sorted(found, key=lambda each: (each["time"], each["job"]))
+    return found
 
 
 def remembered(site: Site, job: str) -> Entry:
@@ -60,7 +68,7 @@ def forget(site: Site, job: str) -> Entry:
     job_id = remembered(site, job)["id"]
     with site.store() as store:
         analyses = [each for each in store.open_jobs() if each.terms.kind == "analysis"]
-    # A running analysis reads the arrays of earlier ones, and writes its own entry again.
+    # A running analysis writes its own entry again.
     if active := [each.name for each in analyses if each.is_active_at(site.id, ())]:
         raise UserError(f"job {active[0]} is running; wait for it, or stop it")
     shelf_of(site.directory).forget(_disclosures(site)[job_id], time_text(time.time()))
@@ -96,7 +104,7 @@ def _entry(site: Site, job: Job | None, disclosure: DisclosedSums | None) -> Ent
         "proposer": job.site_name(job.proposal.author) if job else None,
         "sites": sorted(disclosure.sites.values()),
         "secure_aggregation": disclosure.is_secure,
-        "epsilon": (job and job.terms.epsilon) or None,
+        "epsilon": (job and job.epsilon_at(site.id)) or None,
         "outcome": end.body.outcome if end else None,
         "released": [*dict.fromkeys(_disclosed(site, job, disclosure))],
         "is_compared": bool(disclosure.parts) and not disclosure.forgotten,
@@ -125,9 +133,12 @@ def _disclosed(site: Site, job: Job | None, disclosure: DisclosedSums) -> Iterat
     if job.terms.kind == "evaluation":
         own = read_findings(site.place(job))
         is_silent = (job.terms.evaluation or {}).get("alone") or (own and own.stance < OPEN)
-        yield "nothing" if is_silent else "at most metrics, or the names of frequent labels"
+        noise = ", with noise" if job.terms.epsilon else ""
+        yield "nothing" if is_silent else f"at most metrics, or the names of frequent labels{noise}"
     elif job.terms.kind != "analysis":
         yield "model updates, and the trained model"
+    elif job.repeats:
+        yield "nothing new: the stored answer to the same question"
     elif job.terms.epsilon:
         yield "sums with noise"
     elif job.has_finished(site.id):

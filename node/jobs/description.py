@@ -1,7 +1,7 @@
 """What a site's operator and its data protection officer read about a job. All calls block."""
 
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -13,9 +13,10 @@ from shoal.node.common.clock import time_text
 from shoal.node.common.errors import UserError
 from shoal.node.common.memory import gib, needed_bytes
 from shoal.node.common.terminal import printable
-from shoal.node.jobs.consent import policy_for, request_of, review, spent_on
+from shoal.node.jobs import exact_results
+from shoal.node.jobs.budgets import jobs_on, policy_for, total_of
+from shoal.node.jobs.consent import request_of, review
 from shoal.node.jobs.datasets import Dataset, read_datasets
-from shoal.node.jobs.disclosed_sums import overlapping
 from shoal.node.jobs.draft import read_draft
 from shoal.node.jobs.evaluation.terms import evaluation_lines, only_consents, training_lines
 from shoal.node.jobs.job import ACCEPTED, DECLINED, UNDECIDED, Job
@@ -54,7 +55,7 @@ def described(standing: Standing, job: Job) -> dict[str, Any]:
     """Return a job as `shoal job show --json` prints it. This reads none of the site's data."""
     site = standing.site
     with site.store() as store:
-        noted, spent = store.progress(job), spent_on(store, site, job.terms.dataset, besides=job.id)
+        noted, others = store.progress(job), jobs_on(store, site, job.terms.dataset, job.id)
         namesakes = store.namesakes(job)
     facts = standing.facts(job, noted)
     count, inviters = len(job.participants) or len(job.terms.sites), inviters_of(site, job)
@@ -64,7 +65,7 @@ def described(standing: Standing, job: Job) -> dict[str, Any]:
         ("state", ": ".join(filter(None, (facts["state"], facts["detail"])))),
         ("asked by", f"{facts['proposer']}, at {facts['proposed_at']}"),
         *_work(site, job),
-        *_data(site, job, spent),
+        *_data(site, job, others),
         *_sites(job, facts, inviters),
         *(("result", each) for each in facts["outcome"].get("summary", ())),
         *(("record", _event(job, each)) for each in job.history),
@@ -134,9 +135,10 @@ def _analysis(site: Site, job: Job) -> Iterator[Line]:
         stated = assignments(own.to_json())
         yield "privacy", f"no differential privacy; this site's limits are {stated}"
     yield from ((TO_SITES, each) for each in disclosures(study))
-    yield from (("overlaps", each) for each in overlapping(site.directory, job.id, request))
+    checked = site.data_check(job)
+    yield from (("overlaps", each) for each in (checked.overlaps if checked else ()))
     yield from (("all members see", each) for each in JOB_DISCLOSURES)
-    yield "memory", "the columns that it uses, in a process that ends with the job"
+    yield "memory", "the columns that it uses, until the job ends"
 
 
 def _model(site: Site, job: Job, genesis: Genesis) -> Iterator[Line]:
@@ -182,7 +184,7 @@ def _model(site: Site, job: Job, genesis: Genesis) -> Iterator[Line]:
         yield "memory", f"at least {gib(least)}{', and the base model' * bool(genesis.lora)}"
 
 
-def _data(site: Site, job: Job, spent: float) -> Iterator[Line]:
+def _data(site: Site, job: Job, others: Sequence[Job]) -> Iterator[Line]:
     name, checked = job.terms.dataset, site.data_check(job)
     reads_none = not checked.dataset.source if checked else only_consents(site, job.terms)
     if reads_none:
@@ -198,10 +200,22 @@ def _data(site: Site, job: Job, spent: float) -> Iterator[Line]:
     if job.terms.kind == "program":
         by = " ".join(dataset.command) or "a program that you start"
         yield "data", f"only this site's user program reads it: {by}"
-    if job.terms.epsilon:
-        limit = policy_for(site.settings.policy, dataset).max_epsilon
-        total = f"the dataset's budget is {limit:g}" if limit else "the dataset has no budget"
-        yield "budget", f"it costs epsilon {job.terms.epsilon:g}; other jobs use {spent:g}; {total}"
+    if job.repeats:
+        yield "budget", "it takes the stored answer to the same question, which costs nothing"
+    elif job.terms.epsilon and not exact_results.sends_nothing(site, job.terms):
+        yield (
+            "budget",
+            _cost(site, job, others, policy_for(site.settings.policy, dataset).max_epsilon),
+        )
+
+
+def _cost(site: Site, job: Job, others: Sequence[Job], limit: float) -> str:
+    cost = f"it costs epsilon {job.terms.epsilon:g}"
+    if job.terms.is_summed and not limit:
+        return f"{cost}, and brings the dataset's total to {total_of(site, others, job.terms):g}"
+    spent = sum(each.epsilon_at(site.id) for each in others)
+    total = f"the dataset's budget is {limit:g}" if limit else "the dataset has no budget"
+    return f"{cost}; other jobs use {spent:g}; {total}"
 
 
 def _sites(job: Job, facts: Mapping[str, Any], inviters: Mapping[str, str]) -> Iterator[Line]:
@@ -270,7 +284,10 @@ def _next_step(site: Site, job: Job, state: str) -> Iterator[Line]:
                 "next",
                 f"`shoal job check {where}` tests whether the data fits, and sends nothing",
             )
-        risk = readable_risk(site, job.terms.sites, is_secure=job.terms.is_secure)
+        if exact_results.needs_consent(site, job.terms):
+            flag = f"--set {exact_results.SETTING}=true"
+            yield "next", f"{exact_results.RISK}; a script must accept it with {flag}"
+        risk = readable_risk(site, job.terms.sites, is_hidden=job.terms.is_hidden)
         if risk and job.terms.kind != "evaluation":
             yield "next", f"{risk}; a script must accept it with {BY_FLAG}"
         yield "next", f"`shoal job accept {where}` agrees to all of the above"

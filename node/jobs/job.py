@@ -73,6 +73,13 @@ class Job:
         chosen = self._acceptances(self.start.body) if self.start else []
         return {each.author: each for each in sorted(chosen, key=lambda each: each.author)}
 
+    @cached_property
+    def repeats(self) -> str | None:
+        """The id of the job whose result it takes, if all of its sites have named the same."""
+        named = {(it.body.repeats, it.body.repeated_sites) for it in self.participants.values()}
+        job, sites = named.pop() if len(named) == 1 else (None, 0)
+        return job if self.terms.analysis and sites == len(self.participants) else None
+
     def _acceptances(self, start: Start) -> list[Record[Accept]]:
         return [each for each in self._all(Accept) if each.id in start.accepted]
 
@@ -219,6 +226,8 @@ class Job:
 
     def epsilon_at(self, site: str) -> float:
         """Return the privacy budget that a site has reserved for the job, or spent on it."""
-        if self.start:
-            return self.terms.epsilon if site in self.participants else 0.0
-        return self.terms.epsilon if self.decision(site) == ACCEPTED and not self.stop else 0.0
+        record = (self.participants if self.start else {} if self.stop else self.decisions).get(
+            site
+        )
+        is_paying = record and isinstance(record.body, Accept) and not record.body.is_free
+        return self.terms.epsilon if is_paying and not self.repeats else 0.0

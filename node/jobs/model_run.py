@@ -18,7 +18,8 @@ from shoal.node.common.refusal import last_refusal
 from shoal.node.common.threads import aside
 from shoal.node.jobs.activity import Condition, condition_of, position_of
 from shoal.node.jobs.board import Board
-from shoal.node.jobs.consent import OF_MACHINE, policy_for
+from shoal.node.jobs.budgets import policy_for
+from shoal.node.jobs.consent import OF_MACHINE
 from shoal.node.jobs.draft import job_address, job_genesis
 from shoal.node.jobs.files import fetch_weights
 from shoal.node.jobs.gateway import gateway

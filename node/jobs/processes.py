@@ -69,6 +69,15 @@ def _cpu_s(pid: int) -> float:
     return 0.0
 
 
+def resident_bytes(process: Process) -> int:
+    """Return the memory of a process, or 0 if it has ended."""
+    with suppress(psutil.Error):
+        return (
+            int(psutil.Process(process.pid).memory_info().rss) if process.returncode is None else 0
+        )
+    return 0
+
+
 def exit_text(code: int) -> str:
     """Say how a process has ended."""
     if code >= 0:

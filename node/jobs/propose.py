@@ -8,11 +8,12 @@ import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 from shoal.aggregation.sums.groups import MEMBERS_MIN
+from shoal.analysis.accounting import DELTA
 from shoal.analysis.request import Request
 from shoal.node.common.atomic_files import settle, write_durably
 from shoal.node.common.errors import UnreachableError, UserError
@@ -20,7 +21,6 @@ from shoal.node.common.memory import needed_bytes
 from shoal.node.jobs.consent import (
     acceptance,
     check_table,
-    require_budget,
     require_consent,
     require_permitted,
 )
@@ -49,6 +49,7 @@ from shoal.node.settings.presets import flatten
 from shoal.node.settings.toml_file import read_toml
 from shoal.node.storage.enclosing_node import JOBS
 from shoal.node.storage.genesis import Genesis, load_document
+from shoal.tables.errors import InputError
 
 # With a stated minimum, how long the remaining sites may still answer.
 WAIT_S = 30.0
@@ -317,27 +318,37 @@ def propose_again(site: Site, ask: Asking, job: Job, draft: bytes, checked: Data
         return publish(site, terms, directory / "job", checked)
 
 
+def cost_of(epsilon: float) -> dict[str, Any]:
+    """Return the fields of a proposal for an analysis or an evaluation with this epsilon."""
+    return {"epsilon": epsilon, "delta": DELTA if epsilon else 0.0}
+
+
 def propose_analysis(site: Site, ask: Asking, request: Request, *, is_secure: bool) -> Job:
     """Propose an analysis of a table, after checking this site's own."""
+    from shoal.analysis.private.reading import with_header
+
+    try:
+        request = with_header(request, site.dataset(ask.dataset).source)
+    except InputError as error:
+        raise UserError(getattr(error, "local", str(error))) from None
     terms = ask.terms(
-        kind="analysis", is_secure=is_secure, epsilon=request.epsilon, analysis=request.to_json()
+        kind="analysis", is_secure=is_secure, analysis=request.to_json(), **cost_of(request.epsilon)
     )
-    dataset = require_permitted(site, terms, None)
-    checked = check_table(site, request, dataset)
+    checked = check_table(site, terms, require_permitted(site, terms, None))
     with staging(site) as directory:
         return publish(site, terms, directory / "job", checked)
 
 
 def publish(site: Site, terms: Propose, files: Path, checked: DataCheck) -> Job:
     """Store a proposal with its files and this site's acceptance, all or nothing."""
-    require_consent(site, terms, TO_PROPOSE)
+    # Whoever asks for exact results agrees to them.
+    require_consent(replace(site, allows_exact=True), terms, option=TO_PROPOSE)
     keep_data_check(files, checked)
     with site.store(writes=True) as store:
         _require_new(store, site, terms.name)
-        require_budget(store, site, terms)
         proposal = site.say(store, None, terms)
         job = Job(terms.name, [proposal])
-        site.say(store, job, acceptance(site, job, checked))
+        site.say(store, job, acceptance(store, site, job, checked))
         claim(files, job.id)
         settle(files, site.place(job))
     wake_daemon(site)

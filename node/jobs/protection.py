@@ -83,13 +83,17 @@ def naming_the_default(applies: bool) -> Iterator[None]:
         ) from None
 
 
-def readable_risk(site: Site, sites: Collection[str], *, is_secure: bool) -> str:
+def has_one_operator(site: Site, sites: Collection[str]) -> bool:
+    """Whether these sites are one, or nodes that were created together."""
+    return len(sites) == 1 or {*sites} <= initial_members(site)
+
+
+def readable_risk(site: Site, sites: Collection[str], *, is_hidden: bool) -> str:
     """Return what a site must consent to for a job with these sites, or "".
 
-    Differential privacy does not count, since the proposer chooses epsilon. Nodes that were created
-    together have one operator.
+    `is_hidden` says whether masks hide its part, or noise whose total the site itself counts.
     """
-    if is_secure or len(sites) == 1 or {*sites} <= initial_members(site):
+    if is_hidden or has_one_operator(site, sites):
         return ""
     return (
         "this job has no secure aggregation, so its other sites can read this site's own updates "

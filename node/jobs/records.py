@@ -55,6 +55,8 @@ class Propose(_Strict):
     is_secure: bool = False
     is_large: bool = False
     epsilon: _Amount = 0.0
+    # For a private analysis or evaluation with Gaussian noise, whose costs add up slowly.
+    delta: _Amount = 0.0
     # For a model: the hash of its draft (draft.py), the [train] settings for all sites, and the
     # proposer's rounded dataset size if sizes are private, or else 0.
     draft: _Hex | None = None
@@ -77,6 +79,11 @@ class Propose(_Strict):
     hyperparameters: dict[str, bool | int | float | str] = {}
 
     @property
+    def is_hidden(self) -> bool:
+        """Whether masks hide each site's own part, or the noise of an analysis does."""
+        return self.is_secure or (self.is_summed and self.epsilon > 0)
+
+    @property
     def is_summed(self) -> bool:
         """Whether the job is a series of sums over all of its sites, instead of a mesh."""
         return self.kind in ("analysis", "evaluation")
@@ -92,6 +99,11 @@ class Accept(_Strict):
     limits: dict[str, Any] | None = None
     # For an analysis: the member that each invited site counts as, for this site (parties.py).
     invited_by: Annotated[dict[_Hex, _Hex], Field(max_length=SITES_MAX)] = {}
+    # The job that has answered the same question from the same table, and its number of sites.
+    repeats: _Hex | None = None
+    repeated_sites: _Count = 0
+    # The site spends no epsilon: it sends nothing, or takes part only if the job is a repetition.
+    is_free: bool = False
 
 
 class Decline(_Strict):

@@ -43,6 +43,9 @@ class DataCheck(NamedTuple):
     # [train] settings by dotted name.
     settings: Mapping[str, Any] = {}
     memory_bytes: int = 0
+    # For an analysis: the hash of its table, and what it reveals together with other jobs.
+    fingerprint: str = ""
+    overlaps: Sequence[str] = ()
 
 
 @dataclass(frozen=True)
@@ -52,6 +55,8 @@ class Site:
     settings: Settings
     identity: Identity
     mesh: str
+    # Whether the operator has consented to exact results for this command, overlaps included.
+    allows_exact: bool = False
 
     @classmethod
     def load(cls, directory: Path) -> Self:

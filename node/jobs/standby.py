@@ -1,4 +1,8 @@
-"""The process that checks an analysis's table waits a while, so that it need not read it again."""
+"""The processes of analyses, which wait a while instead of ending.
+
+One that has checked a table keeps it for its job. One that has finished a job waits for the next,
+since analyses come in series, and a small one spends half of its time on starting a process.
+"""
 
 import asyncio
 import json
@@ -9,13 +13,14 @@ from functools import partial
 
 from shoal.node.common.errors import UserError
 from shoal.node.common.threads import aside
-from shoal.node.jobs.consent import Unacceptable, decide, request_of, review
+from shoal.node.jobs.consent import Unacceptable, check_order, decide, request_of, review
 from shoal.node.jobs.job import Job
-from shoal.node.jobs.processes import exit_text, running
+from shoal.node.jobs.processes import exit_text, resident_bytes, running
 from shoal.node.jobs.site import DataCheck, Site
-from shoal.node.settings.policy import limits_of
 
 MODULE, STANDBY_S = "shoal.node.jobs.analysis_process", 30.0
+# How long a process waits for another job, unless a large table has left it with more memory.
+SPARE_S, SPARE_BYTES_MAX = 120.0, 250 << 20
 # Is called with the reason why the site has not accepted, or "".
 Decided = Callable[[str], Awaitable[None]]
 
@@ -26,28 +31,58 @@ class Standby:
     def __init__(self, site: Site) -> None:
         self._site, self._ready = site, dict[str, tuple[Process, AsyncExitStack]]()
         self._checking = asyncio.Lock()
+        self._spare: tuple[Process, AsyncExitStack] | None = None
+        self._spared = asyncio.Event()
+
+    async def run(self) -> None:
+        """End a spare process that no job has needed. Never returns."""
+        try:
+            while True:
+                try:
+                    async with asyncio.timeout(SPARE_S if self._spare else None):
+                        await self._spared.wait()
+                except TimeoutError:
+                    await self._end_spare()
+                self._spared.clear()
+        finally:
+            await self._end_spare()
+
+    async def _end_spare(self) -> None:
+        spare, self._spare = self._spare, None
+        if spare:
+            await spare[1].aclose()
+
+    async def _take(self, stack: AsyncExitStack) -> Process:
+        """Return the spare process or a new one, which ends with a stack."""
+        spare, self._spare = self._spare, None
+        if spare:
+            await stack.enter_async_context(spare[1])
+        if spare and spare[0].returncode is None:
+            return spare[0]
+        return await stack.enter_async_context(running(MODULE, answers=True))
 
     @asynccontextmanager
     async def process(self, job: Job) -> AsyncIterator[Process]:
-        """Yield the job's waiting process, or else a new one, and end it afterwards."""
+        """Yield the job's waiting process, or else another one."""
         process, stack = self._ready.pop(job.id, (None, AsyncExitStack()))
         async with stack.pop_all() as own:
-            if process is None:
-                process = await own.enter_async_context(running(MODULE, answers=True))
-            yield process
+            yield (process := process or await self._take(own))
+            if self._spare is None and 0 < resident_bytes(process) < SPARE_BYTES_MAX:
+                self._spare = process, own.pop_all()
+                self._spared.set()
 
     async def prepare(self, job: Job, decided: Decided | None = None) -> None:
         """Read a job's table. With `decided`, also accept or decline the job."""
         try:
             dataset, _ = await aside(partial(review, self._site, job), None)
-            request, limits = request_of(job), limits_of(self._site.settings.policy)
+            request_of(job)
         except Unacceptable as error:
             await self._decide(job, error, decided)
             return
-        check = {"source": dataset.source, "request": request.to_json(), "limits": limits.to_json()}
+        check = await aside(partial(check_order, self._site, job.terms, dataset, job.id), None)
         async with AsyncExitStack() as stack:
             async with self._checking:
-                process = await stack.enter_async_context(running(MODULE, answers=True))
+                process = await self._take(stack)
                 assert process.stdin is not None and process.stdout is not None
                 process.stdin.write(json.dumps({"check": check}).encode() + b"\n")
                 if decided and not (line := await process.stdout.readline()):
@@ -55,8 +90,8 @@ class Standby:
                     raise UserError(f"the check of the data {how}; see the node's log")
             self._ready = self._ready or {job.id: (process, stack)}
             try:
-                if decided and "summary" in (found := json.loads(line)):
-                    await self._decide(job, DataCheck(dataset, found["summary"]), decided)
+                if decided and "checked" in (found := json.loads(line)):
+                    await self._decide(job, DataCheck(dataset, **found["checked"]), decided)
                 elif decided:
                     await self._decide(job, Unacceptable(found["local"], found["shared"]), decided)
                     return

@@ -39,6 +39,7 @@ from shoal.node.jobs.site import FAILURE_FILE, DataCheck, Site
 from shoal.node.jobs.standby import Standby
 from shoal.node.jobs.standing import Standing
 from shoal.node.jobs.store import FILE_NAME, Store
+from shoal.node.jobs.stored_answers import repeat
 from shoal.node.jobs.watcher import Watcher
 from shoal.node.network.job_service import CALL_S, MemberSite, Pushed, Report, Signed, Streams
 from shoal.node.network.links import Links
@@ -94,6 +95,7 @@ class Supervisor:
             group.create_task(self._watcher.run())
             group.create_task(self._releases.run())
             group.create_task(self._keep_lineage())
+            group.create_task(self._standby.run())
             group.create_task(self._serve_late_sites(group))
             while True:
                 had_jobs = bool(tasks)
@@ -281,6 +283,8 @@ class Supervisor:
 
     async def _run_on(self, job: Job, checked: DataCheck) -> End:
         board = self.board
+        if job.repeats:
+            return End(outcome="finished", root=await aside(partial(repeat, board.site, job), None))
         if job.terms.kind == "analysis":
             root = await analysis_run.run(board, job, checked, partial(self._standby.process, job))
             return End(outcome="finished", root=root)

@@ -10,19 +10,17 @@ from shoal.node.storage.genesis import Genesis
 
 SETTING = "policy.allow_readable_updates"
 BY_FLAG = f"--set {SETTING}=true"
-# Unless a site sets its own limit, a larger epsilon does not count as protection of a mesh.
+# Unless a site sets its own limit, a larger epsilon does not count as protection.
 EPSILON_MAX = 10.0
 
 
 class NeedsConsent(UserError):
     """The operator must agree to `risk`. `option` does so for one command."""
 
-    def __init__(self, risk: str, option: str = BY_FLAG) -> None:
-        super().__init__(
-            f"{risk}. Nothing was sent. To agree, pass {option}; to agree always, set {SETTING} "
-            "in node.toml"
-        )
-        self.risk = risk
+    def __init__(self, risk: str, option: str = BY_FLAG, setting: str = SETTING) -> None:
+        always = f"; to agree always, set {setting} in node.toml" if setting else ""
+        super().__init__(f"{risk}. Nothing was sent. To agree, pass {option}{always}")
+        self.risk, self.option, self.setting = risk, option, setting
 
 
 def has_own_data(genesis: Genesis, train: TrainSettings) -> bool:

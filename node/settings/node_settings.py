@@ -211,6 +211,8 @@ class PolicySettings(_Section):
     """require secure aggregation"""
     allow_readable_updates: bool = False
     """agree to meshes and jobs in which other operators can read unprotected updates"""
+    allow_exact_results: bool = False
+    """agree to exact analyses and evaluations, unless one overlaps with an earlier one"""
     closed_mesh: bool = False
     """require that only members and invited nodes can download the model"""
     min_members: Annotated[int, Field(ge=0, le=1024)] = 0

@@ -63,7 +63,8 @@ def score_checkpoints(
     for item in (each for each in usable if each.record not in seen):
         records.setdefault(item.record, []).append(item)
     chosen = [own for _, own in sorted(records.items())[: readers[0].scored_max]]
-    groups = batched(chosen, readers[0].scored_together)
+    # In a private evaluation, a record must have a value of its own.
+    groups = batched(chosen, 1 if job.terms.epsilon else readers[0].scored_together)
     units = [[it.whole for own in group for it in own] for group in groups]
     found = [_terms(solo.workload, solo.model, read[0][0], units)] if solo else []
     del solo

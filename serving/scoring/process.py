@@ -16,24 +16,28 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from shoal.analysis.chance import Key
 from shoal.analysis.errors import AnalysisError
+from shoal.analysis.private.mechanism import Mechanism
 from shoal.analysis.scoring.estimates import scores_of, totals_of
 from shoal.analysis.scoring.fits import Fitted, Scored, hash_of, score_fits
+from shoal.analysis.scoring.private import guarantee_of
 from shoal.analysis.scoring.protocol import Scorer
-from shoal.analysis.scoring.request import FAILED, KEPT, Findings, Scoring
+from shoal.analysis.scoring.records import NO_RECORDS, Records, records_of, records_of_labels
+from shoal.analysis.scoring.request import FAILED, HIDDEN, KEPT, ONLY_EXACT, OPEN, Findings, Scoring
 from shoal.analysis.scoring.result import Evaluation
 from shoal.analysis.scoring.text import names_of
 from shoal.node.common.atomic_files import write_durably
 from shoal.node.common.errors import UserError
 from shoal.node.jobs.analysis_process import Plan, Summer
 from shoal.node.jobs.analysis_run import plan_of
-from shoal.node.jobs.consent import policy_for
-from shoal.node.jobs.continuing import common_labels
+from shoal.node.jobs.continuing import common_labels, labels_by_record
 from shoal.node.jobs.disclosed_sums import shelf_of
 from shoal.node.jobs.evaluation.lineage import scoring_of
 from shoal.node.jobs.evaluation.models import verified_copy
 from shoal.node.jobs.evaluation.outcome import FINDINGS_FILE, read_findings
 from shoal.node.jobs.evaluation.scored_records import ScoredRecords
+from shoal.node.jobs.exact_results import sends_nothing
 from shoal.node.jobs.job import Job
 from shoal.node.jobs.site import DataCheck, Site
 from shoal.node.settings.node_settings import Settings
@@ -43,31 +47,40 @@ from shoal.tables.read import fingerprint
 from shoal.training.errors import TrainingError
 from shoal.training.process import limit_threads, take_stdout
 
+# The `Records` of a private evaluation. They never leave the site.
+RECORDS_FILE = "own.records"
 
-def findings_of(site: Site, job: Job, checked: DataCheck) -> Findings:
+
+def findings_of(site: Site, job: Job, checked: DataCheck) -> tuple[Findings, Records]:
     """Score the models, and decide what the site contributes."""
     if not checked.dataset.source:
-        return Findings()
+        return Findings(), NO_RECORDS
     request = scoring_of(job.terms)
     try:
-        found = _measured(site, job, request, checked)
+        found, records = _measured(site, job, request, checked)
     except (UserError, TrainingError, AnalysisError, InputError, TableError, OSError) as error:
         why = error.local if isinstance(error, TableError) else error
-        return Findings(FAILED, notes=(f"the data could not be used: {why}",))
-    if request.alone:
-        return replace(found, stance=KEPT)
-    policy = policy_for(site.settings.policy, checked.dataset)
-    earlier = ScoredRecords(site.directory, job.id, found.records)
-    return replace(found, stance=earlier.stance(policy, found))
+        return Findings(FAILED, notes=(f"the data could not be used: {why}",)), NO_RECORDS
+    if sends_nothing(site, job.terms) or job.participants[site.id].body.is_free:
+        return replace(found, stance=KEPT), NO_RECORDS
+    policy = site.settings.policy
+    if request.epsilon:
+        stance = found.stance or (HIDDEN if policy.secure_aggregation else OPEN)
+    else:
+        stance = ScoredRecords(site.directory, job.id, found.records).stance(policy, found)
+    return replace(found, stance=stance), records if request.epsilon else NO_RECORDS
 
 
-def _measured(site: Site, job: Job, request: Scoring, checked: DataCheck) -> Findings:
+def _measured(
+    site: Site, job: Job, request: Scoring, checked: DataCheck
+) -> tuple[Findings, Records]:
     dataset, place, jobs = checked.dataset, site.place(job), site.jobs_by_id()
     # Without records, the dataset as a whole is what earlier sums may have disclosed.
     whole = (hash_of(dataset.place, request.task),)
     if request.task:
-        labels = common_labels(site, request.task, dataset.source)
-        return Findings(labels=tuple(labels), records=whole)
+        labels = labels_by_record(request.task, dataset.source)
+        common = common_labels(site, labels)
+        return Findings(labels=tuple(common), records=whole), records_of_labels(labels)
     folders = [verified_copy(each, place, number) for number, each in enumerate(request.models)]
     if unknown := [each.name for each in request.models if each.job not in jobs]:
         raise UserError(f"this site has no records of job {unknown[0]}")
@@ -81,10 +94,13 @@ def _measured(site: Site, job: Job, request: Scoring, checked: DataCheck) -> Fin
         alone = site.place(sources[0]) if request.alone else None
         terms, weight = score_programs(folders, dataset, place, alone)
         totals = totals_of(terms, 0)
-        return Findings(0, names, scores_of(totals), totals, weight=weight, records=whole)
+        found = Findings(ONLY_EXACT, names, scores_of(totals), totals, weight=weight, records=whole)
+        return found, NO_RECORDS
     if all(each.terms.kind == "analysis" for each in sources):
         scored = score_fits(
-            [*map(_fitted, [site] * len(folders), sources, folders, strict=True)], dataset.source
+            [*map(_fitted, [site] * len(folders), sources, folders, strict=True)],
+            dataset.source,
+            is_forgiving=bool(request.epsilon),
         )
     elif all(each.terms.kind == "training" for each in sources):
         from shoal.serving.scoring.checkpoints import score_checkpoints
@@ -92,7 +108,10 @@ def _measured(site: Site, job: Job, request: Scoring, checked: DataCheck) -> Fin
         scored = score_checkpoints(site, job, checked, folders, alone=request.alone)
     else:
         raise UserError("the models are of different kinds")
-    return _findings(scored, names)
+    if request.epsilon and not scored.records:
+        # That is no fault that others may hear of, since one more record would end it.
+        return Findings(notes=("the dataset has no held-out rows",)), NO_RECORDS
+    return _findings(scored, names), records_of(scored)
 
 
 def _findings(scored: Scored, names: Sequence[str]) -> Findings:
@@ -112,8 +131,7 @@ def _fitted(site: Site, job: Job, folder: Path) -> Fitted:
         return Fitted(request, fit.model)
     checked = site.data_check(job)
     source = checked.dataset.source if checked else site.dataset(job.terms.dataset).source
-    then = [each.fingerprint for each in shelf_of(site.directory).log() if each.job == job.id]
-    if then != [fingerprint(source)]:
+    if shelf_of(site.directory).fingerprint(job.repeats or job.id) != fingerprint(source):
         raise UserError(
             f"the table that job {job.name} was fitted to has changed, so this site cannot tell "
             "which rows are held out"
@@ -133,10 +151,20 @@ def _take_part(order: Mapping[str, Any], tell: Callable[[object], None]) -> str:
     if (findings := read_findings(place)) is None or stamp.read_text("ascii") != str(terms):
         (place / FINDINGS_FILE).unlink(missing_ok=True)
         write_durably(stamp, str(terms).encode())
-        findings = findings_of(site, job, checked)
+        findings, records = findings_of(site, job, checked)
+        write_durably(place / RECORDS_FILE, records.to_bytes(), private=True)
         write_durably(place / FINDINGS_FILE, json.dumps(findings.to_json()).encode(), private=True)
-    summer = Summer(plan, place, site.identity, (place / FINDINGS_FILE).read_bytes(), tell)
+    request = scoring_of(job.terms)
+    stored = (place / RECORDS_FILE).read_bytes() if request.epsilon else b""
+    summer = Summer(plan, place, site.identity, (place / FINDINGS_FILE).read_bytes() + stored, tell)
     secret = hashlib.sha256(b"names" + summer.private).digest()
+    if request.epsilon:
+        guarantee = guarantee_of(request, [plan.parties[each] for each in plan.sites])
+        least, own = site.settings.policy.min_cell_count, Records.from_bytes(stored)
+        mechanism = Mechanism(
+            guarantee, summer.own, lambda view: own, Key(secret), least, findings.stance
+        )
+        return summer.run(lambda query, _: mechanism.answer(query))
     earlier = ScoredRecords(site.directory, job.id, findings.records)
     scorer = Scorer([*plan.sites], summer.own, findings, earlier, secret)
     return summer.run(lambda query, _: scorer.answer(query))

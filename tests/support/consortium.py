@@ -4,8 +4,8 @@ import json
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Self
 
@@ -13,7 +13,7 @@ import numpy as np
 
 import shoal
 from shoal.node.common.free_ports import free_ports
-from tests.support.processes import SHOAL, Process, command, run_node, status, wait_until
+from tests.support.processes import SHOAL, Process, command, invite, run_node, status, wait_until
 
 # Logistic regression by gradient descent. A file NODE/../../pause holds it before each round.
 PROGRAM = """
@@ -73,6 +73,23 @@ class Consortium:
         port = free_ports(nodes)[0]
         say("init", place / "mesh", "--no-model", "--nodes", nodes, "--port", port, *options)
         return cls(place, [place / "mesh" / f"node{index}" for index in range(nodes)], program)
+
+    @classmethod
+    @contextmanager
+    def of_operators(
+        cls, place: Path, nodes: int, *options: object, program: tuple[str, ...] = SHOAL
+    ) -> Iterator[Self]:
+        """Run a mesh whose first node has invited the others, which all have these options."""
+        with cls.create(place, 1, *options, program=program) as first:
+            others = [place / "mesh" / f"node{index}" for index in range(1, nodes)]
+            token = invite(first.directories[0], "--uses", str(len(others)))
+            for each, port in zip(others, free_ports(len(others)), strict=True):
+                joining = ("--dir", each, "--listen", f"127.0.0.1:{port}", "--no-start")
+                say("join", "--token", token, *joining, *options)
+            found = cls(place, [*first.directories, *others], program)
+            found.running = first.running
+            found.start(*range(1, nodes))
+            yield found
 
     def register(self, index: int, name: str, source: Path, **options: Any) -> None:
         words = (sys.executable, str(self.place / "program.py"), "{node}", "{data}")

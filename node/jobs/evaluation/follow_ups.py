@@ -7,6 +7,7 @@ thereby accepted them, and the other sites of the parent decide as on any job.
 from contextlib import suppress
 from typing import NamedTuple
 
+from shoal.analysis.accounting import DEFAULT_EPSILON
 from shoal.node.common.errors import UserError
 from shoal.node.jobs.evaluation.lineage import JobsById, lineage, scoring_of
 from shoal.node.jobs.job import Job
@@ -58,6 +59,9 @@ def is_agreed(jobs: JobsById, evaluation: Job, site: str) -> bool:
     """Whether a site has accepted an evaluation with the job that it follows."""
     job = jobs.get(str((evaluation.terms.evaluation or {}).get("follows")))
     if job is None or site not in job.participants or site in job.dropouts(()):
+        return False
+    # The job's terms have promised no more than the default.
+    if evaluation.terms.epsilon > DEFAULT_EPSILON:
         return False
     found = (proposed_for(jobs, job, each) for each in follow_ups(jobs, job))
     return any(each and each.id == evaluation.id for each in found)

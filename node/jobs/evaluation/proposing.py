@@ -1,10 +1,12 @@
 """Propose an evaluation. All calls block, and raise UserError."""
 
 import json
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 
 from shoal.analysis.errors import AnalysisError
+from shoal.analysis.request import TO_EXACT
 from shoal.analysis.scoring.request import Scoring
 from shoal.analysis.scoring.result import ModelId
 from shoal.node.common.errors import UserError
@@ -13,8 +15,9 @@ from shoal.node.jobs.draft import read_draft
 from shoal.node.jobs.evaluation.lineage import owners_needed
 from shoal.node.jobs.evaluation.models import copy_model, model_named
 from shoal.node.jobs.evaluation.outcome import later_jobs
+from shoal.node.jobs.exact_results import chosen_epsilon
 from shoal.node.jobs.job import Job
-from shoal.node.jobs.propose import Asking, publish, require_alone, staging
+from shoal.node.jobs.propose import Asking, cost_of, publish, require_alone, staging
 from shoal.node.jobs.records import SITES_MAX
 from shoal.node.jobs.site import Site
 
@@ -58,9 +61,16 @@ def scoring_with(ask: Asking, scorers: Collection[str], **fields: object) -> Sco
 
 
 def propose_evaluation(
-    site: Site, ask: Asking, request: Scoring, members: Mapping[str, str]
+    site: Site,
+    ask: Asking,
+    request: Scoring,
+    members: Mapping[str, str],
+    choose_epsilon: Callable[[Collection[str]], float],
 ) -> Job:
-    """Ask the sites, and also the members whose consent the models need."""
+    """Ask the sites, and also the members whose consent the models need.
+
+    `choose_epsilon` is called with all of these, since all of them get the result.
+    """
     jobs, ids = site.jobs_by_id(), [each.job for each in request.models]
     needed, sites = {site.id}, dict(ask.sites)
     # An owner of one model may be new to another.
@@ -69,12 +79,20 @@ def propose_evaluation(
         sites |= {each: members[each] for each in more}
     if len(sites) > SITES_MAX:
         raise UserError(f"with those that trained the models, the job has over {SITES_MAX} sites")
+    try:
+        request = replace(request, epsilon=0.0 if request.alone else choose_epsilon(sites))
+    except AnalysisError as error:
+        raise UserError(str(error)) from None
+    is_of_programs = any(jobs[each].terms.kind == "program" for each in ids)
+    if request.epsilon and is_of_programs and not request.follows:
+        raise UserError(f"the metrics of a program have no private form; {TO_EXACT}")
     terms = replace(ask, sites=sites).terms(
         kind="evaluation",
         is_secure=False,
         is_large=any(jobs[each].terms.is_large for each in ids),
         evaluation=request.to_json(),
         needed=sorted(needed),
+        **cost_of(request.epsilon),
     )
     checked = check_evaluation(site, terms, {})
     with staging(site) as directory:
@@ -101,4 +119,4 @@ def propose_follow_ups(site: Site, job: Job, departed: Collection[str]) -> None:
         ask = Asking(name, planned.dataset, sites, None, None)
         how = {"alone": planned.is_alone, "by_site": not planned.is_alone}
         request = scoring_with(ask, sites, models=models, follows=job.id, **how)
-        propose_evaluation(site, ask, request, members)
+        propose_evaluation(site, ask, request, members, partial(chosen_epsilon, site))

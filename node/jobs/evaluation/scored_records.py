@@ -34,9 +34,7 @@ class ScoredRecords:
         write_durably(self._path, json.dumps(content).encode(), private=True)
 
     def stance(self, policy: PolicySettings, findings: Findings) -> int:
-        """Decide what the site contributes. `policy` includes the dataset's budget."""
-        if policy.max_epsilon or policy.max_delta or (findings.totals and not policy.share_metrics):
-            return KEPT
+        """Decide what the site contributes to an exact evaluation that its policy allows."""
         count, least = findings.totals.records if findings.totals else 0, policy.min_cell_count
         with locked(self._path.parent):
             earlier, own = [*self._earlier()], self._records

@@ -2,10 +2,13 @@
 
 from collections.abc import Iterator
 
+from shoal.analysis.accounting import DEFAULT_EPSILON
+from shoal.analysis.disclosure import guarantee_text
 from shoal.analysis.study import PARTIES_MIN
 from shoal.node.jobs.datasets import read_datasets
 from shoal.node.jobs.evaluation.lineage import lineage, scoring_of
 from shoal.node.jobs.job import Job
+from shoal.node.jobs.protection import has_one_operator
 from shoal.node.jobs.records import Propose
 from shoal.node.jobs.site import Site
 from shoal.node.settings.node_settings import PolicySettings
@@ -37,7 +40,9 @@ def evaluation_lines(site: Site, job: Job, policy: PolicySettings) -> Iterator[L
     elif request.alone:
         yield TO_SITES, "nothing: this site's own model and all figures stay here"
     else:
-        yield from _disclosed(policy, is_labels=bool(request.task), by_site=request.by_site)
+        yield from _disclosed(
+            policy, request.epsilon, is_labels=bool(request.task), by_site=request.by_site
+        )
 
 
 def _consent(job: Job, needed: list[str]) -> Iterator[Line]:
@@ -45,9 +50,16 @@ def _consent(job: Job, needed: list[str]) -> Iterator[Line]:
         yield "model", f"it is new to some of the sites, so {job.site_names(needed)} must accept"
 
 
-def _disclosed(policy: PolicySettings, *, is_labels: bool, by_site: bool) -> Iterator[Line]:
+def _disclosed(
+    policy: PolicySettings, epsilon: float, *, is_labels: bool, by_site: bool
+) -> Iterator[Line]:
     if policy.max_epsilon or policy.max_delta or not (is_labels or policy.share_metrics):
         yield TO_SITES, "nothing of this site's data, because of its policy or its privacy budget"
+        return
+    if epsilon:
+        what = "the names of frequent labels" if is_labels else "the main metric and its variance"
+        named = ", for this site by name" if by_site and not policy.secure_aggregation else ""
+        yield TO_SITES, f"{what}{named}, under {guarantee_text(epsilon)}"
         return
     least = max(policy.min_cell_count, RARE_BELOW if is_labels else policy.min_rows)
     what = f"the metrics, their variances and the number of held-out records, if at least {least}"
@@ -83,5 +95,6 @@ def training_lines(site: Site, job: Job, policy: PolicySettings) -> Iterator[Lin
             f"the sites compare the model with job {ancestors[0].name} on {datasets}",
         )
         yield "afterwards", f"the new model is offered to {', '.join(sorted(names))} for that"
-        disclosed = _disclosed(policy, is_labels=False, by_site=True)
+        epsilon = 0.0 if has_one_operator(site, terms.sites) else DEFAULT_EPSILON
+        disclosed = _disclosed(policy, epsilon, is_labels=False, by_site=True)
         yield from (("they then see", text) for _, text in disclosed)

@@ -92,7 +92,7 @@ async function decide(event) {
   const [label, buttons] = [button.textContent, byId("decision").querySelectorAll("button")];
   const tell = (kind, lines) => prose(set(byId("answered"), { class: `stored ${kind}` }), lines.map(capital).join("\n"));
   const given = Object.fromEntries([...new FormData(form)].filter(([, value]) => value));
-  if (given.allow_readable_updates) given.allow_readable_updates = true;
+  if (given.agrees) given.agrees = true;
   for (const each of buttons) each.disabled = true;
   say(button, MEANWHILE[button.value]);
   tell("", []);

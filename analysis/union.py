@@ -19,9 +19,9 @@ _PRIME, _COPIES, _CHECK_BYTES = (1 << 31) - 1, 4, 8
 _WIDTH = 1 + (2 + NAME_BYTES_MAX + _CHECK_BYTES) // 2
 
 
-def table_length(names: int) -> int:
+def table_length(names: int, spare: int = 256) -> int:
     """Return the length of a table for at most this many names."""
-    return _COPIES * (256 + 2 * names) * _WIDTH
+    return _COPIES * (spare + 2 * names) * _WIDTH
 
 
 def _entry(name: bytes, cells: int) -> tuple[list[int], Integers]:

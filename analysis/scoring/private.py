@@ -1,0 +1,251 @@
+"""A private evaluation: the main metric with noise, or the labels that stand out from it.
+
+A site that is shown by name is a sum of its own, with all of the noise. Each person is at one site,
+so the sums of different sites do not add up in cost.
+"""
+
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import NamedTuple
+
+import numpy as np
+
+from shoal.analysis.disclosure import guarantee_text
+from shoal.analysis.linear_algebra import total
+from shoal.analysis.private.budget import Z95, Budget
+from shoal.analysis.private.intervals import around
+from shoal.analysis.private.mechanism import Guarantee, Mechanism, Names
+from shoal.analysis.private.scales import Scales
+from shoal.analysis.query import Steps, ask, together
+from shoal.analysis.scoring.estimates import METRICS, OF_PAIRS, UP_TO_ONE, verdict_of
+from shoal.analysis.scoring.protocol import WITHHELD
+from shoal.analysis.scoring.records import Records
+from shoal.analysis.scoring.request import HIDDEN, OPEN, Scoring
+from shoal.analysis.scoring.result import Estimate, Evaluation, Metric, Scores
+from shoal.analysis.study import PARTIES_MIN
+from shoal.tables.table import Floats, Integers
+
+# The shares for the number of records, for the size of their values, and for their variances.
+_COUNT_SHARE, _BOUND_SHARE, _VARIANCE_SHARE = 0.08, 0.1, 0.15
+# A metric of pairs is measured within groups of about this many people, and of at most that many.
+_GROUP, _GROUP_MAX = 6, 12
+
+
+class _Measured(NamedTuple):
+    """Each model's mean and then its difference from the first, with their variances."""
+
+    records: float
+    values: Floats
+    sampling: Floats
+    noise: Floats
+    # Greater values of a record have counted as this one.
+    bound: float
+
+
+@dataclass(frozen=True)
+class _Greatest:
+    """Each record's greatest value, as the column of a `Scales`."""
+
+    def blocks(self, rows: Records, place: int) -> Iterator[Floats]:
+        del place
+        yield rows.values.max(axis=1, keepdims=True, initial=0)
+
+
+def guarantee_of(request: Scoring, parties: Sequence[str]) -> Guarantee:
+    """Return the guarantee of an evaluation. A site scores at most a fixed number of records."""
+    places = [*map(parties.index, parties)]
+    return Guarantee(request.epsilon, places, is_secure=True, is_replacing=not request.task)
+
+
+def evaluate_privately(
+    request: Scoring, dataset: str, sites: Mapping[str, str], parties: Mapping[str, str]
+) -> Steps[Evaluation]:
+    """Like `evaluate` of protocol.py."""
+    names, guarantee = [*sites.values()], guarantee_of(request, [parties[it] for it in sites])
+    stances = (yield from ask(Mechanism.stance, len(names))).tolist()
+    opened, hidden = ([at for at, it in enumerate(stances) if it == s] for s in (OPEN, HIDDEN))
+    named = opened if request.by_site else []
+    rest = sorted({*opened, *hidden} - {*named})
+    if len({guarantee.parties[each] for each in rest}) < PARTIES_MIN:
+        rest = [each for each in rest if each not in hidden]
+    places = sorted(named + rest)
+    notes = [
+        f"{names[at]} {WITHHELD[each]}"
+        for at, each in enumerate(stances)
+        if each in WITHHELD and at not in places
+    ]
+    result = Evaluation(dataset, request.models, tuple(names))
+    result = replace(result, pooled_sites=tuple(names[each] for each in places), notes=tuple(notes))
+    if not places:
+        return result
+    notes.append(f"the result has {guarantee_text(request.epsilon)}")
+    if request.task:
+        labels = yield from Budget(guarantee, places).search(labels_of, 1.0)
+        notes.append("a label is missing if too few records at any one site have it")
+        return replace(result, labels=tuple(labels), notes=tuple(notes))
+    budgets = [Budget(guarantee, each) for each in (*([it] for it in named), rest) if each]
+    metric, found = yield from _measure(budgets, len(request.models))
+    by_site = {names[at]: _scores(metric, it) for at, it in zip(named, found, strict=False)}
+    known = [each for each in found if each]
+    pooled = _pooled(known) if len(known) == len(found) else None
+    notes += (f"the noise drowns the figures of {it}" for it, own in by_site.items() if not own)
+    notes += _notes(metric, pooled)
+    shown = {name: each for name, each in by_site.items() if each}
+    return replace(result, pooled=_scores(metric, pooled), by_site=shown, notes=tuple(notes))
+
+
+def _notes(metric: str, pooled: _Measured | None) -> Iterator[str]:
+    if pooled is None or not _scores(metric, pooled):
+        yield "the noise drowns the pooled figures; each site sees its own"
+    else:
+        widening = math.sqrt(1 + pooled.noise[0] / max(pooled.sampling[0], 1e-300))
+        yield f"the noise has widened the first interval by {min(widening, 100) - 1:.0%}"
+        limit = f", up to {math.sqrt(pooled.bound) if metric == 'rmse' else pooled.bound:.3g}"
+        yield "each record counts equally" + ("" if metric in UP_TO_ONE else limit)
+    yield "other metrics have no private form; --exact pools them, with each site's consent"
+
+
+def _measure(budgets: Sequence[Budget], models: int) -> Steps[tuple[str, list[_Measured | None]]]:
+    """Return the main metric, and what each budget has found of it."""
+    votes = yield from together(it.count(by_metric, len(METRICS), _COUNT_SHARE) for it in budgets)
+    at = int(np.argmax([*map(total, np.array([each.values for each in votes]).T)]))
+    found = yield from together(
+        _measure_one(budget, METRICS[at], models, float(each.values[at]), each.deviation)
+        for budget, each in zip(budgets, votes, strict=True)
+    )
+    return METRICS[at], found
+
+
+def _measure_one(
+    budget: Budget, metric: str, models: int, records: float, doubt: float
+) -> Steps[_Measured | None]:
+    if records < 2 * doubt:
+        return None
+    bound = 1.0
+    if metric not in UP_TO_ONE:
+        scales = yield from Scales(budget, records, _Greatest()).magnitudes([0], _BOUND_SHARE)
+        if not scales:
+            return None
+        bound = 2 * scales[0].high
+    groups = math.ceil(records / len(budget.places) / _GROUP) if metric in OF_PAIRS else 0
+    call = {"metric": metric, "bound": bound, "groups": groups}
+    (sums,) = yield from budget.spend(to_means, (2 * models, budget.left - _VARIANCE_SHARE), **call)
+    parts, rests = math.sqrt(models) * sums.values.reshape(2, models)
+    units, deviation = (total(parts) + total(rests)) / models, math.sqrt(models) * sums.deviation
+    if units < 4 * deviation:
+        return None
+    means = 0.5 + (parts - rests) / units / 2
+    of_units = 2 * (deviation * (means[0] - 0.5) / units) ** 2 / models
+    noise = np.full(models, (deviation / units) ** 2 / 2)
+    (squares,) = yield from budget.spend(
+        to_squares, (2 * models - 1, budget.left), means=means.clip(0, 1), **call
+    )
+    # Erring upward keeps the intervals from being too narrow.
+    variances = (np.maximum(squares.values, 0) + squares.deviation / 2) * math.sqrt(2 * models - 1)
+    return _Measured(
+        records if groups else units,
+        bound * np.append(means, means[1:] - means[0]),
+        bound * bound * variances / units / units,
+        bound * bound * np.append(noise + of_units, 2 * noise[1:]),
+        bound,
+    )
+
+
+def _pooled(found: Sequence[_Measured]) -> _Measured:
+    records = math.fsum(each.records for each in found)
+    weights = np.array([each.records / records for each in found])
+
+    def mixed(rows: Sequence[Floats], factors: Floats) -> Floats:
+        return np.array([total(factors * each) for each in np.array(rows).T])
+
+    return _Measured(
+        records,
+        mixed([each.values for each in found], weights),
+        mixed([each.sampling for each in found], weights * weights),
+        mixed([each.noise for each in found], weights * weights),
+        max(each.bound for each in found),
+    )
+
+
+def _scores(metric: str, found: _Measured | None) -> Scores | None:
+    """Return the estimates, or None if the noise drowns them."""
+    if found is None or 2 * Z95 * math.sqrt(found.noise[0]) > found.bound / 2:
+        return None
+    models, reaches = (len(found.values) + 1) // 2, Z95 * np.sqrt(found.sampling + found.noise)
+    pairs = [*zip(found.values.tolist(), reaches.tolist(), strict=True)]
+    values = [
+        (around(value, 0, 0, found.bound)[0], *around(value, reach, 0, found.bound))
+        for value, reach in pairs[:models]
+    ]
+    differences = [(value, value - reach, value + reach) for value, reach in pairs[models:]]
+    if metric == "rmse":
+        values = [tuple(map(math.sqrt, each)) for each in values]
+        roots = [values[0][0] + each[0] or math.inf for each in values[1:]]
+        differences = [
+            tuple(it / root for it in each) for each, root in zip(differences, roots, strict=True)
+        ]
+    changes = tuple(Estimate(*each) for each in differences)
+    verdicts = tuple(verdict_of(each, metric, has_interval=True) for each in changes)
+    own = tuple(Estimate(*each) for each in values)
+    return Scores(round(found.records), (Metric(metric, own, changes, verdicts),))
+
+
+def labels_of(records: Records) -> Names:
+    """Return each record's labels."""
+    return Names(records.labels, records.values.astype(np.int64))
+
+
+def by_metric(records: Records, place: int) -> Integers:
+    """Tally each record under its metric."""
+    del place
+    return np.full(len(records), METRICS.index(records.metric) if records.metric else -1)
+
+
+def to_means(
+    records: Records, place: int, metric: str, bound: float, groups: int
+) -> Iterator[tuple[Floats]]:
+    """Contribute each model's value between 0 and 1, and what it lacks of 1."""
+    del place
+    for values in _values(records, metric, bound, groups):
+        yield (np.hstack([values, 1 - values]) / math.sqrt(values.shape[1]),)
+
+
+def to_squares(
+    records: Records, place: int, metric: str, bound: float, groups: int, means: Floats
+) -> Iterator[tuple[Floats]]:
+    """Contribute each value's squared distance from its mean, and from the first model's value."""
+    del place
+    for values in _values(records, metric, bound, groups):
+        squares = np.hstack([values - means, values[:, 1:] - values[:, :1]]) ** 2
+        yield (squares / math.sqrt(squares.shape[1]),)
+
+
+def _values(records: Records, metric: str, bound: float, groups: int) -> Iterator[Floats]:
+    if records.metric == metric and len(records):
+        yield (
+            _within_groups(records.values, groups)
+            if groups
+            else (records.values / bound).clip(0, 1)
+        )
+
+
+def _within_groups(people: Floats, groups: int) -> Floats:
+    """Return each model's share of concordant pairs in each group that has a comparable pair.
+
+    A person changes only their own group, which a `Guarantee` with `is_replacing` covers.
+    """
+    order = np.lexsort((people[:, 0], people[:, 0] % groups))
+    _, starts, own = np.unique(people[order, 0] % groups, return_index=True, return_inverse=True)
+    ranks = np.arange(len(people)) - starts[own]
+    table = np.full((len(starts), _GROUP_MAX, people.shape[1]), np.nan)
+    table[own[ranks < _GROUP_MAX], ranks[ranks < _GROUP_MAX]] = people[order][ranks < _GROUP_MAX]
+    times, is_event = table[:, :, 1], table[:, :, 2] == 1
+    is_tied = (times[:, None] == times[:, :, None]) & ~is_event[:, None]
+    is_comparable = is_event[:, :, None] & ((times[:, None] > times[:, :, None]) | is_tied)
+    concordant = [
+        (is_comparable * (1 + np.sign(np.nan_to_num(it[:, :, None] - it[:, None]))) / 2).sum((1, 2))
+        for it in np.moveaxis(table[:, :, 3:], 2, 0)
+    ]
+    pairs = is_comparable.sum(axis=(1, 2))
+    return np.asarray(np.column_stack(concordant)[pairs > 0] / pairs[pairs > 0, None])

@@ -1,0 +1,68 @@
+"""What each of a site's records could contribute to a private evaluation."""
+
+import json
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Self
+
+import numpy as np
+
+from shoal.analysis.scoring.estimates import METRICS, OF_PAIRS
+from shoal.tables.table import Floats
+
+if TYPE_CHECKING:
+    from shoal.analysis.scoring.fits import Scored
+
+# The most labels that count of one record.
+_LABELS_MAX = 8
+
+
+@dataclass(frozen=True)
+class Records:
+    """A site's held-out records, with a row of `values` for each.
+
+    A row has each model's value of the metric. For a metric of pairs it has a hash of the person,
+    the time, the event, and then each model's risk. For labels it has indices into `labels`.
+    """
+
+    metric: str
+    values: Floats
+    labels: tuple[str, ...] = ()
+
+    def __len__(self) -> int:
+        return len(self.values)
+
+    def to_bytes(self) -> bytes:
+        """Return the content of a file."""
+        header = json.dumps([self.metric, self.labels, self.values.shape])
+        return header.encode() + b"\n" + self.values.astype("<f8").tobytes()
+
+    @classmethod
+    def from_bytes(cls, content: bytes) -> Self:
+        """Invert `to_bytes`."""
+        header, _, values = content.partition(b"\n")
+        metric, labels, shape = json.loads(header)
+        return cls(metric, np.frombuffer(values, "<f8").reshape(shape), tuple(labels))
+
+
+NO_RECORDS = Records("", np.zeros((0, _LABELS_MAX)))
+
+
+def records_of(scored: Scored) -> Records:
+    """Return the records with their main metric."""
+    metric = next((each for each in METRICS if each in scored.terms), "")
+    if metric in OF_PAIRS and scored.ranked is not None:
+        return Records(metric, scored.ranked)
+    if not metric:
+        return NO_RECORDS
+    with np.errstate(all="ignore"):
+        return Records(metric, scored.terms[metric][..., 0] / scored.terms[metric][..., 1])
+
+
+def records_of_labels(labels: Sequence[Collection[str]]) -> Records:
+    """Return records that have these labels."""
+    places = {name: at for at, name in enumerate(sorted({it for own in labels for it in own}))}
+    values = np.full((len(labels), _LABELS_MAX), -1.0)
+    for row, own in zip(values, labels, strict=True):
+        row[: len(own)] = sorted(places[each] for each in own)[:_LABELS_MAX]
+    return Records("", values, tuple(places))

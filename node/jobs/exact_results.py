@@ -1,0 +1,61 @@
+"""Whether a job is exact, when a site must consent to that, and what it is told. Calls block."""
+
+from collections.abc import Collection, Iterable, Iterator
+
+from shoal.analysis.accounting import DEFAULT_EPSILON
+from shoal.analysis.study import PARTIES_MIN
+from shoal.node.common.errors import UserError
+from shoal.node.jobs.budgets import budget_of
+from shoal.node.jobs.evaluation.terms import only_consents
+from shoal.node.jobs.job import Job
+from shoal.node.jobs.protection import has_one_operator
+from shoal.node.jobs.records import Propose
+from shoal.node.jobs.site import Site
+from shoal.node.membership.readable_updates import EPSILON_MAX
+
+SETTING = "policy.allow_exact_results"
+TO_ACCEPT = f"--set {SETTING}=true (in Python, shoal.Jobs(DIR, allow_exact_results=True))"
+RISK = (
+    "this job's results have too little noise or none, so they can reveal single people, above "
+    "all together with other results"
+)
+
+
+def chosen_epsilon(
+    site: Site, sites: Collection[str], epsilon: float | None = None, *, exact: bool = False
+) -> float:
+    """Return the epsilon of an analysis or an evaluation, which is 0 for exact results."""
+    if exact and epsilon:
+        raise UserError("--exact and --epsilon contradict each other; pass one of them")
+    if epsilon:
+        return float(epsilon)
+    return 0.0 if exact or has_one_operator(site, sites) else DEFAULT_EPSILON
+
+
+def sends_nothing(site: Site, terms: Propose) -> bool:
+    """Whether a site's data stays out of an evaluation, by its terms or by the site's policy."""
+    if not terms.evaluation:
+        return False
+    if terms.evaluation.get("alone") or only_consents(site, terms):
+        return True
+    policy = site.settings.policy
+    keeps_metrics = bool(terms.evaluation.get("models")) and not policy.share_metrics
+    return keeps_metrics or bool(policy.max_delta or budget_of(site, terms.dataset))
+
+
+def needs_consent(site: Site, terms: Propose) -> bool:
+    """Whether a job gives other operators exact results, or nearly so, from this site's data."""
+    if not terms.is_summed or 0 < terms.epsilon <= EPSILON_MAX:
+        return False
+    return not (has_one_operator(site, terms.sites) or sends_nothing(site, terms))
+
+
+def exposed_sites(terms: Propose, others: Iterable[Job]) -> Iterator[str]:
+    """Yield a sentence for each exact analysis that has nearly the same sites as a new one."""
+    for job in others:
+        apart = job.participants.keys() ^ terms.sites.keys()
+        is_exact = job.terms.analysis and not job.terms.epsilon
+        is_hidden = job.terms.is_secure or terms.is_secure
+        if is_exact and is_hidden and job.participants and 0 < len(apart) < PARTIES_MIN:
+            names = ", ".join(sorted(({**job.terms.sites, **terms.sites})[each] for each in apart))
+            yield f"together with job {job.name}, this can reveal the own sums of {names}"
