@@ -62,6 +62,7 @@ class DisclosedSums(JsonForm):
     columns: dict[str, str] = field(default_factory=dict)
     values: dict[str, str] = field(default_factory=dict)
     divisions: tuple[str, ...] = ()
+    counted: tuple[str, ...] = ()
     # When the operator ended the comparisons with it. Only the log shows it from then on.
     forgotten: str = ""
 
@@ -133,6 +134,7 @@ def _read(path: Path) -> DisclosedSums:
 
 def _arrays_of(disclosure: DisclosedSums) -> Iterator[str]:
     yield from (disclosure.records, *disclosure.columns.values(), *disclosure.values.values())
+    yield from disclosure.counted
     yield from disclosure.divisions or (each.cells for each in disclosure.parts)
 
 

@@ -15,13 +15,14 @@ import numpy as np
 from shoal.analysis.expression import ARITHMETIC, Expression, column
 from shoal.analysis.memory import ROWS, DisclosedSums, Memory, Shelf
 from shoal.analysis.request import STATS, Request
-from shoal.analysis.site_data import USED, WHOLE, Rows
+from shoal.analysis.site_data import USABLE, USED, WHOLE, Rows
 from shoal.analysis.variables import codes_of, is_binary, lookup
 from shoal.tables.dictionary import Kind
 from shoal.tables.table import Column, Integers, Mask
 
 # Starts the name of a column that was summed only after arithmetic.
 _INPUT = "`"
+_COUNTS = "the counts"
 # Two columns are the same if this part of the shorter one's values is in the other.
 _ALIKE = 0.9
 _GROUPS_MAX = 100
@@ -40,6 +41,8 @@ class Footprint:
     values: Mapping[str, Integers]
     # Each row's group in each division of the cohort, or -1.
     divisions: Sequence[Integers]
+    # Divisions whose groups are only counted: the steps of the filters, and a summary's categories.
+    counted: Sequence[Integers]
 
 
 class Overlap(NamedTuple):
@@ -62,11 +65,17 @@ def footprint_of(
     job: str, fingerprint: str, request: Request, rows: Mapping[str, Rows]
 ) -> Footprint:
     """Return what a request would sum of these rows."""
-    whole, is_used = rows[WHOLE], np.isin(rows[WHOLE].places, rows[USED].places)
+    whole = rows[WHOLE]
+    is_used = np.isin(whole.places, rows.get(USABLE, rows[USED]).places)
     variables = [*request.variables]
     if request.kind == STATS and not request.columns:
         variables += map(request.variable, whole.table.columns)
     values, divisions = dict[str, Integers](), [np.where(is_used, 0, -1)]
+    if USABLE in rows:
+        divisions.append(np.where(is_used, np.isin(whole.places, rows[USED].places), -1))
+    counted = [np.zeros(len(whole), np.int64)]
+    for condition in request.conditions:
+        counted.append(np.where(whole.column(condition).values == 1, counted[-1], -1))
     for each in variables:
         found = whole.column(each.value)
         values[each.name] = _hashes(found)
@@ -74,11 +83,12 @@ def footprint_of(
             values[_INPUT + name] = _hashes(whole.column(column(name)))
         if each.is_category or found.kind is Kind.CATEGORY or is_binary(found):
             groups = whole.categories(each.value)
+            divides = request.kind != STATS or each == request.grouping
             if len(groups.categories) <= _GROUPS_MAX:
-                divisions.append(np.where(is_used, codes_of(groups), -1))
+                (divisions if divides else counted).append(np.where(is_used, codes_of(groups), -1))
     columns = {name.lower(): _hashes(each) for name, each in whole.table.columns.items()}
     records = None if whole.record is None else _person_hashes(whole.record)
-    return Footprint(job, fingerprint, records, columns, values, divisions)
+    return Footprint(job, fingerprint, records, columns, values, divisions, counted)
 
 
 def keep_footprint(memory: Memory, footprint: Footprint) -> None:
@@ -89,6 +99,7 @@ def keep_footprint(memory: Memory, footprint: Footprint) -> None:
         columns={name: memory.put(each) for name, each in footprint.columns.items()},
         values={name: memory.put(each) for name, each in footprint.values.items()},
         divisions=tuple(map(memory.put, footprint.divisions)),
+        counted=tuple(map(memory.put, footprint.counted)),
     )
 
 
@@ -98,13 +109,15 @@ def stored_footprint(shelf: Shelf, disclosure: DisclosedSums) -> Footprint:
     values = {name: shelf.array(each) for name, each in disclosure.values.items()}
     # Earlier versions stored the cells of each sum instead.
     cells = {each.cells for each in disclosure.parts if ROWS not in each.subjects}
+    steps = {each.cells for each in disclosure.parts} - cells
     return Footprint(
         disclosure.name,
         disclosure.fingerprint,
         shelf.array(disclosure.records) if disclosure.records else None,
         columns,
         values or columns,
-        [*map(shelf.array, disclosure.divisions or cells)],
+        [*map(shelf.array, disclosure.divisions or cells or steps)],
+        [*map(shelf.array, disclosure.counted or steps)],
     )
 
 
@@ -144,7 +157,20 @@ def _distances(new: Footprint, old: Footprint, least: int) -> Iterator[tuple[str
         )
     own_divisions = [of_new(each, -1) for each in new.divisions]
     old_divisions = [of_old(each, -1) for each in old.divisions]
-    groups = [each == it for each in own_divisions for it in range(each.max(initial=-1) + 1)]
+    groups, old_counted = _groups(own_divisions), [of_old(each, -1) for each in old.counted]
+
+    def distance(inside: Mask, earlier: Sequence[Integers], changed: Mask | bool = False) -> int:
+        return min(len(np.unique(people[_apart(inside, each) | changed])) for each in earlier)
+
+    own_counted = [of_new(each, -1) for each in new.counted]
+    is_repeated = np.array_equal(own_counted, old_counted)
+    for number, inside in enumerate(_groups(own_counted)):
+        if inside.sum() >= 2 * least:
+            apart = [distance(inside, [each]) for each in old_counted + old_divisions]
+            # An analysis hides a step of its filters that is near the next, so the other job may
+            # not have shown even an equal group.
+            is_known = is_repeated or (not number and not min(apart))
+            yield _COUNTS, number, 0 if is_known else min(filter(None, apart), default=least)
     in_both = (own_divisions[0] >= 0) & (np.max(old_divisions, axis=0) >= 0)
     for name, other in ((name, other) for name in new.values for other in old.values):
         own, theirs = of_new(new.values[name], _MISSING), of_old(old.values[other], _MISSING)
@@ -158,11 +184,14 @@ def _distances(new: Footprint, old: Footprint, least: int) -> Iterator[tuple[str
         earlier = [np.where(theirs == _MISSING, -1, each) for each in old_divisions]
         for number, group in enumerate(groups):
             if (inside := group & (own != _MISSING)).sum() >= 2 * least:
-                apart = (_apart(inside, each) | (differs & inside) for each in earlier)
-                distance = min(len(np.unique(people[each])) for each in apart)
+                found = distance(inside, earlier, differs & inside)
                 # A column that was only computed with has not been disclosed as it is.
-                if distance or name.startswith(_INPUT) or not other.startswith(_INPUT):
-                    yield name, number, distance
+                if found or name.startswith(_INPUT) or not other.startswith(_INPUT):
+                    yield name, number, found
+
+
+def _groups(divisions: Sequence[Integers]) -> list[Mask]:
+    return [each == it for each in divisions for it in range(each.max(initial=-1) + 1)]
 
 
 def _unusual(values: Integers) -> int:

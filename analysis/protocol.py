@@ -13,6 +13,7 @@ from shoal.analysis.disclosure import disclosures, protection
 from shoal.analysis.errors import AnalysisError
 from shoal.analysis.models.regression import fit
 from shoal.analysis.private.budget import Budget
+from shoal.analysis.private.cohort import count_privately
 from shoal.analysis.private.discovery import complete
 from shoal.analysis.private.mechanism import Guarantee
 from shoal.analysis.private.plan import check_plan
@@ -66,7 +67,7 @@ def _analyse_privately(study: Study) -> Steps[Result]:
     budget = Budget(Guarantee(study.request.epsilon, study.parties, study.is_secure))
     completed = yield from complete(budget, study.request)
     check_plan(request := completed.request)
-    counted = yield from budget.count_people()
+    counted = yield from count_privately(study, budget)
     estimate = float(counted.values[0])
     people = max(estimate, counted.deviation)
     result = Result(study.request, tuple(study.sites), study.limits, 0, 0)
@@ -78,7 +79,7 @@ def _analyse_privately(study: Study) -> Steps[Result]:
     else:
         survival = yield from estimate_privately(study, budget, request, people)
         result = replace(result, survival=survival)
-    return replace(result, rows_used=round(max(estimate, 0)))
+    return replace(result, rows_used=round(estimate) if estimate > 2 * counted.deviation else 0)
 
 
 def _analyse(study: Study) -> Steps[Result]:

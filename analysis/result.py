@@ -69,7 +69,9 @@ class Result(JsonForm):
         held_out = f", {validation.rows:,} held out" if validation else ""
         used = f"{self.rows_used:,} rows used{held_out}, {self.rows_dropped:,} dropped"
         if self.request.epsilon:
-            used = f"about {self.rows_used:,} records. {self.disclosures[0]}"
+            about = f"about {self.rows_used:,}" if self.rows_used else "hardly any"
+            first = "Of several rows with one record, only the first counts."
+            used = f"{about} records. {first} {self.disclosures[0]}"
         return [title[0].upper() + title[1:], f"{count} site{'s' * (count > 1)}, {used}"]
 
     def all_warnings(self) -> list[str]:

@@ -1,6 +1,7 @@
 """Measure how far private fits are from exact ones, and how often their intervals cover the truth.
 
     python -m benchmarks.private_fits stroke DATA
+    python -m benchmarks.private_fits adult DATA
     python -m benchmarks.private_fits coverage
 
 DATA is as for benchmarks/tables.py. The sites run in one process, and each run has its own secrets.
@@ -17,6 +18,7 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
+from benchmarks.tables import ADULT_COLUMNS
 from shoal.analysis.in_process import run_in_process
 from shoal.analysis.request import Limits, Request
 
@@ -33,6 +35,11 @@ STROKE = {
 }
 TERMS = "AGE + RSBP + RDELAY + SEX + awake + STYPE + RATRIAL + RXASP + RVISINF"
 STROKE_SITES = 8
+ADULT_MODELS = {
+    "hours_per_week ~ age + I(age^2) + sex * rich": "gaussian",
+    "capital_gain ~ age + sex": "gaussian",
+    "rich ~ age + education_num + capital_gain": "binomial",
+}
 SIMULATED = {
     "age": {"type": "number", "range": [18, 110]},
     "treated": {"type": "yes_no"},
@@ -114,6 +121,33 @@ def stroke(
         }
 
 
+def adult(data: Path, folder: Path, epsilon: float, runs: int) -> Iterator[Figures]:
+    """Compare models that do not describe their data well, on four random parts of Adult."""
+    path = data / "adult" / "adult-train.csv"
+    rows = pd.read_csv(path, names=ADULT_COLUMNS.split(), skipinitialspace=True)
+    rows["rich"] = (rows.income == ">50K").astype(int)
+    for people in (len(rows), 5000):
+        sites = written(rows.sample(people, random_state=0), np.arange(people) % 4, folder)
+        for formula, family in ADULT_MODELS.items():
+            request = Request("fit", formula, family=family)
+            # Without its range, an exact fit takes the greatest gain for a missing code.
+            gains = {"capital_gain": {"type": "number", "range": [0, 100_000]}}
+            exact = coefficients(replace(request, dictionary=gains), sites, 0)
+            tables = [
+                coefficients(replace(request, epsilon=epsilon), sites, run).reindex(exact.index)
+                for run in range(runs)
+            ]
+            found, exact = pd.concat(tables).astype(float), pd.concat([exact] * runs)
+            errors = (found.estimate - exact.estimate) / exact.std_error
+            yield {
+                "model": formula,
+                "people": people,
+                "distance": round(np.sqrt((errors**2).mean()), 2),
+                "widening": round((found.std_error / exact.std_error).median(), 2),
+                "shown": round(errors.notna().mean(), 2),
+            }
+
+
 def simulated(people: int, random: np.random.Generator) -> pd.DataFrame:
     """Return patients of three sites, whose outcomes follow SLOPES and OUTCOMES."""
     age = np.clip(random.normal(62, 13, people), 18, 105).round()
@@ -171,20 +205,22 @@ def coverage(folder: Path, epsilon: float, runs: int, *, has_dictionary: bool) -
 def main() -> None:
     """Print each figure as a line of JSON."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("figures", choices=("stroke", "coverage"))
+    parser.add_argument("figures", choices=("stroke", "adult", "coverage"))
     parser.add_argument("data", type=Path, nargs="?")
     parser.add_argument("--epsilon", type=float, default=2.0)
     parser.add_argument("--dictionary", action="store_true", help="declare ranges and categories")
-    parser.add_argument("--runs", type=int, help="default: 30 for stroke, and 200 for coverage")
+    parser.add_argument("--runs", type=int, help="default: 30, and 200 for coverage")
     arguments = parser.parse_args()
-    if arguments.figures == "stroke" and not arguments.data:
-        parser.error("stroke needs DATA")
+    if arguments.figures != "coverage" and not arguments.data:
+        parser.error(f"{arguments.figures} needs DATA")
     with tempfile.TemporaryDirectory() as folder:
         frame = Path(folder), arguments.epsilon
         if arguments.figures == "stroke":
             found = stroke(
                 arguments.data, *frame, arguments.runs or 30, has_dictionary=arguments.dictionary
             )
+        elif arguments.figures == "adult":
+            found = adult(arguments.data, *frame, arguments.runs or 30)
         else:
             found = coverage(*frame, arguments.runs or 200, has_dictionary=arguments.dictionary)
         for each in found:

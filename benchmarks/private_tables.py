@@ -20,14 +20,14 @@ import pandas as pd
 from lifelines import KaplanMeierFitter
 
 from benchmarks.tables import Sites, adult_sites, stroke_sites
-from shoal.analysis.chance import Key, agreed_keys
-from shoal.analysis.memory import DisclosedSums, Memory
+from shoal.analysis.chance import Key
+from shoal.analysis.private.mechanism import Mechanism
+from shoal.analysis.private.reading import PrivateTable
 from shoal.analysis.protocol import analyse
 from shoal.analysis.query import Query, drive, integers
 from shoal.analysis.request import Limits, Request
 from shoal.analysis.result import Result
-from shoal.analysis.site import answer_query, usable_rows
-from shoal.analysis.site_data import SiteData
+from shoal.analysis.site import private_site
 from shoal.analysis.study import Study
 from shoal.tables.table import Integers
 
@@ -51,19 +51,15 @@ Trial = tuple[str, float, float, float, float]
 
 def results(request: Request, sites: Sites, runs: int) -> Iterator[Result]:
     """Yield the result of each run, with secure aggregation among independent sites."""
-    tables = [usable_rows(str(each), request, Limits()) for each in sites.values()]
+    tables = [PrivateTable(str(each), request) for each in sites.values()]
     for run in range(runs):
         study = Study(request, [*sites], Limits(), range(len(sites)), is_secure=True)
-        keys = (agreed_keys(f"{run}".encode(), at, len(sites)) for at in range(len(sites)))
-        data = [
-            SiteData(study, at, *table, own, Key(b""), Memory(None, DisclosedSums("")))
-            for at, (table, own) in enumerate(zip(tables, keys, strict=True))
-        ]
-        yield drive(analyse(study), partial(_total, data))
+        own = [private_site(it, study, at, Key(b"").of(run, at)) for at, it in enumerate(tables)]
+        yield drive(analyse(study), partial(_total, own))
 
 
-def _total(sites: list[SiteData], query: Query) -> Integers:
-    return integers(sum(answer_query(each, query) for each in sites))
+def _total(sites: list[Mechanism], query: Query) -> Integers:
+    return integers(sum(each.answer(query) for each in sites))
 
 
 def adult_trials(sites: Sites, epsilon: float, runs: int) -> Iterator[Trial]:
@@ -114,14 +110,15 @@ def figures(trials: Iterator[Trial]) -> Iterator[dict[str, Any]]:
     for name, *values in trials:
         kinds[name.partition(":")[0]][name].append(values)
     for kind, names in kinds.items():
-        parts = [np.array(each).T for each in names.values()]
+        parts = [np.array(each, float).T for each in names.values()]
         estimate, lower, upper, true = np.hstack(parts)
         yield {
             "figure": kind,
             "values": len(names),
             "truth": round(true.mean(), 3),
-            "mean error": round(abs(estimate - true).mean(), 3),
-            "largest error": round(abs(estimate - true).max(), 3),
+            "mean error": round(np.nanmean(abs(estimate - true)), 3),
+            "largest error": round(np.nanmax(abs(estimate - true)), 3),
+            "drowned": round(np.isnan(estimate).mean(), 3),
             "half width": round((upper - lower).mean() / 2, 3),
             "coverage": round(((lower <= true) & (true <= upper)).mean(), 3),
             "least coverage": min(((a <= it) & (it <= b)).mean() for _, a, b, it in parts),

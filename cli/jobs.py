@@ -221,7 +221,7 @@ def _dataset_table(datasets: Sequence[Mapping[str, Any]]) -> Iterator[str]:
             each["unit"],
             f"{each['spent']:g} of {each['epsilon']:g}"
             if each["epsilon"]
-            else f"{each['spent']:g}",
+            else f"{each['total']:g}",
         )
         for each in datasets
     ]

@@ -133,8 +133,9 @@ class Mechanism:
         portion = self._guarantee.portion(places, self._place)
         deviations = [self._pay(each, portion) for each in parts]
         people, counts = self._people(view), np.zeros(len(totals), np.int64)
+        # Code that fails on an empty array would tell that a site has nobody.
         with np.errstate(all="ignore"):
-            for block in contribute(people, self._place, **dict(arguments)):
+            for block in contribute(people, self._place, **dict(arguments)) if len(people) else ():
                 counts += [self._add(*each) for each in zip(totals, block, strict=True)]
         assert (counts <= len(people)).all(), "a person has one vector in each sum"
         return integers(*map(self._with_noise, totals, deviations, strict=True))

@@ -11,7 +11,14 @@ import numpy as np
 
 from shoal.analysis.linear_algebra import eigen, matrix_product, product, total
 from shoal.analysis.private.budget import Budget, NoisySum
-from shoal.analysis.private.scores import REACH, Probe, to_derivatives, to_limited, to_score
+from shoal.analysis.private.scores import (
+    REACH,
+    Probe,
+    to_derivatives,
+    to_limited,
+    to_omitted,
+    to_score,
+)
 from shoal.analysis.query import Steps
 from shoal.analysis.request import BINOMIAL, GAUSSIAN, POISSON
 from shoal.tables.table import Floats
@@ -35,10 +42,13 @@ _CLIPPED = 2.5
 # the four last gradients. The other three divide what is left.
 _INFORMATION, _FIRST_GRADIENT = (0.2, 0.45), 0.07
 _LAST_GRADIENTS = (0.2, 0.4, 0.4)
+# The share for one test of whether the bounds cause a bias, and the share at which these end.
+_BIAS_SHARE, _BIAS_RESERVE = 0.04, 0.35
 # The share of the budget for finding the columns with extreme values.
 _LIMITED_SHARE = 0.01
-# The final information matrix may have this much noise for the sake of wider bounds.
-_FINAL_NOISE, _COX_NOISE = 0.1, 0.3
+# The final information matrix may have this much noise for the sake of wider bounds, and the second
+# value where a narrower one would cause a bias.
+_FINAL_NOISE, _WIDEST_NOISE = 0.1, 0.3
 # The search is taken to end within about this distance of the optimum in each direction. That only
 # matters where the noise hides the information, and no estimate is reported for which it does.
 _PRIOR = 0.7
@@ -180,16 +190,45 @@ class Search:
         target = min(_LOSS_PER_NOISE * noise * noise / self._people, _LOSS_MAX)
         return min(max(math.sqrt(math.sqrt(_nearest(target, found.loss) / target)), 1), 1.5)
 
+    def _without_bias(self, probe: Probe) -> Steps[Probe]:
+        """Double the bounds for as long as that would move the estimates by more than noise.
+
+        The bounds cause no bias if the model is true, but real data has long tails and curves.
+        """
+        size, budget = probe.size, self._budget
+        # Among few people, no bias could stand out from the noise.
+        while budget.left > _BIAS_RESERVE and self._people > 50 * budget.deviation(_BIAS_SHARE):
+            # More noise in the information would drown the other estimates too.
+            most = self._affordable(probe, budget.deviation(_BIAS_RESERVE / 2), _WIDEST_NOISE)
+            wider = replace(
+                probe,
+                score_max=2 * probe.score_max,
+                information_max=min(2 * probe.information_max, max(probe.information_max, most)),
+                square_max=4 * probe.square_max,
+            )
+            (gain,) = yield from budget.spend(
+                to_omitted, (size, _BIAS_SHARE), probe=probe, wider=wider
+            )
+            square = total(gain.values * gain.values) / (gain.deviation * gain.deviation)
+            if square < size + 2 * math.sqrt(2 * size) + 2:
+                break
+            probe = wider
+        return probe
+
     def _conclude(self, probe: Probe) -> Steps[Solution]:
         """Measure the information once, and average some steps from it."""
-        budget, size, rest = self._budget, probe.size, self._budget.left
-        least, most = (rest * each for each in _INFORMATION)
-        probe = start = self._bounded(probe, budget.deviation(least), _FINAL_NOISE)
+        budget, size = self._budget, probe.size
+        deviation = budget.deviation(budget.left * _INFORMATION[0])
+        probe = self._bounded(probe, deviation, _FINAL_NOISE)
         if probe.baseline:
             # This bound censors those at high risk, which shifts a hazard ratio that changes with
-            # time. So it is as wide as the noise in the information can bear.
-            affordable = self._affordable(probe, budget.deviation(least), _COX_NOISE)
-            probe = start = replace(probe, information_max=max(probe.information_max, affordable))
+            # time. So it is wider, as far as the noise in the information can bear that.
+            affordable = self._affordable(probe, deviation, _WIDEST_NOISE)
+            widest = min(max(probe.information_max, affordable), 5 * probe.information_max)
+            probe = replace(probe, information_max=widest)
+        probe = start = yield from self._without_bias(probe)
+        rest = budget.left
+        least, most = (rest * each for each in _INFORMATION)
         share = max(self._share_for(probe, 2 * _FINAL_NOISE, most), least)
         found = yield from self._measure(probe, rest * _FIRST_GRADIENT, share)
         columns = probe.source.design.width + 1

@@ -58,7 +58,12 @@ def fit_privately(study: Study, budget: Budget, completed: Completed, people: fl
         search = Search(budget, people, reach, 1.5 / min(shares, default=1))
         solution = yield from search.solve(probe)
         fit = fit_of(request, probe, solution)
-        for at in solution.limited:
+        outcome = scales[design.width]
+        # The largest values of such an outcome are too rare to stand out from the noise.
+        is_skewed = (
+            request.family == GAUSSIAN and outcome.low >= 0 and outcome.deviation > 2 * outcome.mean
+        )
+        for at in sorted({*solution.limited, *[design.width] * is_skewed}):
             name = [*design.labels, design.outcome.name][at]
             if not scales[at].is_indicator:
                 study.warn(
@@ -99,7 +104,9 @@ def _find_scales(
         ranges.append(declared_range(request, Factor(source.time)) if source.time else None)
     ranges = [(0.0, 1.0) if is_on else it for it, is_on in zip(ranges, indicators, strict=False)]
     found = yield from Scales(budget, people, source).find(ranges, indicators)
-    if len(scales := [each for each in found if each]) < len(found):
+    outcome = found[design.width]
+    is_unseen = outcome and outcome.is_empty and not outcome.is_indicator
+    if len(scales := [each for each in found if each]) < len(found) or is_unseen:
         return None
     numbers = {at: (name, scales[at]) for at, name in _without_units(request, source)}
     if other := (yield from find_other_unit(study, budget, people, source, numbers)):

@@ -125,6 +125,19 @@ def to_derivatives(rows: Rows, place: int, probe: Probe) -> Iterator[tuple[Float
         )
 
 
+def to_omitted(rows: Rows, place: int, probe: Probe, wider: Probe) -> Iterator[tuple[Floats]]:
+    """Contribute what a person's score would gain from wider bounds."""
+    pairs = zip(*(_derivatives(rows, place, it) for it in (probe, wider)), strict=True)
+    for narrow, wide in pairs:
+        gain = _within(wide.scores, wider.score_max) - _within(narrow.scores, probe.score_max)
+        # Most gains are a small part of the bound, so clipping the others there saves much noise.
+        yield (3 * gain / probe.score_max,)
+
+
+def _within(scores: Floats, bound: float) -> Floats:
+    return scores / np.maximum(np.linalg.norm(scores, axis=1, keepdims=True) / bound, 1)
+
+
 def to_limited(rows: Rows, place: int, probe: Probe) -> Iterator[tuple[Floats]]:
     """Contribute to the column whose extreme value has cost a person half of their influence."""
     blocks = probe.source.blocks(rows, place)

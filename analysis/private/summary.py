@@ -179,7 +179,7 @@ def _grid(domain: Domain, bins: int) -> tuple[list[float], list[float]]:
     """Return round values, and the edges of the bins that have them in their middles."""
     low, high = Fraction(domain.low), Fraction(domain.high)
     step, half = round_step((high - low) / bins), Fraction(1, 2)
-    places = range(math.floor(low / step + half), math.floor(high / step + half) + 1)
+    places = range(math.floor(low / step + half), math.ceil(high / step + half))
     edges = [low, *(step * (each + half) for each in places[:-1]), high]
     values = [within(float(step * it), domain.low, domain.high) for it in places]
     return values, [*map(float, edges)]
@@ -209,8 +209,10 @@ def _adjusted(
 def _categories(cells: _Cells) -> Statistics:
     found = cells.counted()
     shares = [around(*cells.average(each), 0, 1) for each in np.eye(len(cells.values))[:-1]]
+    # The noise must not make the shares add up to more than all.
+    excess = max(math.fsum(np.maximum(cells.values[:-1], 0)) / (found.count or 1), 1)
     counts = tuple(
-        round(within(count, 0, found.count))
+        round(within(count / excess))
         if found.count and lower > 0 and upper - lower < _DROWNED_SHARE
         else None
         for count, (lower, upper) in zip(cells.values, shares, strict=False)

@@ -25,6 +25,8 @@ _REACH = 2.0
 _OVERLAP = 0.1
 # That is tested if a site's mean differs from the others' by this many standard deviations.
 _GAP = 0.7
+# Sites that do not lie apart still get a warning if their means are certain to differ this much.
+_SUSPECT = 0.8
 
 
 def find_other_unit(
@@ -57,10 +59,16 @@ def find_other_unit(
         gaps = _REACH * (np.abs(own / sizes - others) - noise / sizes)
         site = int(gaps.argmax())
         middle = _REACH * (own[site] / sizes[site] + others[site]) / 2
-        suspects.append((float(gaps[site]), at, name, scale.mean + scale.deviation * float(middle)))
-    gap, at, name, cut = max(suspects)
+        cut = scale.mean + scale.deviation * float(middle)
+        suspects.append((float(gaps[site]), at, name, cut, site))
+    gap, at, name, cut, site = max(suspects)
     if gap > _GAP and (odd := (yield from _apart(budget, columns, sites, at, cut))):
         return at, other_unit(name, study.names(odd))
+    if gap - 2 * _REACH * noise / sizes[site] > _SUSPECT:
+        study.warn(
+            f'the column "{name}" has other values at {study.sites[site]}; check its unit, and '
+            "whether a code stands for a missing value"
+        )
     return None
 
 

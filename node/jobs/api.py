@@ -128,12 +128,18 @@ class Jobs:
         remove_dataset(self.site.directory, name)
 
     def datasets(self) -> Listing:
-        """Return the registered datasets, with the epsilon that jobs have spent or reserved."""
+        """Return the registered datasets, with the epsilon that jobs have spent or reserved.
+
+        `spent` is the sum that a budget limits, and `total` the epsilon that holds for all jobs.
+        """
         site = self.site
         with site.store() as store:
             return [
                 {"name": name, **it._asdict(), "spent": budgets.spent_on(store, site, name)}
-                | {"unit": it.unit}
+                | {
+                    "unit": it.unit,
+                    "total": budgets.total_of(site, budgets.jobs_on(store, site, name)),
+                }
                 for name, it in read_datasets(site.directory).items()
             ]
 
@@ -400,6 +406,9 @@ class Jobs:
             request = analyses.request_with(kind, epsilon=epsilon, **options)
         with self._protecting(ask, secure_aggregation, {}, bool(epsilon)) as (site, is_secure):
             proposed = propose_analysis(site, ask, request, is_secure=is_secure)
+        with self.site.store() as store:
+            if epsilon and (why := budgets.beyond_total(store, self.site, proposed)):
+                self._notify(f"{why}; the other sites probably wait for theirs")
         checked = self.site.data_check(proposed)
         # A private analysis reads on where an exact one would stop.
         for note in (
@@ -473,9 +482,10 @@ class Jobs:
         consent.require_one_consent(self.site, undecided, checks)
         for each, checked in zip(undecided, checks, strict=True):
             consent.accept(self.site, each, checked)
-        stored = filter(None, map(self.site.data_check, named))
-        notes = dict.fromkeys(note for each in stored for note in (*each.summary, *each.overlaps))
-        return self._changed(named[0]) | {"data": [*notes]}
+        stored = [(it.name, found) for it in named if (found := self.site.data_check(it))]
+        notes = [*dict.fromkeys(note for _, each in stored for note in each.summary)]
+        notes += (f"job {name}: {note}" for name, each in stored for note in each.overlaps)
+        return self._changed(named[0]) | {"data": notes}
 
     def _check_data(
         self,

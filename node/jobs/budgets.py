@@ -7,7 +7,6 @@ but beyond a total only the operator accepts.
 from collections.abc import Iterable
 
 from shoal.analysis.accounting import total_epsilon
-from shoal.node.common.errors import UserError
 from shoal.node.jobs.datasets import Dataset, names_of_data
 from shoal.node.jobs.job import Job
 from shoal.node.jobs.records import Propose
@@ -67,13 +66,15 @@ def overdraft(store: Store, site: Site, terms: Propose, job_id: str = "") -> str
     )
 
 
-def require_automatic(store: Store, site: Site, job: Job) -> None:
-    """Raise UserError if only the operator may accept a job, because of the dataset's total."""
+def beyond_total(store: Store, site: Site, job: Job) -> str:
+    """Return why only the operator may accept a job, because of the dataset's total, or ""."""
     terms = job.terms
-    if terms.is_summed and terms.epsilon and not budget_of(site, terms.dataset):
-        total = total_of(site, jobs_on(store, site, terms.dataset, job.id), terms)
-        if total > EPSILON_MAX:
-            raise UserError(
-                f"it would bring the total epsilon of dataset {terms.dataset} to {total:g}, and "
-                f"above {EPSILON_MAX:g} only the operator can accept"
-            )
+    if not (terms.is_summed and terms.epsilon) or budget_of(site, terms.dataset):
+        return ""
+    total = total_of(site, jobs_on(store, site, terms.dataset, job.id), terms)
+    if total <= EPSILON_MAX:
+        return ""
+    return (
+        f"a new answer would bring the total epsilon of dataset {terms.dataset} to {total:g}, and "
+        f"above {EPSILON_MAX:g} only a site's operator can accept"
+    )

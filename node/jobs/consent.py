@@ -16,7 +16,7 @@ from shoal.analysis.request import Limits, Request
 from shoal.node.common.errors import UserError
 from shoal.node.common.memory import needed_bytes, require_memory
 from shoal.node.jobs import exact_results
-from shoal.node.jobs.budgets import jobs_on, overdraft, policy_for, require_automatic
+from shoal.node.jobs.budgets import beyond_total, jobs_on, overdraft, policy_for
 from shoal.node.jobs.datasets import Dataset, read_datasets
 from shoal.node.jobs.draft import TOKENIZER, read_draft, require_arrived
 from shoal.node.jobs.evaluation.lineage import lineage, scoring_of
@@ -367,8 +367,8 @@ def acceptance(
     is_free = sends_nothing(site, job.terms)
     try:
         require_budget(store, site, job.terms, job.id)
-        if is_automatic and not is_free:
-            require_automatic(store, site, job)
+        if is_automatic and not is_free and (why := beyond_total(store, site, job)):
+            raise UserError(why)
     except UserError:
         if earlier is None:
             raise

@@ -1,15 +1,14 @@
 """A member that follows the protocol, keeps all that it receives, and searches that for secrets.
 
-It knows every query, every sum, its own sites' answers and files, the results and the errors.
+It knows every query, every sum, its own sites' answers, the results and the errors.
+The other sites decline an analysis if they are told that it overlaps with an earlier one.
 Without secure aggregation it also knows each other site's answers. The other sites' rows are used
 only to judge what it has found: which people a count is of, and whether a number is someone's.
 """
 
 import json
 import re
-import tempfile
 from collections import defaultdict
-from pathlib import Path
 from unittest import mock
 
 import numpy as np
@@ -21,8 +20,12 @@ from shoal.analysis.errors import AnalysisError
 from shoal.analysis.fixed_point import MOMENTS_LENGTH, Moments, decode_reals
 from shoal.analysis.models.glm import mean_of
 from shoal.analysis.models.system import Derivatives
-from shoal.analysis.site import answer_query
+from shoal.analysis.overlaps import footprint_of, overlaps
+from shoal.analysis.request import Limits
+from shoal.analysis.site import answer_query, usable_rows
 from shoal.analysis.site_data import USED, WHOLE
+from shoal.tables.errors import TableError
+from shoal.tables.read import fingerprint
 from tests.analysis.planted import ADDRESS, IN_SMALL_CELLS, OUTLIER, RARE, VISITORS
 
 LEAST = 5
@@ -32,10 +35,11 @@ NAMES = (RARE, VISITORS, ADDRESS)
 
 
 class Member:
-    """What the member has received in the analyses of one set of memories."""
+    """What the member has received in a series of analyses."""
 
     def __init__(self, world):
-        self.world, self.memories = world, Path(tempfile.mkdtemp(dir=world.folder))
+        self.world, self._footprints = world, defaultdict(list)
+        self._names = None
         # Sums of columns, other numbers, hashes, texts, and counts with the rows that they count.
         self.totals, self.numbers, self.keys, self.texts = set(), set(), set(), []
         self.counted, self.found = {0: "nothing"}, set()
@@ -66,12 +70,14 @@ class Member:
                     self._decode(question, words, behind)
 
         try:
+            self._approve(
+                analysis.request, {names[at]: sources[names[at]][0] for at in others}, names
+            )
             with mock.patch.object(in_process, "answer_query", answer):
                 result = in_process.run_in_process(
                     analysis.request,
                     {name: source for name, (source, _) in sources.items()},
                     observe=observe,
-                    memories=self.memories,
                     parties=[*map(parties.index, parties)],
                     seed=b"%d" % world.seed,
                 )
@@ -82,6 +88,24 @@ class Member:
             return None
         self.texts += [json.dumps(result.to_json()), result.text()]
         return result
+
+    def _approve(self, request, sources, names):
+        """Raise AnalysisError if one of these sites is told of an overlap."""
+        found = {}
+        # A node tells of other sites from the records of its jobs (exact_results.py).
+        if self._names not in (None, names):
+            raise AnalysisError("declined")
+        self._names = names
+        for name, source in sources.items():
+            try:
+                rows, _ = usable_rows(source, request, Limits(), names.index(name))
+            except TableError as error:
+                raise AnalysisError(error.shared) from None
+            found[name] = footprint_of("job", fingerprint(source), request, rows)
+            if overlaps(found[name], self._footprints[name], LEAST):
+                raise AnalysisError("declined")
+        for name, each in found.items():
+            self._footprints[name].append(each)
 
     def _decode(self, question, words, sites):
         name, arguments = question.function.__name__, question.arguments
@@ -182,8 +206,7 @@ class Member:
 
     def leaks(self):
         """Return the secrets that the member has found."""
-        own = (path for each in self.world.own for path in self.memories.glob(f"{each}/*.json"))
-        text = "\n".join([*self.texts, *self.refusals, *(each.read_text() for each in own)])
+        text = "\n".join([*self.texts, *self.refusals])
         found = {*self.found, *self._values(text), *self._counts()}
         found |= {f"the name {each}" for each in NAMES if each in text}
         found |= {f"the hash of {each}" for each in NAMES if categories._key(each) in self.keys}

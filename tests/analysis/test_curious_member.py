@@ -13,12 +13,12 @@ import pytest
 from shoal.analysis import threshold
 from shoal.analysis.columns import categories
 from shoal.analysis.errors import AnalysisError
-from shoal.analysis.memory import Shelf
 from shoal.analysis.models import event_times
 from shoal.analysis.models.system import sum_openly
 from shoal.analysis.query import known
 from shoal.analysis.request import Limits
 from shoal.analysis.summaries import survival
+from tests.analysis import curious
 from tests.analysis.curious import Member
 from tests.analysis.planted import (
     ADDRESS,
@@ -56,15 +56,6 @@ PROBES = {
     "complete cases": [fit("marker ~ age"), fit("marker ~ age + dose")],
     "held out": [stats("marker"), fit("marker ~ dose", validation=0.3)],
     "changed table": [stats("marker"), replace(stats("marker"), is_changed=True)],
-    "one more site": [replace(stats("hiv"), without="d"), stats("hiv")],
-    "groups of one more site": [
-        replace(stats("age", by="hiv"), without="d"),
-        stats("dose", by="hiv"),
-    ],
-    "filter of one more site": [
-        replace(stats("age", where="hiv == 0"), without="d"),
-        stats("age", where="hiv == 0"),
-    ],
     "outlier": [stats("cost"), fit("cost ~ age")],
     "one differing row": [fit("marker ~ age + stated_age")],
     "two by two": [fit("hiv ~ sex", "binomial")],
@@ -92,8 +83,7 @@ def leaks(world, analyses):
 @pytest.mark.parametrize("probe", PROBES)
 def test_a_probe_finds_nothing(worlds, probe):
     for world in worlds.values():
-        # With two sites, leaving one out leaves nobody to ask.
-        analyses = [it for it in PROBES[probe] if not it.without or world.layout != "two sites"]
+        analyses = PROBES[probe]
         for order in (analyses, analyses[::-1])[: len(analyses)]:
             assert not leaks(world, order), world.layout
 
@@ -218,10 +208,6 @@ def unlimited(study):
     return replace(study, limits=Limits(min_cell_count=1))
 
 
-def nothing_near(_, wanted, **__):
-    return known(np.zeros((len(wanted.subjects), 2 * wanted.size + 1), bool))
-
-
 def within(owner, name, replacement):
     return lambda monkeypatch: monkeypatch.setattr(owner, name, replacement)
 
@@ -233,14 +219,7 @@ PROTECTIONS = {
     "people, not rows": (everywhere("record_column", lambda _: ""), "rare names", VISITORS),
     "rare names": (within(categories, "enough", threshold.anywhere), "rare names", "the hash of"),
     "identifiers": (everywhere("is_identifier", lambda *_, **__: False), "identifier", ADDRESS),
-    "memory": (within(Shelf, "disclosures", lambda _: []), "near filter", "marker of the oldest"),
-    "rows recognised": (everywhere("_matches", lambda *_: None), "changed table", "newcomer"),
-    "near sets": (everywhere("near", nothing_near), "complete cases", "without a dose"),
-    "same sites": (
-        everywhere("check_sites", lambda *_: known(None)),
-        "one more site",
-        "difference",
-    ),
+    "notices": (within(curious, "overlaps", lambda *_: []), "near filter", "marker of the oldest"),
     "dominance": (everywhere("is_dominated", lambda *_, **__: known(False)), "outlier", "the cost"),
     "leverage": (everywhere("_LEVERAGE_MAX", np.inf), "one differing row", "misstated"),
     "pair cells": (everywhere("sparse_pair", lambda *_: known(False)), "two by two", "small cell"),

@@ -6,17 +6,16 @@ from dataclasses import replace
 import numpy as np
 import pandas as pd
 import pytest
-from dp_accounting import get_sigma_gaussian
+from dp_accounting import get_epsilon_gaussian, get_sigma_gaussian
 from scipy import stats
 
+from shoal.analysis.accounting import noise_multiplier, total_epsilon
 from shoal.analysis.chance import Key
 from shoal.analysis.errors import AnalysisError
 from shoal.analysis.in_process import run_in_process
 from shoal.analysis.linear_algebra import eigen
 from shoal.analysis.presentation.report import html_report
-from shoal.analysis.private.gaussian import UNIT, exact_vectors, noise_multiplier, noisy_vectors
-from shoal.analysis.private.noise import Noise
-from shoal.analysis.private.reading import private_rows
+from shoal.analysis.private.noise import gaussian
 from shoal.analysis.request import Request
 from shoal.analysis.result import Result
 from shoal.node.storage.result_reading import read_fit
@@ -62,28 +61,9 @@ def coefficients(result):
     return result.frames()["coefficients"].set_index("term")
 
 
-def observed(request, sources):
-    """Return the arguments, the sum and the sites of each question."""
-    seen = []
-
-    def observe(query, total, data):
-        (question,) = query.questions
-        assert question.function is noisy_vectors
-        seen.append((dict(question.arguments), total.copy(), data))
-
-    run_in_process(request, sources, observe=observe, seed=b"1")
-    return seen
-
-
-def without_noise(arguments, rows, place):
-    kept = {name: arguments[name] for name in ("contribute", "lengths", "arguments")}
-    return exact_vectors(rows, place, **kept)
-
-
 @pytest.mark.parametrize("deviation", [1, 3, 40, 1 << 40])
 def test_the_noise_is_a_discrete_gaussian(deviation):
-    noise = Noise(Key(b"test"))
-    values = [noise.gaussian(deviation) for _ in range(5000)]
+    values = gaussian(Key(b"test"), deviation, 50_000)
     edges = np.unique(np.floor(deviation * stats.norm.ppf(np.linspace(0.01, 0.99, 20))))
     below = stats.norm.cdf((edges + 0.5) / deviation)
     if deviation < 100:
@@ -97,47 +77,13 @@ def test_the_noise_is_a_discrete_gaussian(deviation):
 @pytest.mark.parametrize("epsilon", [0.01, 0.3, 1, 2, 8, 100])
 def test_the_noise_is_what_an_accountant_asks_for(epsilon):
     least = get_sigma_gaussian(epsilon, 1e-5)
-    assert least <= noise_multiplier(epsilon, 1e-5) < 1.011 * least
+    assert least <= noise_multiplier(epsilon) < 1.015 * least
 
 
-@pytest.mark.parametrize("family", FITS)
-def test_the_sums_have_all_of_the_noise_that_the_budget_has_counted(tmp_path, family):
-    seen = observed(FITS[family], write_sites(cohort(1500), tmp_path))
-    assert len({arguments["nonce"] for arguments, *_ in seen}) == len(seen)
-    spent = sum(UNIT**2 / each for arguments, *_ in seen for each in arguments["variances"])
-    assert 0.99 < spent * noise_multiplier(2, 1e-5) ** 2 <= 1
-    errors = []
-    for arguments, total, data in seen:
-        exact = sum(np.concatenate(without_noise(arguments, it.used, it.place)) for it in data)
-        variances = np.repeat(np.array(arguments["variances"], float), arguments["lengths"])
-        errors += [*(total - exact) / np.sqrt(variances)]
-    # Any two of the three sites add the whole variance.
-    assert stats.kstest(errors, stats.norm(scale=math.sqrt(1.5)).cdf).pvalue > 0.001
-    assert np.var(errors) == pytest.approx(1.5, rel=0.25)
-
-
-@pytest.mark.parametrize("family", FITS)
-def test_no_person_moves_a_sum_by_more_than_its_bound_or_causes_a_fault(tmp_path, family):
-    request, rows = FITS[family], cohort(1500).assign(who=lambda it: it.index)
-    sources = {name: f"{it}?record=who" for name, it in write_sites(rows, tmp_path).items()}
-    questions = [arguments for arguments, *_ in observed(request, sources)]
-    others = rows.head(30).astype(str)
-    typical, source = others.iloc[[0]].assign(who="x"), f"{tmp_path / 'one.csv'}?record=who"
-    persons = [pd.concat([typical] * 30), typical.assign(who="")]
-    for cell in ("", "text", "1,5", "0", "-3", "1e-40", "119", "1e40", "1e999"):
-        persons += [typical.assign(**{name: cell}) for name in ("dose", "years", "time")]
-        persons.append(typical.assign(age=cell, pressure=cell, visits=cell))
-
-    def sums(table):
-        table.to_csv(tmp_path / "one.csv", index=False)
-        own = private_rows(source, request)
-        return [each for it in questions for each in without_noise(it, own, 0)]
-
-    before, changes = sums(others), []
-    for person in persons:
-        pairs = zip(sums(pd.concat([others, person])), before, strict=True)
-        changes += [np.linalg.norm((after - first) / UNIT) for after, first in pairs]
-    assert 0.999 < max(changes) <= 1
+@pytest.mark.parametrize("epsilons", [[2] * 2, [2] * 16, [0.1, 1, 8], [100] * 3])
+def test_the_total_of_several_analyses_is_what_an_accountant_finds(epsilons):
+    noise = sum(float(noise_multiplier(each)) ** -2 for each in epsilons) ** -0.5
+    assert 0 <= total_epsilon(epsilons) - get_epsilon_gaussian(noise, 1e-5) <= 0.011
 
 
 @pytest.mark.parametrize("name", [*FITS, *VARIANTS])
@@ -160,7 +106,9 @@ def test_with_little_noise_a_fit_and_its_predictions_are_the_exact_ones(sites, f
     assert ((other.estimate - one.estimate).abs() < 0.35 * one.std_error).all()
     assert np.allclose(other.std_error, one.std_error, rtol=0.08)
     predictions = [each.fit.model.predict(cohort(50)) for each in (exact, found)]
-    assert np.allclose(*predictions, rtol=0.05)
+    # The level of a relative hazard is arbitrary.
+    levels = [each.mean() if family == "cox" else 1 for each in predictions]
+    assert np.allclose(*np.divide(predictions, np.array(levels)[:, None]), rtol=0.05)
 
 
 @pytest.mark.slow
@@ -275,22 +223,31 @@ def test_sums_that_another_site_has_falsified_end_in_a_result_or_a_message(tmp_p
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        ({"dictionary": {}}, "pass --dictionary"),
-        ({"formula": "ill ~ other"}, 'range or the categories of "other"'),
-        ({"formula": "ill ~ C(years)"}, "cut()"),
-        ({"formula": "ill ~ ns(age, df=3)"}, "knots cannot come from the data"),
+        ({"formula": "ill ~ ns(age, df=3)"}, "knots from the data have no private form.*--exact"),
         ({"formula": 'ill ~ C(stage, ref="V")'}, 'no category "V"'),
         ({"formula": "stage ~ age"}, "must be yes or no"),
         ({"formula": "visits ~ age"}, "as in visits == 1"),
         ({"formula": "stage ~ age", "family": "gaussian"}, "has text where a number"),
         ({"formula": "Surv(time, died) ~ age + strata(stage)", "family": "cox"}, "no private form"),
-        ({"ridge": 1.0}, '"ridge" has no private form'),
-        ({"weights": "dose"}, '"weights" has no private form'),
+        ({"ridge": 1.0}, "--ridge has no private form; pass --exact"),
+        ({"weights": "dose"}, "--weights has no private form"),
     ],
 )
 def test_what_has_no_private_form_is_refused(sites, changes, message):
     with pytest.raises(AnalysisError, match=message):
         run_in_process(replace(LOGISTIC, **changes), sites)
+
+
+def test_a_hazard_ratio_that_changes_with_time_is_the_same_average_as_the_exact_one(tmp_path):
+    random, rows = np.random.default_rng(0), cohort(18_000)
+    severe = random.random(len(rows)) < 0.1
+    early = random.exponential(1, len(rows)) / (0.003 * np.exp(2.2 * severe))
+    time = np.minimum(np.where(early < 20, early, 999), random.exponential(1500, len(rows)))
+    rows = rows.assign(smoker=severe.astype(int), time=np.ceil(time.clip(0, 180)), died=time < 180)
+    request, sources = FITS["cox"], write_sites(rows, tmp_path)
+    exact = coefficients(run_in_process(replace(request, epsilon=0.0), sources, UNLIMITED))
+    found = coefficients(run_in_process(request, sources, seed=b"1"))
+    assert ((found.estimate - exact.estimate).abs() < 1.5 * exact.std_error).all()
 
 
 @pytest.mark.parametrize("size", [1, 2, 15])

@@ -14,10 +14,10 @@ from shoal.analysis.query import drive
 from shoal.analysis.scoring.estimates import scores_of, totals_of
 from shoal.analysis.scoring.fits import pairs_of_rows
 from shoal.analysis.scoring.protocol import Scorer, evaluate
-from shoal.analysis.scoring.request import Findings, Scoring
+from shoal.analysis.scoring.request import KEPT, Findings, Scoring
 from shoal.analysis.scoring.result import UNCLEAR, WORSE, ModelId
 from shoal.analysis.scoring.text import evaluation_lines, regression_lines
-from shoal.analysis.scoring.union import names_in, table_length, table_of
+from shoal.analysis.union import names_in, table_length, table_of
 from shoal.node.jobs.evaluation.scored_records import ScoredRecords
 from shoal.node.settings.node_settings import PolicySettings
 
@@ -143,7 +143,9 @@ class Sites:
             totals = totals_of({"accuracy": terms(self.correct[name][[*own]])}, len(own))
             (node := self._directory / name).mkdir(exist_ok=True)
             earlier = ScoredRecords(node, str(self._jobs), own)
-            stance = earlier.stance(PolicySettings(**self.policies[name]), Findings(totals=totals))
+            stance = KEPT
+            if (policy := self.policies[name]) is not None:
+                stance = earlier.stance(PolicySettings(**policy), Findings(totals=totals))
             scorers.append(Scorer(names, place, Findings(stance, totals=totals), earlier, b"x"))
         same = {each: each for each in names}
         steps = evaluate(Scoring(MODELS, (*names,), by_site), "data", same, parties or same)
@@ -151,7 +153,7 @@ class Sites:
 
 
 def test_pooled_scores_are_those_of_all_rows_and_a_loss_is_named(tmp_path):
-    sites = Sites(tmp_path, {}, {}, {}, {"share_metrics": False}, {"max_epsilon": 8.0})
+    sites = Sites(tmp_path, {}, {}, {}, None, None)
     result = sites.evaluate("abcde", by_site=True)
     correct = np.concatenate([sites.correct[each] for each in "abc"]).astype(float)
     assert bonett_price(correct) == ends(result.pooled.metrics[0].differences[0])

@@ -8,8 +8,9 @@ import pytest
 
 from shoal.analysis.errors import AnalysisError
 from shoal.analysis.in_process import run_in_process
+from shoal.analysis.private.reading import PrivateTable
 from shoal.analysis.request import Limits, Request
-from shoal.analysis.site import check_table
+from shoal.analysis.site import table_notes, usable_rows
 
 FIT = Request("fit", "walk ~ haemoglobin", family="gaussian")
 RANGES = {
@@ -20,6 +21,7 @@ REQUESTS = {
     "plain": FIT,
     "with ranges": replace(FIT, dictionary=RANGES),
     "private": replace(FIT, dictionary=RANGES, epsilon=2.0),
+    "private, without a dictionary": replace(FIT, epsilon=2.0),
 }
 
 
@@ -61,8 +63,10 @@ def test_a_unit_in_the_dictionary_says_that_the_difference_is_real(tmp_path, eps
     assert slope["lower"] < 20 < slope["upper"]
 
 
-def test_a_summary_leaves_such_a_column_out(tmp_path):
-    result = run_in_process(Request("stats"), written(tmp_path, (1, 1, 1.611)))
+@pytest.mark.parametrize("epsilon", [0.0, 2.0])
+def test_a_summary_leaves_such_a_column_out(tmp_path, epsilon):
+    sites = written(tmp_path, (1, 1, 1.611))
+    result = run_in_process(Request("stats", epsilon=epsilon), sites, seed=b"1")
     assert [each.name for each in result.summary.columns] == ["walk"]
     assert any('"haemoglobin" at site2 hardly overlap' in each for each in result.warnings)
 
@@ -83,6 +87,8 @@ def test_a_site_is_told_of_two_spellings_of_a_category(tmp_path, other, usual, i
     pd.DataFrame({"ward": [other] + [usual] * 30, "age": range(31)}).to_csv(
         source := tmp_path / "site.csv", index=False
     )
-    notes = " ".join(check_table(str(source), Request("stats"), Limits()))
+    notes = " ".join(table_notes(usable_rows(str(source), Request("stats"), Limits())[0]))
+    private = PrivateTable(str(source), Request("stats", header=("ward",), epsilon=2.0)).notes()
+    assert ("differ only in letter case" in " ".join(private)) == is_told
     assert ("differ only in letter case or punctuation" in notes) == is_told
     assert not is_told or (f'"{other}"' in notes and f'"{usual}"' in notes)

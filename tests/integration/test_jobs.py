@@ -255,9 +255,9 @@ def test_a_private_summary_spends_the_budget_and_hides_a_fault(sites, tmp_path):
     assert abs(row["count"] - 800) < 40 and row["mean_lower"] < row["mean"] < row["mean_upper"]
     assert sites.json("verify", sites.jobs[0].directory(name))["recomputed"]
     own, other = (" ".join(sites.facts(each, name)["description"]) for each in (3, 0))
-    assert "secret" in own and "secret" not in other and "epsilon 2 and delta 0" in other
+    assert "secret" in own and "secret" not in other and "epsilon 2 and delta 1e-05" in other
     again = "stats", sites.directories[0], "--dataset", "budgeted", "--dictionary", dictionary
-    assert "its budget of 3" in say(*again, "--epsilon", 2, code=2)
+    assert "its budget of 3" in say(*again, "--epsilon", 1.5, code=2)
 
 
 def test_a_private_fit_is_verified_and_predicts(sites, tmp_path):
@@ -283,7 +283,6 @@ def test_a_private_fit_is_verified_and_predicts(sites, tmp_path):
 
 
 def test_a_site_learns_that_its_table_does_not_fit_and_a_result_names_absent_sites(sites):
-    # Other people: the same ones without a site would give that site's values away.
     tables = [write_table(sites.place / f"other{index}.csv", 50 + index) for index in range(4)]
     tables[3].write_text(tables[3].read_text().replace("a,b,", "a,secret,", 1))
     for index, table in enumerate(tables):

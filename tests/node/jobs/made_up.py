@@ -52,4 +52,5 @@ def started(*sites, **changes):
 def lone_site(place, agrees=True, **options):
     """The jobs of a node that is not running."""
     (directory,) = shoal.create_mesh(place, WEIGHTS, host="127.0.0.1", **options)
-    return shoal.Jobs(directory, notify=lambda note: None, allow_readable_updates=agrees)
+    consent = {"allow_readable_updates": agrees, "allow_exact_results": agrees}
+    return shoal.Jobs(directory, notify=lambda note: None, **consent)

@@ -221,7 +221,8 @@ def test_a_secure_run_follows_the_sizes_to_a_factor_of_two(
     )
     job = receive(jobs, kind="training", size=100)
     checked = DataCheck(jobs.site.dataset("table"), size=size)
-    assert consent.acceptance(jobs.site, job, checked).size == stated
+    with jobs.site.store() as store:
+        assert consent.acceptance(store, jobs.site, job, checked).size == stated
 
 
 def test_a_site_can_be_named_before_its_node_has_answered(jobs, monkeypatch):

@@ -9,9 +9,8 @@ import pytest
 
 import shoal
 from shoal.analysis.memory import ARRAYS, DisclosedSums, Memory, Part
-from shoal.analysis.request import Request
 from shoal.cli.main import main
-from shoal.node.jobs.disclosed_sums import overlapping, shelf_of
+from shoal.node.jobs.disclosed_sums import shelf_of
 from shoal.node.jobs.records import Accept, End, Start
 from tests.node.jobs.made_up import IDS, lone_site, proposal, record
 from tests.support.consortium import write_table
@@ -91,17 +90,16 @@ def test_the_log_outlasts_the_files_and_the_records_of_a_job(jobs):
 
 
 def test_forgetting_needs_consent_and_stays_in_the_log(jobs, capsys):
-    directory, request = jobs.site.directory, Request("stats")
+    directory = jobs.site.directory
     ran(jobs, "first", column="a", **STATS)
     ran(jobs, "second", column="b", **STATS)
     code, text = shoal_says(capsys, "forget", directory, "first")
-    assert code and "values of single people" in text and "--yes" in text
-    assert len(overlapping(directory, "", request)) == 2
+    assert code and "reveals single people" in text and "--yes" in text
+    assert len(shelf_of(directory).disclosures()) == 2
     code, text = shoal_says(capsys, "forget", directory, "first", "--yes")
     assert not code and "forgotten" in text
-    assert overlapping(directory, "", request) == ["job second on dataset table, in b"]
     shelf = shelf_of(directory)
-    (kept,) = Memory(shelf, DisclosedSums("third")).earlier
+    (kept,) = shelf.disclosures()
     assert [each.name for each in (shelf.directory / ARRAYS).iterdir()] == [kept.parts[0].cells]
     first, second = json.loads(shoal_says(capsys, "log", directory, "--json")[1])["releases"]
     assert first["forgotten"] and first["released"] == ["sums of a"] and not first["is_compared"]

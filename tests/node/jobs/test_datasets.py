@@ -138,15 +138,12 @@ def test_a_site_that_allows_a_smaller_delta_refuses_a_private_fit(jobs, table):
         consent.review(with_policy(jobs, max_delta=1e-6), fit)
 
 
-def test_little_noise_needs_a_budget_and_a_budget_says_what_works(jobs, table):
-    weak, exact = analysis(jobs, "weak", epsilon=2.0), analysis(jobs, "exact")
-    with pytest.raises(consent.Unacceptable, match="an epsilon of at most 1;"):
-        consent.review(jobs.site, weak)
+def test_a_budget_says_what_works(jobs, table):
     jobs.add_dataset("table", table, epsilon=2)
-    assert consent.review(with_policy(jobs, max_delta=1e-12), weak)
-    assert "epsilon 2 and delta 0" in " ".join(jobs.show("weak")["description"])
-    with pytest.raises(consent.Unacceptable, match="pass --epsilon and --dictionary"):
-        consent.review(jobs.site, exact)
+    assert consent.review(jobs.site, analysis(jobs, "private", epsilon=2.0))
+    assert "epsilon 2 and delta 1e-05" in " ".join(jobs.show("private")["description"])
+    with pytest.raises(consent.Unacceptable, match="leave out --exact"):
+        consent.review(jobs.site, analysis(jobs, "exact"))
 
 
 def test_an_analysis_stops_once_the_operator_no_longer_vouches_for_a_site(jobs):

@@ -1,14 +1,18 @@
 """Whose consent an evaluation needs, and what a site accepts with an earlier job."""
 
+import pytest
+
 from shoal.analysis.scoring.request import Scoring
 from shoal.analysis.scoring.result import ModelId
 from shoal.node.jobs import consent
 from shoal.node.jobs.evaluation.follow_ups import follow_ups, is_agreed
 from shoal.node.jobs.evaluation.lineage import owners_needed
+from shoal.node.jobs.exact_results import sends_nothing
 from shoal.node.jobs.files import may_read
 from shoal.node.jobs.job import Job
 from shoal.node.jobs.records import Accept, Propose, Start
 from tests.node.jobs.made_up import IDS, accepted, after, lone_site, proposal, record, started
+from tests.node.jobs.test_consent import with_policy
 
 
 def evaluation(*jobs, scorers=IDS, **fields):
@@ -55,16 +59,28 @@ def test_a_job_includes_only_the_comparison_that_its_terms_state():
     assert agreed(1) and not agreed(2)
     assert not agreed(1, dataset="secret")
     assert not agreed(1, sites=dict.fromkeys(IDS[:4], ""))
-    assert not agreed(1, by=2)
+    assert not agreed(1, by=2) and not agreed(1, epsilon=8.0)
+
+
+@pytest.mark.parametrize(
+    ("policy", "is_silent"),
+    [({}, False), ({"share_metrics": False}, True), ({"max_epsilon": 8.0}, True)],
+)
+def test_a_policy_or_a_budget_keeps_a_site_out_of_the_sums(tmp_path, policy, is_silent):
+    jobs = lone_site(tmp_path / "mesh")
+    (tmp_path / "table.csv").write_text("a\n1\n")
+    jobs.add_dataset("table", tmp_path / "table.csv")
+    terms = proposal(**evaluation(started(0, 1), scorers=[jobs.site.id])).body
+    assert sends_nothing(with_policy(jobs, **policy), terms) == is_silent
 
 
 def test_an_evaluation_is_no_job_with_readable_updates(tmp_path):
     """Otherwise a site would have to answer a comparison that it has already accepted."""
-    jobs = lone_site(tmp_path / "mesh")
+    jobs = lone_site(tmp_path / "mesh", agrees=False)
     (tmp_path / "table.csv").write_text("a\n1\n")
     jobs.add_dataset("table", tmp_path / "table.csv")
     site, sites = jobs.site, dict.fromkeys([jobs.site.id, IDS[0]], "")
-    terms = evaluation(started(0, 1), scorers=sites)
+    terms = evaluation(started(0, 1), scorers=sites, epsilon=2.0) | {"epsilon": 2.0}
     body = Propose(name="test", dataset="table", sites=sites, minimum=2, **terms)
     with site.store(writes=True) as store:
         store.add(record(0, body, None, 1, mesh=site.mesh))

@@ -56,7 +56,7 @@ def test_three_sites_are_secure_unless_told_otherwise(jobs, proposed, others, st
 
 @pytest.mark.parametrize(
     ("proposed", "others", "options"),
-    [(program, 1, {}), (analysis, 1, {}), (program, 3, {"strategy": "median"})],
+    [(program, 1, {}), (analysis, 1, {"exact": True}), (program, 3, {"strategy": "median"})],
 )
 def test_a_proposer_consents_to_a_job_that_cannot_be_secure(jobs, proposed, others, options):
     with pytest.raises(NeedsConsent, match=f"needs .*secure_aggregation=False.*{SETTING}"):
@@ -138,8 +138,8 @@ def test_the_command_asks_at_a_terminal(jobs, monkeypatch, capsys, answer, words
 def test_nodes_that_were_created_together_have_one_operator(tmp_path):
     first, second = map(shoal.Jobs, shoal.create_mesh(tmp_path, WEIGHTS, nodes=2))
     own = [first.site.id, second.site.id]
-    assert not protection.readable_risk(first.site, own, is_secure=False)
-    assert protection.readable_risk(first.site, [*own, IDS[0]], is_secure=False)
+    assert not protection.readable_risk(first.site, own, is_hidden=False)
+    assert protection.readable_risk(first.site, [*own, IDS[0]], is_hidden=False)
 
 
 def test_a_budget_is_no_consent_and_a_job_below_it_is_still_declined(jobs, tmp_path):
