@@ -40,7 +40,9 @@ def evaluate_model(
 ) -> tuple[Validation, dict[str, int]]:
     """Return the metrics, and the rows not scored for each of REASONS; raises AnalysisError."""
     # The table belongs to the caller, so nothing is hidden, and it belongs to none of the sites.
-    request = replace(request, site_term=False, validation=0.0, weights="", propensity="")
+    request = replace(
+        request, site_term=False, validation=0.0, weights="", propensity="", epsilon=0.0
+    )
     study, key = Study(request, [source], Limits(1, 1), [0], is_secure=False), Key(b"")
     try:
         rows, skipped = _scorable(request, model, source)

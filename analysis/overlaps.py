@@ -8,6 +8,7 @@ import hashlib
 import zlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from itertools import product
 from typing import NamedTuple
 
 import numpy as np
@@ -138,60 +139,70 @@ def overlaps(new: Footprint, others: Iterable[Footprint], least: int) -> list[Ov
     return [*found.values()]
 
 
+class _Aligned:
+    """The rows of a new table, followed by those that only an old one has."""
+
+    def __init__(self, new: Footprint, old: Footprint, least: int) -> None:
+        self._places, self._least = _matches(new, old), least
+        self._is_gone = ~np.isin(np.arange(len(old.divisions[0])), self._places)
+        self._people = np.arange(len(self._places) + self._is_gone.sum())
+        if new.records is not None:
+            gone = self._people[len(self._places) :]
+            gone = gone if old.records is None else old.records[self._is_gone]
+            self._people = np.append(new.records, gone)
+        self._rows_max = int(np.unique_counts(self._people).counts.max(initial=1))
+
+    def of_new(self, values: Integers, absent: int = -1) -> Integers:
+        return np.append(values, np.full(self._is_gone.sum(), absent))
+
+    def of_old(self, values: Integers, absent: int = -1) -> Integers:
+        return np.append(np.append(values, absent)[self._places], values[self._is_gone])
+
+    def count(self, rows: Mask) -> int:
+        """Return the number of people with these rows, or `least` if there are more."""
+        if np.count_nonzero(rows) >= self._least * self._rows_max:
+            return self._least
+        return min(len(np.unique(self._people[rows])), self._least)
+
+    def groups(self, divisions: Sequence[Integers]) -> Iterator[tuple[int, Mask]]:
+        """Yield the numbered groups, except those that an analysis's own limits may hide."""
+        every = (each == it for each in divisions for it in range(each.max(initial=-1) + 1))
+        return (each for each in enumerate(every) if each[1].sum() >= 2 * self._least)
+
+
 def _distances(new: Footprint, old: Footprint, least: int) -> Iterator[tuple[str, int, int]]:
     """Yield variables, numbers of their groups, and the people that separate those from `old`."""
-    places = _matches(new, old)
-    is_gone = ~np.isin(np.arange(len(old.divisions[0])), places)
-
-    # The rows of the new table, followed by those that only the old one has.
-    def of_new(values: Integers, absent: int) -> Integers:
-        return np.append(values, np.full(is_gone.sum(), absent))
-
-    def of_old(values: Integers, absent: int) -> Integers:
-        return np.append(np.append(values, absent)[places], values[is_gone])
-
-    people = np.arange(len(places) + is_gone.sum())
-    if new.records is not None:
-        people = np.append(
-            new.records, (people[len(places) :] if old.records is None else old.records[is_gone])
-        )
-    own_divisions = [of_new(each, -1) for each in new.divisions]
-    old_divisions = [of_old(each, -1) for each in old.divisions]
-    groups, old_counted = _groups(own_divisions), [of_old(each, -1) for each in old.counted]
-
-    def distance(inside: Mask, earlier: Sequence[Integers], changed: Mask | bool = False) -> int:
-        return min(len(np.unique(people[_apart(inside, each) | changed])) for each in earlier)
-
-    own_counted = [of_new(each, -1) for each in new.counted]
+    rows = _Aligned(new, old, least)
+    own_counted, old_counted = [*map(rows.of_new, new.counted)], [*map(rows.of_old, old.counted)]
+    divisions, old_divisions = (
+        [*map(rows.of_new, new.divisions)],
+        [*map(rows.of_old, old.divisions)],
+    )
     is_repeated = np.array_equal(own_counted, old_counted)
-    for number, inside in enumerate(_groups(own_counted)):
-        if inside.sum() >= 2 * least:
-            apart = [distance(inside, [each]) for each in old_counted + old_divisions]
-            # An analysis hides a step of its filters that is near the next, so the other job may
-            # not have shown even an equal group.
-            is_known = is_repeated or (not number and not min(apart))
-            yield _COUNTS, number, 0 if is_known else min(filter(None, apart), default=least)
-    in_both = (own_divisions[0] >= 0) & (np.max(old_divisions, axis=0) >= 0)
-    for name, other in ((name, other) for name in new.values for other in old.values):
-        own, theirs = of_new(new.values[name], _MISSING), of_old(old.values[other], _MISSING)
+    for number, inside in rows.groups(own_counted):
+        earlier = [] if is_repeated else old_counted + old_divisions
+        apart = [rows.count(_apart(inside, each)) for each in earlier]
+        # An analysis hides a step of its filters that is near the next, so the other job may not
+        # have shown even an equal group. All rows, the first group, it has shown.
+        is_known = is_repeated or (number == 0 and 0 in apart)
+        yield _COUNTS, number, 0 if is_known else min(filter(None, apart), default=least)
+    in_both = (divisions[0] >= 0) & (np.max(old_divisions, axis=0) >= 0)
+    own_values = {name: rows.of_new(each, _MISSING) for name, each in new.values.items()}
+    old_values = {name: rows.of_old(each, _MISSING) for name, each in old.values.items()}
+    for (name, own), (other, theirs) in product(own_values.items(), old_values.items()):
         is_compared = in_both & (own != _MISSING) & (theirs != _MISSING)
         differs = is_compared & (own != theirs)
-        if len(np.unique(people[differs])) >= least or not is_compared.any():
+        if rows.count(differs) == least or not is_compared.any():
             continue
         # Two flags that nearly nobody has agree without being related.
         if name != other and 2 * differs.sum() > _unusual(own[is_compared]):
             continue
         earlier = [np.where(theirs == _MISSING, -1, each) for each in old_divisions]
-        for number, group in enumerate(groups):
-            if (inside := group & (own != _MISSING)).sum() >= 2 * least:
-                found = distance(inside, earlier, differs & inside)
-                # A column that was only computed with has not been disclosed as it is.
-                if found or name.startswith(_INPUT) or not other.startswith(_INPUT):
-                    yield name, number, found
-
-
-def _groups(divisions: Sequence[Integers]) -> list[Mask]:
-    return [each == it for each in divisions for it in range(each.max(initial=-1) + 1)]
+        for number, inside in rows.groups([np.where(own == _MISSING, -1, it) for it in divisions]):
+            found = min(rows.count(_apart(inside, each) | (differs & inside)) for each in earlier)
+            # A column that was only computed with has not been disclosed as it is.
+            if found or name.startswith(_INPUT) or not other.startswith(_INPUT):
+                yield name, number, found
 
 
 def _unusual(values: Integers) -> int:

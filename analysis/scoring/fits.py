@@ -3,23 +3,27 @@
 import hashlib
 from collections import Counter
 from collections.abc import Iterable, Sequence
-from typing import NamedTuple
+from dataclasses import replace
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from shoal.analysis.evaluation import unscorable_rows
 from shoal.analysis.models.glm import deviances, mean_of
 from shoal.analysis.models.model import Model
+from shoal.analysis.private.plan import identifies
 from shoal.analysis.reading import read_rows, select_rows
 from shoal.analysis.request import BINOMIAL, COX, GAUSSIAN, Request
 from shoal.analysis.site_data import USED
-from shoal.tables.cells import Cells
 from shoal.tables.dictionary import Entry, Kind
-from shoal.tables.read import fingerprint, read_cells, read_table, record_column
+from shoal.tables.errors import TableError
+from shoal.tables.read import fingerprint, read_cells, read_forgivingly, read_table, record_column
 from shoal.tables.table import Column, Floats, Mask
 
 # Counting each row's pairs takes quadratic time, so a larger table is sampled.
 PEOPLE_MAX, _PAIRS_AT_ONCE = 50_000, 1 << 22
+# Rows identify people if no more than this part of a table repeats another row.
+_CHANCE_MAX = 0.03
 
 
 class Fitted(NamedTuple):
@@ -52,7 +56,10 @@ def score_fits(fits: Sequence[Fitted], source: str, *, is_forgiving: bool = Fals
 
     With `is_forgiving`, a cell that cannot be read leaves out only its own row.
     """
-    cells, people = _cells(source, is_forgiving), _people(source, fits[0].request)
+    cells, people = (
+        (_plain_cells if is_forgiving else _cells)(source),
+        _people(source, fits[0].request),
+    )
     read = [
         unscorable_rows(each.request, each.model, source, is_forgiving=is_forgiving)
         for each in fits
@@ -135,27 +142,43 @@ def _trained(fit: Fitted, source: str, count: int) -> Mask:
     if fingerprint(fit.source) == fingerprint(source):
         return np.isin(np.arange(count), used)
     old, new = _people(fit.source, fit.request), _people(source, fit.request)
-    if not (old and new):
-        # Other columns, such as a row's number, may differ between two copies of a row.
-        tables = _cells(fit.source), _cells(source)
-        common = [name for name in tables[0] if name in tables[1]]
-        own = [name for name in common if name in fit.request.sources]
-        old, new = ([*zip(*(it[name] for name in own), strict=True)] for it in tables)
-        # But if the model's columns do not tell people apart, all columns must.
-        if len({*old}) < len(old) / 2:
-            old, new = ([*zip(*(it[name] for name in common), strict=True)] for it in tables)
-    known = {old[each] for each in used.tolist()}
-    return np.array([each in known for each in new], bool)
+    if old and new:
+        known = {old[each] for each in used.tolist()}
+        return np.array([each in known for each in new], bool)
+    tables = _plain_cells(fit.source), _plain_cells(source)
+    common = [it for it in tables[0] if it in tables[1] and not identifies(it, Entry(Kind.NUMBER))]
+    # The model's columns come first, since others may have changed between two copies of a row.
+    for names in ([it for it in common if it in fit.request.sources], common):
+        old, new = ([*zip(*(it[name] for name in names), strict=True)] for it in tables)
+        # Different people agree about as often between the tables as within one.
+        if len({*old}) >= (1 - _CHANCE_MAX) * len(old) and names:
+            left = Counter(old[each] for each in used.tolist())
+            return np.array([_take(left, each) for each in new], bool)
+    raise TableError(
+        "the columns do not tell people apart, so this site cannot know which rows the model was "
+        "fitted to; name a column of ids with `shoal dataset add --record`"
+    )
 
 
-def _cells(source: str, as_texts: bool = False) -> dict[str, list[object]]:
-    if as_texts:
-        stored = read_cells(source, [], {}, with_others=True, is_forgiving=True)
-        texts = {name: map(Cells.distinct, parts) for name, parts in sorted(stored.cells.items())}
-        return {
-            name: [own[at] for own, places in parts for at in places.tolist()]
-            for name, parts in texts.items()
-        }
+def _take(left: Counter[Any], row: object) -> bool:
+    """Return whether a row is among those that are left, each of which is taken once."""
+    left[row] -= 1
+    return left[row] >= 0
+
+
+def _plain_cells(source: str) -> dict[str, list[object]]:
+    """Return each cell as a number or else as a text, whatever the rest of its column holds."""
+    stored, found = read_cells(source, [], {}, with_others=True, is_forgiving=True), {}
+    for name, rule in sorted(stored.rules.items()):
+        numbers, texts = (
+            _values(read_forgivingly(stored.cells[name], replace(rule, entry=Entry(kind))))
+            for kind in (Kind.NUMBER, Kind.CATEGORY)
+        )
+        found[name] = [text if it is None else it for it, text in zip(numbers, texts, strict=True)]
+    return found
+
+
+def _cells(source: str) -> dict[str, list[object]]:
     columns = read_table(source, [], with_others=True, strict=False).columns
     return {name: [*_values(each)] for name, each in sorted(columns.items())}
 
@@ -165,7 +188,8 @@ def _people(source: str, request: Request) -> Sequence[object]:
     declared = [name for name, each in request.entries.items() if each.kind is Kind.IDENTIFIER]
     if not (name := record_column(source) or (declared[0] if len(declared) == 1 else "")):
         return []
-    return [*_values(read_table(source, [name], {name: Entry(Kind.CATEGORY)}).columns[name])]
+    table = read_table(source, [name], {name: Entry(Kind.CATEGORY)}, is_forgiving=True)
+    return [*_values(table.columns[name])]
 
 
 def _values(column: Column) -> Iterable[object]:

@@ -14,7 +14,7 @@ import numpy as np
 from shoal.analysis.disclosure import guarantee_text
 from shoal.analysis.linear_algebra import total
 from shoal.analysis.private.budget import Z95, Budget
-from shoal.analysis.private.intervals import around
+from shoal.analysis.private.intervals import around, within
 from shoal.analysis.private.mechanism import Guarantee, Mechanism, Names
 from shoal.analysis.private.scales import Scales
 from shoal.analysis.query import Steps, ask, together
@@ -39,6 +39,8 @@ class _Measured(NamedTuple):
     values: Floats
     sampling: Floats
     noise: Floats
+    # About the variance that the first value would have in an exact evaluation.
+    exact: float
     # Greater values of a record have counted as this one.
     bound: float
 
@@ -97,12 +99,15 @@ def evaluate_privately(
 
 def _notes(metric: str, pooled: _Measured | None) -> Iterator[str]:
     if pooled is None or not _scores(metric, pooled):
-        yield "the noise drowns the pooled figures; each site sees its own"
+        yield "the noise drowns the pooled figures, since there are few held-out records or none"
     else:
-        widening = math.sqrt(1 + pooled.noise[0] / max(pooled.sampling[0], 1e-300))
-        yield f"the noise has widened the first interval by {min(widening, 100) - 1:.0%}"
-        limit = f", up to {math.sqrt(pooled.bound) if metric == 'rmse' else pooled.bound:.3g}"
-        yield "each record counts equally" + ("" if metric in UP_TO_ONE else limit)
+        widening = math.sqrt((pooled.sampling[0] + pooled.noise[0]) / pooled.exact)
+        yield f"privacy has made the first interval roughly {max(widening, 1):.1f} times as wide"
+        yield "the numbers of records have noise too, and each record counts equally"
+        if metric not in UP_TO_ONE:
+            most = math.sqrt(pooled.bound) if metric == "rmse" else pooled.bound
+            yield f"no record's error counts as more than {most:.3g}, however large it is"
+        yield "rows that one of the models cannot score, as for a new label, are left out uncounted"
     yield "other metrics have no private form; --exact pools them, with each site's consent"
 
 
@@ -143,11 +148,20 @@ def _measure_one(
     )
     # Erring upward keeps the intervals from being too narrow.
     variances = (np.maximum(squares.values, 0) + squares.deviation / 2) * math.sqrt(2 * models - 1)
+    mean = within(float(means[0]), 0.001, 0.999)
+    if metric in UP_TO_ONE:
+        variances[:models] = np.minimum(variances[:models], units / 4)
+        exact = mean * (1 - mean) / records
+    else:
+        # Where the noise hides their spread, errors are taken to vary as much as they are large.
+        least = (squares.values[0] - squares.deviation) * math.sqrt(2 * models - 1) / units
+        exact = bound * bound * max(float(least), mean * mean) / units
     return _Measured(
         records if groups else units,
         bound * np.append(means, means[1:] - means[0]),
         bound * bound * variances / units / units,
         bound * bound * np.append(noise + of_units, 2 * noise[1:]),
+        exact,
         bound,
     )
 
@@ -164,6 +178,7 @@ def _pooled(found: Sequence[_Measured]) -> _Measured:
         mixed([each.values for each in found], weights),
         mixed([each.sampling for each in found], weights * weights),
         mixed([each.noise for each in found], weights * weights),
+        total(weights * weights * [each.exact for each in found]),
         max(each.bound for each in found),
     )
 

@@ -16,12 +16,12 @@ from shoal.analysis.request import Limits, Request
 from shoal.node.common.errors import UserError
 from shoal.node.common.memory import needed_bytes, require_memory
 from shoal.node.jobs import exact_results
-from shoal.node.jobs.budgets import beyond_total, jobs_on, overdraft, policy_for
+from shoal.node.jobs.budgets import beyond_total, overdraft, policy_for
 from shoal.node.jobs.datasets import Dataset, read_datasets
 from shoal.node.jobs.draft import TOKENIZER, read_draft, require_arrived
 from shoal.node.jobs.evaluation.lineage import lineage, scoring_of
 from shoal.node.jobs.evaluation.terms import only_consents
-from shoal.node.jobs.exact_results import sends_nothing
+from shoal.node.jobs.exact_results import check_order, sends_nothing
 from shoal.node.jobs.job import ACCEPTED, NOT_ASKED, Job
 from shoal.node.jobs.parties import parties_of, statement
 from shoal.node.jobs.protection import TO_ACCEPT, readable_risk, require_job_consent
@@ -318,31 +318,6 @@ def _check_model(
     return DataCheck(
         dataset, found.summary, found.size or SHARD_TOKENS, chosen | found.dotted, memory
     )
-
-
-def check_order(
-    site: Site, terms: Propose, dataset: Dataset, job_id: str = "", beside: Sequence[Job] = ()
-) -> dict[str, Any]:
-    """Return what table_check.py needs for an analysis, as JSON values."""
-    compares, others = exact_results.needs_consent(site, terms), list[Job]()
-    if compares:
-        with site.store() as store:
-            others = jobs_on(store, site, terms.dataset, job_id)
-    accepted = (it for it in others if it.decision(site.id) == ACCEPTED and not it.stop)
-    planned = (it for it in (*accepted, *beside) if site.id not in it.ends and not it.terms.epsilon)
-    return {
-        "node": str(site.directory),
-        "source": dataset.source,
-        "request": terms.analysis,
-        "limits": limits_of(site.settings.policy).to_json(),
-        "compares": compares,
-        "planned": {
-            it.name: it.terms.analysis
-            for it in planned
-            if it.terms.analysis and it.terms.dataset == terms.dataset
-        },
-        "sites": [*exact_results.exposed_sites(terms, others)],
-    }
 
 
 def check_table(

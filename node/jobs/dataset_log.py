@@ -91,7 +91,7 @@ def _entry(site: Site, job: Job | None, disclosure: DisclosedSums | None) -> Ent
             time=time_text(job.start.time_s),
             analysis=_work(job),
             sites={each: it.name for each, it in job.participants.items()},
-            is_secure=job.terms.is_secure,
+            is_secure=job.terms.is_secure or job.terms.kind == "evaluation",
         )
     end = job.ends.get(site.id) if job else None
     return {
@@ -131,10 +131,11 @@ def _disclosed(site: Site, job: Job | None, disclosure: DisclosedSums) -> Iterat
     if job is None or disclosure.parts:
         return
     if job.terms.kind == "evaluation":
-        own = read_findings(site.place(job))
-        is_silent = (job.terms.evaluation or {}).get("alone") or (own and own.stance < OPEN)
+        own, request = read_findings(site.place(job)), job.terms.evaluation or {}
+        is_silent = request.get("alone") or (own and own.stance < OPEN)
+        what = "the names of frequent labels" if request.get("task") else "metrics"
         noise = ", with noise" if job.terms.epsilon else ""
-        yield "nothing" if is_silent else f"at most metrics, or the names of frequent labels{noise}"
+        yield "nothing" if is_silent else f"at most {what}{noise}"
     elif job.terms.kind != "analysis":
         yield "model updates, and the trained model"
     elif job.repeats:

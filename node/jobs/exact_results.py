@@ -1,17 +1,20 @@
 """Whether a job is exact, when a site must consent to that, and what it is told. Calls block."""
 
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from typing import Any
 
 from shoal.analysis.accounting import DEFAULT_EPSILON
 from shoal.analysis.study import PARTIES_MIN
 from shoal.node.common.errors import UserError
-from shoal.node.jobs.budgets import budget_of
+from shoal.node.jobs.budgets import budget_of, jobs_on
+from shoal.node.jobs.datasets import Dataset
 from shoal.node.jobs.evaluation.terms import only_consents
-from shoal.node.jobs.job import Job
+from shoal.node.jobs.job import ACCEPTED, Job
 from shoal.node.jobs.protection import has_one_operator
 from shoal.node.jobs.records import Propose
 from shoal.node.jobs.site import Site
 from shoal.node.membership.readable_updates import EPSILON_MAX
+from shoal.node.settings.policy import limits_of
 
 SETTING = "policy.allow_exact_results"
 TO_ACCEPT = f"--set {SETTING}=true (in Python, shoal.Jobs(DIR, allow_exact_results=True))"
@@ -50,7 +53,7 @@ def needs_consent(site: Site, terms: Propose) -> bool:
     return not (has_one_operator(site, terms.sites) or sends_nothing(site, terms))
 
 
-def exposed_sites(terms: Propose, others: Iterable[Job]) -> Iterator[str]:
+def _exposed_sites(terms: Propose, others: Iterable[Job]) -> Iterator[str]:
     """Yield a sentence for each exact analysis that has nearly the same sites as a new one."""
     for job in others:
         apart = job.participants.keys() ^ terms.sites.keys()
@@ -59,3 +62,28 @@ def exposed_sites(terms: Propose, others: Iterable[Job]) -> Iterator[str]:
         if is_exact and is_hidden and job.participants and 0 < len(apart) < PARTIES_MIN:
             names = ", ".join(sorted(({**job.terms.sites, **terms.sites})[each] for each in apart))
             yield f"together with job {job.name}, this can reveal the own sums of {names}"
+
+
+def check_order(
+    site: Site, terms: Propose, dataset: Dataset, job_id: str = "", beside: Sequence[Job] = ()
+) -> dict[str, Any]:
+    """Return what table_check.py needs for an analysis, as JSON values."""
+    compares, others = needs_consent(site, terms), list[Job]()
+    if compares:
+        with site.store() as store:
+            others = jobs_on(store, site, terms.dataset, job_id)
+    accepted = (it for it in others if it.decision(site.id) == ACCEPTED and not it.stop)
+    planned = (it for it in (*accepted, *beside) if site.id not in it.ends and not it.terms.epsilon)
+    return {
+        "node": str(site.directory),
+        "source": dataset.source,
+        "request": terms.analysis,
+        "limits": limits_of(site.settings.policy).to_json(),
+        "compares": compares,
+        "planned": {
+            it.name: it.terms.analysis
+            for it in planned
+            if it.terms.analysis and it.terms.dataset == terms.dataset
+        },
+        "sites": [*_exposed_sites(terms, others)],
+    }

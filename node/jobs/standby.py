@@ -13,7 +13,8 @@ from functools import partial
 
 from shoal.node.common.errors import UserError
 from shoal.node.common.threads import aside
-from shoal.node.jobs.consent import Unacceptable, check_order, decide, request_of, review
+from shoal.node.jobs.consent import Unacceptable, decide, request_of, review
+from shoal.node.jobs.exact_results import check_order
 from shoal.node.jobs.job import Job
 from shoal.node.jobs.processes import exit_text, resident_bytes, running
 from shoal.node.jobs.site import DataCheck, Site

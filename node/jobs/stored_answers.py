@@ -8,13 +8,14 @@ from contextlib import suppress
 
 from shoal.analysis.result_file import RESULT_FILE
 from shoal.node.common.atomic_files import write_durably
-from shoal.node.common.errors import UserError
+from shoal.node.common.errors import DamagedError, UserError
 from shoal.node.jobs.budgets import jobs_on
 from shoal.node.jobs.disclosed_sums import shelf_of
 from shoal.node.jobs.job import Job
 from shoal.node.jobs.records import Propose
 from shoal.node.jobs.site import Site
 from shoal.node.jobs.store import Store
+from shoal.tables.errors import TableError
 
 
 def answered(store: Store, site: Site, terms: Propose) -> list[Job]:
@@ -37,7 +38,10 @@ def stored_answer(store: Store, site: Site, terms: Propose, fingerprint: str) ->
     """Return the newest job that has answered a question from the table with this fingerprint."""
     shelf = shelf_of(site.directory)
     found = (it for it in answered(store, site, terms) if shelf.fingerprint(it.id) == fingerprint)
-    return next(found, None) if fingerprint else None
+    try:
+        return next(found, None) if fingerprint else None
+    except TableError as error:
+        raise DamagedError(error.local) from None
 
 
 def repeat(site: Site, job: Job) -> str:

@@ -118,8 +118,10 @@ def evaluation(request):
 
 
 def audit_evaluation(name, source_of, tmp_path, by_site=False):
-    model = run_in_process(EVALUATIONS[name], write_sites(cohort(300, 5), tmp_path), UNLIMITED)
-    fits = [Fitted(EVALUATIONS[name], model.fit.model)] * 2
+    # Without ids, the rows that the model was fitted to are recognised by their cells.
+    trained = write_sites(ROWS[::3].drop(columns="who"), tmp_path)
+    model = run_in_process(EVALUATIONS[name], trained, UNLIMITED)
+    fits = [Fitted(EVALUATIONS[name], model.fit.model, str(trained["west"]))] * 2
     request = Scoring((ModelId("", "", ""),) * 2, SITES, by_site=by_site, epsilon=EPSILON)
     read = cache(lambda source: records_of(score_fits(fits, source, is_forgiving=True)))
 

@@ -1,5 +1,7 @@
 """A private evaluation is near the exact one, and says when the noise drowns it."""
 
+import re
+
 import numpy as np
 import pytest
 from sklearn.metrics import roc_auc_score
@@ -61,7 +63,7 @@ def test_intervals_cover_the_truth_and_find_the_better_model(metric, by_site):
         covered += [each.low <= value <= each.high for each, value in pairs]
         verdicts += found.verdicts
     assert np.mean(covered) >= 0.92 and verdicts.count(BETTER) >= 57
-    assert "the noise has widened the first interval by" in " ".join(evaluation_lines(result))
+    assert "privacy has made the first interval roughly" in " ".join(evaluation_lines(result))
 
 
 @pytest.mark.parametrize("count", [0, 5])
@@ -78,6 +80,14 @@ def test_a_site_that_requires_secure_aggregation_is_never_shown_by_name():
     assert [*result.by_site] == [*result.pooled_sites] == ["a"]
     assert "c has a program's metrics, which have no private form" in " ".join(result.notes)
     assert len(evaluated(records, stances=(HIDDEN,) * 3, by_site=True).pooled_sites) == 3
+
+
+@pytest.mark.parametrize("count", [150, 1500])
+def test_the_stated_widening_is_that_against_an_exact_interval(count):
+    result = evaluated([drawn("accuracy", count, np.random.default_rng(it)) for it in range(3)])
+    found, exact = result.pooled.metrics[0].values[0], 2 * 1.96 * np.sqrt(0.21 / (3 * count))
+    (stated,) = re.findall(r"roughly ([\d.]+) times", " ".join(result.notes))
+    assert float(stated) == pytest.approx((found.high - found.low) / exact, rel=0.2)
 
 
 def test_labels_are_those_that_stand_out_at_some_site():

@@ -233,10 +233,11 @@ def test_the_page_of_an_analysis_has_its_report(
         cohort(seed=index).replace({"III": "z<b>III"}).to_csv(table, index=False)
         sites.jobs[index].add_dataset(f"{kind}-rows", table)
     options = {"dataset": f"{kind}-rows", "formula": formula, "sites": ["node0"], **READABLE}
-    sites.jobs[1].propose_analysis(kind, job=kind, **options)
+    sites.jobs[1].propose_analysis(kind, job=kind, exact=True, **options)
     watched = visit(kind)
     page = watched.page
     expect(page.locator("#terms")).to_contain_text(formula)
+    expect(page.locator("#risk")).to_contain_text("can reveal single people")
     page.get_by_label("I agree").check()
     page.get_by_role("button", name="Accept").click()
     report = page.frame_locator("#report iframe")
