@@ -23,7 +23,7 @@ from benchmarks.tables import lung_sites, stroke_sites
 from tests.support.consortium import Consortium, say
 
 POLICY = ("--set", "policy.accept_jobs=analysis", "--set", "policy.independent_sites=*")
-REFRESH, REPEATS = "refresh", 3
+REFRESH, REPEATS = "refresh", 5
 LUNG = (
     "stats",
     "stats --columns age,wt.loss --by sex",

@@ -181,6 +181,8 @@ def _stored(source: str, names: list[str], request: Request) -> Stored:
         stored = read_cells(source, wanted, request.entries, with_others=False, is_forgiving=True)
     except TableError as error:
         raise TableError(UNFIT, error.local) from None
+    if not stored.header:
+        raise TableError(UNFIT, f"{source} is empty")
     for name, fault in stored.faults.items():
         if name in (record, *request.sources) or name not in request.header:
             raise TableError(UNFIT, fault.local)

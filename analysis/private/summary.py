@@ -199,7 +199,7 @@ def _adjusted(
     """Return the cells of all groups together, and of each group that is shown."""
     groups, width = table.cells.shape
     cells = table.cells + ((sizes - [*map(math.fsum, table.cells)]) / width)[:, None]
-    overall = np.array([*map(math.fsum, cells.T)])
+    overall = cells.cumsum(axis=0)[-1]
     return [
         _Cells(overall, groups * table.variance, groups * size_variance),
         *(_Cells(cells[at], table.variance, size_variance) for at in shown),
@@ -279,10 +279,13 @@ def _moments(domain: Domain, cells: _Cells) -> tuple[float, float, dict[str, Int
 
 def _quantile_bins(cells: _Cells, level: float) -> tuple[int, int, int]:
     """Return the first bin that may have a quantile, the likeliest, and the last."""
-    places = np.arange(len(cells.values))
-    weights = [(places <= at) - level * cells.present for at in places[:-2]]
-    excess = np.array([*map(cells.total, weights)])
-    reach = np.array([*map(cells.reach, weights)])
-    lower = min(np.flatnonzero(excess >= -reach), default=len(weights))
+    # `total` and `reach` of all bins at once: the weight is 1 - level up to one, and -level beyond.
+    size, below = len(cells.values), cells.values[:-1].cumsum()
+    bins, excess = np.arange(1, size - 1), below[:-1] - level * below[-1]
+    mean = (bins - level * (size - 1)) / size
+    squares = bins * (1 - level) * (1 - level) + (size - 1 - bins) * level * level
+    variances = cells.variance * (squares - size * mean * mean) + cells.size_variance * mean * mean
+    reach = Z95 * np.sqrt(variances)
+    lower = min(np.flatnonzero(excess >= -reach), default=len(bins))
     upper = max(np.flatnonzero(excess <= reach), default=-1) + 1
     return int(lower), int(np.count_nonzero(excess < 0)), int(upper)

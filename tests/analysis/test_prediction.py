@@ -54,6 +54,15 @@ def job(tmp_path):
     return stored(fitted(cohort(), tmp_path, FORMULA, "binomial"), tmp_path)
 
 
+def test_a_private_model_without_a_dictionary_is_exported(tmp_path):
+    rows = cohort(4000).assign(stage=lambda it: it.stage.mask(it.index % 5 == 0, it.index))
+    request = Request("fit", "ill ~ age + smoker + stage", family="binomial", epsilon=2.0)
+    model = run_in_process(request, write_sites(rows, tmp_path), seed=b"1").fit.model
+    new = cohort(50, seed=1)
+    assert "stage[(other)]" in model.design.labels
+    np.testing.assert_allclose(exported(model, new, tmp_path)[0].ravel(), model.predict(new))
+
+
 def test_a_loaded_model_predicts_as_statsmodels_does(job):
     new = cohort(50, seed=1)
     expected = smf.logit(FORMULA, cohort()).fit(disp=0).predict(new)

@@ -94,9 +94,10 @@ def test_only_the_operator_hears_of_a_value_outside_the_dictionary(tmp_path):
     result = run_in_process(replace(SUMMARY, by="", epsilon=100.0), {"a": source}, seed=b"1")
     lower, upper = result.summary.columns[0].statistics[0].intervals["missing"]
     assert lower <= 1 <= upper <= 2 and not result.warnings
-    (tmp_path / "0.csv").write_text("age,secret\n1,2\n")
-    with pytest.raises(AnalysisError, match=f"^a: {UNFIT}$"):
-        run_in_process(SUMMARY, {"a": source})
+    for content in ("age,secret\n1,2\n", ""):
+        (tmp_path / "0.csv").write_text(content)
+        with pytest.raises(AnalysisError, match=f"^a: {UNFIT}$"):
+            run_in_process(SUMMARY, {"a": source})
 
 
 def test_the_noise_follows_the_secret(cohort):
