@@ -65,7 +65,7 @@ def _note_on_parties(study: Study) -> str:
 def _analyse_privately(study: Study) -> Steps[Result]:
     """Ask only what private/mechanism.py answers. The limits need exact counts, so none applies."""
     budget = Budget(Guarantee(study.request.epsilon, study.parties, study.is_secure))
-    completed = yield from complete(budget, study.request)
+    completed = yield from complete(study, budget)
     check_plan(request := completed.request)
     counted = yield from count_privately(study, budget)
     estimate = float(counted.values[0])

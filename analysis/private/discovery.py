@@ -20,6 +20,7 @@ from shoal.analysis.private.plan import columns_read, event_column, is_declared
 from shoal.analysis.private.reading import PrivateTable
 from shoal.analysis.query import Steps, integers, together
 from shoal.analysis.request import STATS, Request
+from shoal.analysis.study import Study
 from shoal.analysis.variables import BINARY, codes_of
 from shoal.tables.dictionary import Entry, Kind, plain_dictionary
 from shoal.tables.spelling import MAYBE_MISSING, read_date, truth, whole_spelling
@@ -65,9 +66,9 @@ class _Categories:
     rest: float
 
 
-def complete(budget: Budget, request: Request) -> Steps[Completed]:
+def complete(study: Study, budget: Budget) -> Steps[Completed]:
     """Find what the dictionary does not say, and have the sites read their tables by that."""
-    names = columns_read(request)
+    names = columns_read(request := study.request)
     entries = {name: entry for name in names if (entry := request.entry(name))}
     flags = set[str]()
     if unknown := [each for each in names if not is_declared(request, each)]:
@@ -82,7 +83,11 @@ def complete(budget: Budget, request: Request) -> Steps[Completed]:
         )
         searches = {}
         for name, found in zip(unknown, contents, strict=True):
-            entries[name] = _entry(request, name, found)
+            is_event = name == event_column(request) and _is_numeric(found)
+            counts = (
+                (yield from _with_clear_event(study, budget, name, found)) if is_event else found
+            )
+            entries[name] = _entry(request, name, counts)
             if entries[name].kind is Kind.NUMBER and _is_flag(found):
                 flags.add(name)
             if entries[name].kind is Kind.CATEGORY and not entries[name].categories:
@@ -99,6 +104,23 @@ def complete(budget: Budget, request: Request) -> Steps[Completed]:
     dictionary = plain_dictionary(entries)
     budget.view = json.dumps(dictionary)
     return Completed(replace(request, dictionary=dictionary), frozenset(flags))
+
+
+def _with_clear_event(study: Study, budget: Budget, name: str, found: NoisySum) -> Steps[NoisySum]:
+    """Count an outcome again unless it is clear whether 1 goes with 0, or with 2 as in R."""
+
+    def is_clear(counts: NoisySum) -> bool:
+        gap = counts.values[_Cell.ZERO] - counts.values[_Cell.TWO]
+        return bool(abs(gap) > _CLEAR * counts.deviation)
+
+    if not is_clear(found):
+        found = yield from budget.count(by_content, len(_Cell), _TYPES_SHARE, name=name)
+    if not is_clear(found):
+        study.warn(
+            f'the noise hides whether the event of "{name}" is 1 or 2; check the one that this '
+            f"result names, or write it, as in {name} == 1"
+        )
+    return found
 
 
 def _is_numeric(found: NoisySum) -> bool:

@@ -92,6 +92,14 @@ def test_a_site_with_1_and_2_among_sites_with_0_and_1_stops_a_fit(tmp_path, colu
         private(LOGISTIC, rows, tmp_path)
 
 
+def test_a_rare_event_with_the_code_2_is_not_taken_for_a_common_one(tmp_path):
+    rows = cohort(4000).assign(ill=lambda it: 1 + (it.index % 60 == 0))
+    sources = write_sites(rows, tmp_path)
+    for seed in range(12):
+        result = run_in_process(LOGISTIC, sources, seed=b"%d" % seed)
+        assert "The event is ill = 2." in result.text()
+
+
 def test_a_small_model_of_few_people_is_shown_and_right(tmp_path):
     random = np.random.default_rng(0)
     rows = pd.DataFrame({"site": np.arange(180) % 3, "x": random.random(180) < 0.3})

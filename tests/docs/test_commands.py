@@ -71,7 +71,7 @@ UNTYPED = {
     "docs/your-program.md": "needs programs of one's own; tests/integration/test_own_programs.py "
     "and tests/training/client/test_join_training.py have some",
     "docs/tasks.md": "needs a pretrained encoder; tests/training/tasks types these commands",
-    "docs/statistics.md": "needs tables at several sites; tests/integration/test_operators.py has some",
+    "docs/statistics.md": "needs tables at several sites; tests/integration has some",
     "docs/dictionary.md": "needs an export; tests/tables/test_commands.py types these commands",
     "docs/lifecycle.md": "has a mesh of its own; tests/docs/test_lifecycle.py types it",
     "docs/consortium.md": "has a mesh of its own; tests/docs/test_consortium.py types it",
