@@ -55,7 +55,8 @@ def job(tmp_path):
 
 
 def test_a_private_model_without_a_dictionary_is_exported(tmp_path):
-    rows = cohort(4000).assign(stage=lambda it: it.stage.mask(it.index % 5 == 0, it.index))
+    rows = cohort(4000)
+    rows["stage"] = np.where(rows.index % 5, rows.stage, rows.index.astype(str))
     request = Request("fit", "ill ~ age + smoker + stage", family="binomial", epsilon=2.0)
     model = run_in_process(request, write_sites(rows, tmp_path), seed=b"1").fit.model
     new = cohort(50, seed=1)
