@@ -91,7 +91,7 @@ def fit_privately(study: Study, budget: Budget, completed: Completed, people: fl
 def _find_scales(
     study: Study, budget: Budget, completed: Completed, people: float, source: Source
 ) -> Steps[list[Scale] | None]:
-    """Return the scales of `columns`; raises AnalysisError if the sites' units differ."""
+    """Return each variable's scale; raises AnalysisError if the sites' units differ."""
     request, design = completed.request, source.design
     ranges = [*declared_ranges(request, design), declared_range(request, design.outcome)]
     indicators = [
@@ -167,7 +167,7 @@ def _first_probe(
 
 
 def _without_units(request: Request, source: Source) -> Iterator[tuple[int, str]]:
-    """Yield the places of the numbers in `columns` that need a column without a declared unit."""
+    """Yield the places of the variables that need a column without a declared unit."""
     design = source.design
     pairs = zip(design.terms, design.spans, strict=True)
     factors = {span.start: term[0] for term, span in pairs if len(term) == 1}

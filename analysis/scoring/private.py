@@ -19,7 +19,7 @@ from shoal.analysis.private.mechanism import Guarantee, Mechanism, Names
 from shoal.analysis.private.scales import Scales
 from shoal.analysis.query import Steps, ask, together
 from shoal.analysis.scoring.estimates import METRICS, OF_PAIRS, UP_TO_ONE, verdict_of
-from shoal.analysis.scoring.protocol import WITHHELD
+from shoal.analysis.scoring.protocol import notes_on_withheld
 from shoal.analysis.scoring.records import Records
 from shoal.analysis.scoring.request import HIDDEN, OPEN, Scoring
 from shoal.analysis.scoring.result import Estimate, Evaluation, Metric, Scores
@@ -72,11 +72,7 @@ def evaluate_privately(
     if len({guarantee.parties[each] for each in rest}) < PARTIES_MIN:
         rest = [each for each in rest if each not in hidden]
     places = sorted(named + rest)
-    notes = [
-        f"{names[at]} {WITHHELD[each]}"
-        for at, each in enumerate(stances)
-        if each in WITHHELD and at not in places
-    ]
+    notes = notes_on_withheld(names, stances, places)
     result = Evaluation(dataset, request.models, tuple(names))
     result = replace(result, pooled_sites=tuple(names[each] for each in places), notes=tuple(notes))
     if not places:
@@ -190,7 +186,7 @@ def _scores(metric: str, found: _Measured | None) -> Scores | None:
     models, reaches = (len(found.values) + 1) // 2, Z95 * np.sqrt(found.sampling + found.noise)
     pairs = [*zip(found.values.tolist(), reaches.tolist(), strict=True)]
     values = [
-        (around(value, 0, 0, found.bound)[0], *around(value, reach, 0, found.bound))
+        (within(value, 0, found.bound), *around(value, reach, 0, found.bound))
         for value, reach in pairs[:models]
     ]
     differences = [(value, value - reach, value + reach) for value, reach in pairs[models:]]

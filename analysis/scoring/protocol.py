@@ -32,7 +32,7 @@ from shoal.tables.table import Integers
 
 # Squared errors are squared again, which needs a wide range.
 _LIMBS = 8
-WITHHELD = {
+_WITHHELD = {
     FAILED: "could not use its data; only that site sees why",
     KEPT: "keeps its figures to itself, as its policy says",
     TOO_FEW: "has too few held-out records, or too few that differ from an earlier evaluation's",
@@ -73,6 +73,15 @@ class Scorer:
         return ([*totals.sums] if totals else self.findings.labels) if self.place in places else ()
 
 
+def notes_on_withheld(names: Sequence[str], stances: Sequence[int], pooled: Places) -> list[str]:
+    """Return the reason of each site that is not among the pooled ones."""
+    return [
+        f"{names[place]} {_WITHHELD[stance]}"
+        for place, stance in enumerate(stances)
+        if stance in _WITHHELD and place not in pooled
+    ]
+
+
 def evaluate(
     request: Scoring, dataset: str, sites: Mapping[str, str], parties: Mapping[str, str]
 ) -> Steps[Evaluation]:
@@ -90,11 +99,7 @@ def evaluate(
         if may_hide := not objections and repeats in (0, len(hidden)):
             yield from ask(commitment, 1, group=hidden)
     places = sorted(opened + hidden * bool(may_hide))
-    notes = [
-        f"{names[place]} {WITHHELD[each]}"
-        for place, each in enumerate(stances)
-        if each in WITHHELD and place not in places
-    ]
+    notes = notes_on_withheld(names, stances, places)
     result = replace(result, pooled_sites=tuple(names[it] for it in places), notes=tuple(notes))
     if not places:
         return result

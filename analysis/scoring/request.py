@@ -8,8 +8,8 @@ from shoal.analysis.json_form import JsonForm
 from shoal.analysis.scoring.result import ModelId, Scores
 
 MODELS_MAX = 8
-# What a site contributes: nothing, for one of four reasons, or figures that others may work out,
-# or figures that must stay hidden in a sum, or nothing because its figures can have no noise.
+# What a site contributes. With OPEN, others may work out its figures, and with HIDDEN they must
+# stay hidden in a sum. The other values are reasons why it contributes nothing.
 NOT_ASKED, FAILED, KEPT, TOO_FEW, OPEN, HIDDEN, ONLY_EXACT = range(7)
 
 

@@ -133,15 +133,19 @@ class Jobs:
         `spent` is the sum that a budget limits, and `total` the epsilon that holds for all jobs.
         """
         site = self.site
+        datasets = read_datasets(site.directory)
         with site.store() as store:
-            return [
-                {"name": name, **it._asdict(), "spent": budgets.spent_on(store, site, name)}
-                | {
-                    "unit": it.unit,
-                    "total": budgets.total_of(site, budgets.jobs_on(store, site, name)),
-                }
-                for name, it in read_datasets(site.directory).items()
-            ]
+            jobs = {name: budgets.jobs_on(store, site, name) for name in datasets}
+        return [
+            {
+                "name": name,
+                **dataset._asdict(),
+                "spent": budgets.spent_on(site, jobs[name]),
+                "unit": dataset.unit,
+                "total": budgets.total_of(site, jobs[name]),
+            }
+            for name, dataset in datasets.items()
+        ]
 
     def dataset_log(self, name: str = "") -> Listing:
         """Return what jobs have disclosed of all datasets, or of one under any of its names."""
@@ -409,12 +413,11 @@ class Jobs:
         with self.site.store() as store:
             if epsilon and (why := budgets.beyond_total(store, self.site, proposed)):
                 self._notify(f"{why}; the other sites probably wait for theirs")
-        checked = self.site.data_check(proposed)
-        # A private analysis reads on where an exact one would stop.
-        for note in (
-            (*checked.overlaps, *(checked.summary[1:] if epsilon else ())) if checked else ()
-        ):
-            self._notify(f"at this site, {note}")
+        if checked := self.site.data_check(proposed):
+            # A private analysis does not fail on unusable cells, so only this notice shows them.
+            problems = checked.summary[1:] if epsilon else ()
+            for note in (*checked.overlaps, *problems):
+                self._notify(f"at this site, {note}")
         return self._facts(proposed)
 
     def result(self, job: str, *, report: str | Path | None = None) -> Result:

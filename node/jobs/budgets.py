@@ -33,9 +33,9 @@ def jobs_on(store: Store, site: Site, dataset: str, besides: str = "") -> list[J
     return [job for name in names for job in store.jobs_on(name) if job.id != besides]
 
 
-def spent_on(store: Store, site: Site, dataset: str, *, besides: str = "") -> float:
-    """Return the sum of the epsilons of the jobs that this site has agreed to run on a dataset."""
-    return sum(each.epsilon_at(site.id) for each in jobs_on(store, site, dataset, besides))
+def spent_on(site: Site, jobs: Iterable[Job]) -> float:
+    """Return the sum of the epsilons that this site has reserved for some jobs, or spent."""
+    return sum(each.epsilon_at(site.id) for each in jobs)
 
 
 def total_of(site: Site, jobs: Iterable[Job], *further: Propose) -> float:
@@ -54,7 +54,7 @@ def overdraft(store: Store, site: Site, terms: Propose, job_id: str = "") -> str
         return ""
     jobs = jobs_on(store, site, terms.dataset, job_id)
     # Without a budget, a dataset allows one private model, whatever has been analysed.
-    spent = sum(each.epsilon_at(site.id) for each in jobs if limit or not each.terms.is_summed)
+    spent = spent_on(site, (each for each in jobs if limit or not each.terms.is_summed))
     # The tolerance lets ten jobs with 0.1 use a budget of 1.
     if spent + terms.epsilon <= (limit or terms.epsilon) + 1e-9:
         return ""

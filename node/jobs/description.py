@@ -14,7 +14,7 @@ from shoal.node.common.errors import UserError
 from shoal.node.common.memory import gib, needed_bytes
 from shoal.node.common.terminal import printable
 from shoal.node.jobs import exact_results
-from shoal.node.jobs.budgets import jobs_on, policy_for, total_of
+from shoal.node.jobs.budgets import jobs_on, policy_for, spent_on, total_of
 from shoal.node.jobs.consent import request_of, review
 from shoal.node.jobs.datasets import Dataset, read_datasets
 from shoal.node.jobs.draft import read_draft
@@ -213,7 +213,7 @@ def _cost(site: Site, job: Job, others: Sequence[Job], limit: float) -> str:
     cost = f"it costs epsilon {job.terms.epsilon:g}"
     if job.terms.is_summed and not limit:
         return f"{cost}, and brings the dataset's total to {total_of(site, others, job.terms):g}"
-    spent = sum(each.epsilon_at(site.id) for each in others)
+    spent = spent_on(site, others)
     total = f"the dataset's budget is {limit:g}" if limit else "the dataset has no budget"
     return f"{cost}; other jobs use {spent:g}; {total}"
 

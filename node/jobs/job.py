@@ -226,8 +226,8 @@ class Job:
 
     def epsilon_at(self, site: str) -> float:
         """Return the privacy budget that a site has reserved for the job, or spent on it."""
-        record = (self.participants if self.start else {} if self.stop else self.decisions).get(
-            site
-        )
+        if self.stop and not self.start:
+            return 0.0
+        record = (self.participants if self.start else self.decisions).get(site)
         is_paying = record and isinstance(record.body, Accept) and not record.body.is_free
         return self.terms.epsilon if is_paying and not self.repeats else 0.0
