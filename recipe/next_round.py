@@ -113,6 +113,8 @@ class RoundPlan(NamedTuple):
     # The length of a short round, or 0.
     short_steps: int
     is_warmup: bool
+    # Whether the run is expected to end with it.
+    is_last: bool
 
 
 def next_round(recipe: Recipe, view: MeshView) -> RoundPlan:
@@ -145,8 +147,9 @@ def next_round(recipe: Recipe, view: MeshView) -> RoundPlan:
     if is_warmup and done < CYCLES_MAX * end:
         rates |= {"warmup_tokens": int(CYCLE_RISE * end), "schedule_tokens": end, **CYCLE}
     progress, is_over = max(0, done - span.start), 0 < span.end <= done
+    is_last = 0 < span.end <= done + steps * per_step
     return RoundPlan(
-        steps, batch, rates, progress, waits, is_over, step, full_step, short, is_warmup
+        steps, batch, rates, progress, waits, is_over, step, full_step, short, is_warmup, is_last
     )
 
 

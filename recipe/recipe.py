@@ -33,7 +33,8 @@ RANGES = {
     "outer_rate": (0.0, 4.0),
 }
 CHOICES = {"name": NAMES, "head": HEADS}
-UPDATE_BITS = (32, 16, 8)
+# Only the words of a secure sum can have fewer bits than a byte.
+UPDATE_BITS, PACKED_BITS = (32, 16, 8, 6), 6
 CLASS_NAME = re.compile(r"[A-Za-z0-9_.]{1,100}:[A-Za-z0-9_.]{1,100}")
 REASONS_MAX, REASON_CHARACTERS_MAX = 64, 300
 
@@ -113,7 +114,9 @@ class Recipe:
                 f"{', '.join(names)}, or name your own as module:Class"
             )
         if self.update_bits not in UPDATE_BITS:
-            raise RecipeError("recipe.update_bits must be 32, 16 or 8")
+            raise RecipeError(
+                "recipe.update_bits must be 32, 16 or 8, or 6 with secure aggregation"
+            )
         for name, value in self.strategy_options.items():
             is_plain = isinstance(value, int | float) or _is_line(value)
             if not (str(name).isidentifier() and is_plain):

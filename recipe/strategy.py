@@ -8,7 +8,15 @@ from shoal.aggregation.rules.mesh_parameters import OF_DELTA_LOG, OF_EXACT_ROUND
 from shoal.aggregation.strategies.built_in import BUILT_IN
 from shoal.aggregation.weighting.contributions import GAIN
 from shoal.recipe.choose import BY_USER, USUAL_MOMENTUM, Choices
-from shoal.recipe.recipe import ARITHMETIC, DELTA_LOG, FEDAVG, PROBE, Recipe, RecipeError
+from shoal.recipe.recipe import (
+    ARITHMETIC,
+    DELTA_LOG,
+    FEDAVG,
+    PACKED_BITS,
+    PROBE,
+    Recipe,
+    RecipeError,
+)
 
 # The fields of a recipe that `with_strategy` sets.
 FIELDS = ("strategy", "strategy_options", "update_bits")
@@ -54,7 +62,7 @@ def with_checked_sums(
     options |= given.get("strategy_options", {})
     exact = with_strategy(
         choices,
-        {**given, "strategy": FEDAVG, "strategy_options": options},
+        {"update_bits": PACKED_BITS, **given, "strategy": FEDAVG, "strategy_options": options},
         has_budget=False,
         is_secure=True,
     )
@@ -66,6 +74,8 @@ def with_checked_sums(
         "recipe.strategy": "exact rounds, in which secure sums are checked and screened",
         "recipe.thins_checkpoints": "each round has two checkpoints, so few of them are kept",
     }
+    if "update_bits" not in given:
+        reasons["recipe.update_bits"] = "what rounding leaves out is added to the next update"
     if not given.get("strategy_options"):
         reasons["strategy.eta"] = "averaging shortens the members' steps"
     return Choices(recipe, {**exact.mesh, **kept}).with_reasons(reasons)
@@ -82,10 +92,8 @@ def with_strategy(
     if unused := [name for name in FIELDS[1:] if given.get(name)]:
         if not recipe.is_exact:
             raise RecipeError(f"{unused[0]} has no effect with the strategy {DELTA_LOG}")
-        if is_secure and recipe.update_bits != Recipe().update_bits:
-            raise RecipeError(
-                "update_bits cannot be changed with secure aggregation, which uses 64"
-            )
+        if not is_secure and recipe.update_bits == PACKED_BITS:
+            raise RecipeError("update_bits must be 32, 16 or 8 without secure aggregation")
     if not recipe.is_exact:
         return choices
     choices = _with_options(choices).without(*OF_DELTA_LOG)
@@ -93,9 +101,8 @@ def with_strategy(
         # A lower one makes up for late deltas, which exact rounds do not have.
         choices = choices._replace(recipe=replace(choices.recipe, momentum=Recipe().momentum))
         choices = choices.with_reasons({"recipe.momentum": USUAL_MOMENTUM})
-    if not is_secure:
-        why = BY_USER if "update_bits" in given else "16 or 8 sends less, with rounding errors"
-        choices = choices.with_reasons({"recipe.update_bits": why})
+    why = BY_USER if "update_bits" in given else "16 or 8 sends less, with rounding errors"
+    choices = choices.with_reasons({"recipe.update_bits": why})
     if "local_steps" not in choices.mesh:
         choices = choices.with_mesh("the steps of each member in a round", local_steps=USUAL_STEPS)
     if has_budget and not is_secure:

@@ -31,7 +31,10 @@ from shoal.aggregation.rules.rule import (
     Shortcut,
     TimedTally,
 )
+from shoal.aggregation.rules.senders import ClearSender
 from shoal.aggregation.rules.shrinkage import ReadInitial, no_initial_weights
+from shoal.aggregation.sums.member import Masker
+from shoal.aggregation.weighting.basis import Weight
 from shoal.aggregation.weighting.contributions import contribution_of, first_terms
 from shoal.aggregation.weighting.density import budget_for
 from shoal.aggregation.weighting.sample import Sample
@@ -192,6 +195,7 @@ class ClearTally(TimedTally):
     me: bytes
     index: DeltaIndex
     live: Anchor
+    has_readable_updates = True
 
     def updates(self) -> Sequence[DeltaHeader]:
         return self.index.pending()
@@ -218,6 +222,9 @@ class ClearTally(TimedTally):
                 scales = clip_scales(base.terms(header.height), sparse, header.steps)
                 own.append(Expired(header, sparse, scales))
         return own
+
+    def sender(self, member: Masker, made: int, weight: Callable[[], Weight]) -> ClearSender:
+        return ClearSender(self, member.me)
 
     def begin(self, committed: Anchor, pending: Deltas, earlier: Earlier | None) -> list[Change]:
         self.live = committed

@@ -19,6 +19,7 @@ from typing import Any
 
 import numpy as np
 
+from shoal.aggregation.rules.exact_senders import ExactSender
 from shoal.aggregation.rules.mesh_parameters import MeshParameters
 from shoal.aggregation.rules.outer_step import take_step
 from shoal.aggregation.rules.rule import (
@@ -37,8 +38,9 @@ from shoal.aggregation.rules.rule import (
 )
 from shoal.aggregation.rules.shrinkage import no_initial_weights
 from shoal.aggregation.strategies.strategy import Strategy, Values
+from shoal.aggregation.sums.member import Masker
 from shoal.aggregation.sums.sum import Sum
-from shoal.aggregation.weighting.basis import MIXED, outranked
+from shoal.aggregation.weighting.basis import MIXED, Weight, outranked
 from shoal.compression.dense import DenseFrame, Piece, dense_bytes, pieces
 from shoal.compression.layout import CHUNK
 from shoal.compression.vectors import Array, norm
@@ -46,6 +48,7 @@ from shoal.gossip.anchor import Anchor
 from shoal.gossip.delta import COUNTER_MAX, Delta, DeltaHeader, Verify
 from shoal.gossip.errors import DeltaError, GossipError
 from shoal.gossip.relay.delta_index import DeltaIndex
+from shoal.gossip.relay.settled import SettledState
 from shoal.gossip.schema import ModelSchema
 from shoal.gossip.terms import FULL_PERMILLE, DeltaTerms
 
@@ -57,6 +60,11 @@ TOO_FEW = "a round left the model unchanged, because too few members had example
 def trainers(terms: DeltaTerms) -> frozenset[bytes]:
     """The members that have declared training data."""
     return frozenset(member for member, weight in terms.weights if weight)
+
+
+def rounds_added(settled: SettledState, height: int) -> int:
+    """How many rounds the checkpoint of a recent height has counted; -1 if it made one void."""
+    return (settled.terms(height).rounds or 0) - (settled.terms(height - 1).rounds or 0)
 
 
 @dataclass
@@ -71,14 +79,21 @@ class ExactRule(Rule):
     statistics: Container[str] = ()
     is_exact, pending_max = True, PENDING_MAX
 
+    @property
+    def proximal_mu(self) -> float:
+        return self.strategy.proximal_mu
+
     def updates_min(self, mesh: MeshParameters, terms: DeltaTerms) -> int:
         """How many updates a round needs: by default, those of most members with data."""
         return max(self.strategy.min_updates, mesh.min_updates or len(trainers(terms)) // 2 + 1)
 
     def first_terms(self, roster: Roster) -> DeltaTerms:
-        return self._terms(roster, height=0, tokens=0, rounds=0)
+        unknown = (math.inf,) * len(self.schema.tensors)
+        return self._terms(roster, height=0, tokens=0, rounds=0, bounds=unknown)
 
-    def _terms(self, roster: Roster, *, height: int, tokens: int, rounds: int) -> DeltaTerms:
+    def _terms(
+        self, roster: Roster, *, height: int, tokens: int, rounds: int, bounds: tuple[float, ...]
+    ) -> DeltaTerms:
         """The weights only record the declared sizes. Each update carries the one that counts."""
         total = max(1, sum(size for _, size, _ in roster.members))
         shares = tuple((member, size / total) for member, size, _ in sorted(roster.members))
@@ -86,7 +101,7 @@ class ExactRule(Rule):
             height=height,
             alpha=1.0,
             weights=roster.weights or shares,
-            clip=(math.inf,) * len(self.schema.tensors),
+            clip=bounds,
             kept_per_chunk=roster.mesh.kept_per_chunk(len(shares)),
             tokens=min(COUNTER_MAX, tokens),
             trust=(FULL_PERMILLE,) * len(shares),
@@ -122,6 +137,7 @@ class ExactRule(Rule):
             height=before.height + 1,
             tokens=before.tokens + sum(each.tokens for each in updates),
             rounds=(before.rounds or 0) + bool(updates),
+            bounds=before.clip,
         )
 
     def _updates_of_round(
@@ -215,14 +231,16 @@ class ExactRule(Rule):
 class ExactTally(Tally):
     """Collects the deltas of the open round. Its live anchor is the committed one."""
 
+    has_readable_updates = True
+
     def __init__(self, rule: ExactRule, index: DeltaIndex, committed: Anchor) -> None:
         self.rule, self.index = rule, index
         self._missed = frozenset[bytes]()
-        # The members' shares of the last round, and the norms of those updates that this node held.
-        self.shares: Mapping[bytes, float] = {}
-        self.norms: Mapping[bytes, float] = {}
         self._last_roll: tuple[tuple[object, ...], RollCall] | None = None
         self.begin(committed, (), None)
+
+    def sender(self, member: Masker, made: int, weight: Callable[[], Weight]) -> ExactSender:
+        return ExactSender(self, member.me, weight)
 
     def begin(self, committed: Anchor, pending: Deltas, earlier: Earlier | None) -> list[Change]:
         self._held = {each.header.id: self.rule.open(each, self.index) for each in pending}
@@ -267,8 +285,11 @@ class ExactTally(Tally):
         expired: Deltas,
         earlier: Earlier | None,
     ) -> list[Change]:
-        if senders := {member for member, _ in outcome.settled.recent[-1]}:
+        senders = {member for member, _ in outcome.settled.recent[-1]}
+        if senders and not self._was_cut_short(earlier):
             self._missed = self._expected() - senders
+        if outcome.shares:
+            self.left_out = self._due_updates(base) - outcome.shares.keys()
         self.shares, cut = outcome.shares or self.shares, {*outcome.settled.recent[-1]}
         held = (each for each in self._held.values() if isinstance(each[1], float))
         self.norms = {it.sender: length for it, length in held if it.key in cut}
@@ -279,6 +300,14 @@ class ExactTally(Tally):
         return [Closed(frozenset(outcome.shares))]
 
     def _expected(self) -> frozenset[bytes]:
+        return trainers(self.terms)
+
+    def _was_cut_short(self, earlier: Earlier | None) -> bool:
+        """Whether the newest cut has not waited for the members that it lacks."""
+        return False
+
+    def _due_updates(self, base: DeltaIndex) -> frozenset[bytes]:
+        """The members whose updates the round that has just ended should have had."""
         return trainers(self.terms)
 
     def roll_call(self, mesh: MeshParameters) -> RollCall:

@@ -1,4 +1,4 @@
-"""Exact rounds with secure aggregation (masking/). Checkpoints alternate between two kinds:
+"""Exact rounds with secure aggregation (sums/). Checkpoints alternate between two kinds:
 
     keys       each member's keys for the next round, and the shares that unmask the last sum
     updates    the masked updates
@@ -6,19 +6,22 @@
 So members always train from a certified model. A member that cannot take part in a round, for
 example after a restart, sends keys instead. If too few are left, the round starts again.
 So it does if the weights are not comparable (basis.py), since no update can be taken out of a sum.
+A sum that cannot be opened, or that fails its check, makes its round *void*: it does not count.
 """
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, Protocol
 
-from shoal.aggregation.rules.exact import TOO_FEW, ExactRule, ExactTally
+from shoal.aggregation.rules.exact import TOO_FEW, ExactRule, ExactTally, rounds_added, trainers
+from shoal.aggregation.rules.exact_senders import ExactMaskedSender
 from shoal.aggregation.rules.mesh_parameters import MeshParameters
 from shoal.aggregation.rules.rule import Deltas, Earlier, Outcome, Part, RollCall
 from shoal.aggregation.strategies.strategy import Values
 from shoal.aggregation.sums import wide
 from shoal.aggregation.sums.groups import summands_min
+from shoal.aggregation.sums.member import Masker
 from shoal.aggregation.sums.messages import (
     KEYS_BYTES_MAX,
     Keys,
@@ -29,7 +32,7 @@ from shoal.aggregation.sums.messages import (
     wide_bytes,
 )
 from shoal.aggregation.sums.recovery import MaskedRounds, Round, RoundMessages, open_all
-from shoal.aggregation.weighting.basis import MIXED, outranked
+from shoal.aggregation.weighting.basis import MIXED, Weight, outranked
 from shoal.compression.dense import Piece
 from shoal.compression.layout import CHUNK
 from shoal.compression.vectors import Array
@@ -39,7 +42,7 @@ from shoal.gossip.errors import GossipError
 from shoal.gossip.relay.delta_index import DeltaIndex
 from shoal.gossip.terms import DeltaTerms
 
-REJECTED = "a round left the model unchanged, because its sum failed the check"
+REJECTED = "a round was repeated, because its sum failed the check"
 
 
 class Mean(Protocol):
@@ -117,7 +120,16 @@ class ExactMaskedRule(ExactRule):
             mean = wide.Mean([each.quantized for each in sums], anchor.trainable, self.full)
         else:
             problems += (REJECTED,)
-        return self._applied(base, anchor, cut, terms, members, bases, mean, problems)
+        outcome = self._applied(base, anchor, cut, terms, members, bases, mean, problems)
+        has_failed = not (members and mean) and not all(each.is_stored for each in opening)
+        return self._voided(base, cut, earlier, outcome) if has_failed else outcome
+
+    def _voided(self, base: DeltaIndex, cut: Deltas, earlier: Earlier, outcome: Outcome) -> Outcome:
+        """Take back the round that the masked updates of the cut before have counted, if any."""
+        has_updates = any(is_update(each.frame) for each in earlier.get(base.height, ()))
+        if has_updates and rounds_added(base.settled, base.height) > 0:
+            return outcome.amended(base, cut, is_void=True)
+        return outcome
 
     def _applied(
         self,
@@ -159,8 +171,12 @@ class ExactMaskedTally(ExactTally):
     """Collects either keys or updates. `begun` is empty while it collects keys."""
 
     rule: ExactMaskedRule
+    has_readable_updates = False
     opening: Sequence[Round] = ()
     begun: Sequence[Round] = ()
+
+    def sender(self, member: Masker, made: int, weight: Callable[[], Weight]) -> ExactMaskedSender:
+        return ExactMaskedSender(self, member, made, weight)
 
     def _move_to(self, committed: Anchor, earlier: Earlier | None) -> None:
         opening, begun = ([], []) if earlier is None else self._rounds(earlier)
@@ -197,6 +213,13 @@ class ExactMaskedTally(ExactTally):
         if not self.begun:
             return self.terms.members
         return frozenset(each for each, plan in self._plans().items() if plan != RoundIntent.FOLLOW)
+
+    def _due_updates(self, base: DeltaIndex) -> frozenset[bytes]:
+        keys = (pair for each in self.opening for pair in each.keys.items())
+        resting = {member for member, each in keys if each.plan == RoundIntent.FOLLOW}
+        # The keys were sent two checkpoints ago, before any later member could send its own.
+        invited = {member for each in self.opening for member in each.group}
+        return (trainers(self.terms) & invited) - resting
 
     def roll_call(self, mesh: MeshParameters) -> RollCall:
         return self._roll(self._current())

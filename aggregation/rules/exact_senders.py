@@ -1,4 +1,4 @@
-"""A member's part in exact rounds: it has at most one update under way. See senders.py.
+"""A member's part in exact rounds: it has at most one update under way. See rule.py.
 
 No training is lost. What the member trains while it cannot send stays in its residual, and an
 update that no round has used is sent again. Both are then part of its next update.
@@ -6,12 +6,10 @@ update that no round has used is sent again. Both are then part of its next upda
 
 from collections.abc import Callable
 from dataclasses import replace
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
-from shoal.aggregation.rules.exact import ExactTally
-from shoal.aggregation.rules.exact_masked import ExactMaskedTally
 from shoal.aggregation.rules.rule import KEYS_TOKENS, Change, Closed, Draft
 from shoal.aggregation.sums import wide
 from shoal.aggregation.sums.member import Masker
@@ -25,6 +23,10 @@ from shoal.compression.select import NonFiniteError
 from shoal.compression.vectors import Array
 from shoal.gossip.delta import TOKENS_MAX, Delta, DeltaHeader
 from shoal.gossip.terms import DeltaTerms, Restored
+
+if TYPE_CHECKING:
+    from shoal.aggregation.rules.exact import ExactTally
+    from shoal.aggregation.rules.exact_masked import ExactMaskedTally
 
 STEPS_MAX = (1 << 32) - 1
 # The smallest share of its update that a member sends in a repeated secure round.
@@ -45,6 +47,10 @@ class ExactSender:
     """Sends one dense update for each round."""
 
     starts_each_round, keys_made = False, 0
+    # Whether the run ends with this round, so that no part of its update can follow later.
+    is_last_round = False
+    # As in ExactMaskedSender. Readable updates need no such care.
+    varies_repeats = False
 
     def __init__(self, tally: ExactTally, me: bytes, weight: Callable[[], Weight]) -> None:
         """weight: returns the member's weight for the round that it has just trained."""
@@ -185,7 +191,6 @@ class ExactMaskedSender(ExactSender):
     """
 
     _tally: ExactMaskedTally
-    varies_repeats = False
 
     def __init__(
         self, tally: ExactMaskedTally, member: Masker, made: int, weight: Callable[[], Weight]
@@ -236,7 +241,7 @@ class ExactMaskedSender(ExactSender):
     def owes_keys(self, *, trains: bool) -> bool:
         return self._owes_keys()
 
-    def _shift(self) -> int | None:
+    def _ask(self) -> int | None:
         """What its keys ask for, if rounds are sliced."""
         return None
 
@@ -252,7 +257,7 @@ class ExactMaskedSender(ExactSender):
         opened = next((each for each in self._tally.opening if self._me in each.group), None)
         plan = RoundIntent.WAIT if trains else RoundIntent.FOLLOW
         self._spoke_at = terms.height
-        keys = self._member.keys(terms.height, terms.members, opened, plan, self._shift())
+        keys = self._member.keys(terms.height, terms.members, opened, plan, self._ask())
         return Draft(keys.to_bytes(), terms.height, 1, KEYS_TOKENS)
 
     def resume(self, newest: Delta | None, unsent: Draft | None) -> None:

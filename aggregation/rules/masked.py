@@ -1,4 +1,4 @@
-"""The rule for secure aggregation (masking/): only the sum of a round changes the anchor.
+"""The rule for secure aggregation (sums/): only the sum of a round changes the anchor.
 
     committed(h) = genesis + the sums that checkpoints 1..h unmasked
     live         = committed(h) + the sum that the pending keys already unmask
@@ -25,8 +25,10 @@ from shoal.aggregation.rules.rule import (
     Summed,
     TimedTally,
 )
+from shoal.aggregation.rules.senders import MaskedSender
 from shoal.aggregation.rules.shrinkage import ReadInitial, no_initial_weights
 from shoal.aggregation.sums.groups import summands_min
+from shoal.aggregation.sums.member import Masker
 from shoal.aggregation.sums.messages import (
     GROUP_MAX,
     Keys,
@@ -45,6 +47,7 @@ from shoal.aggregation.sums.recovery import (
 )
 from shoal.aggregation.sums.ring import packed_bytes, width_for
 from shoal.aggregation.sums.step import Step, apply, step_of, terms_after
+from shoal.aggregation.weighting.basis import Weight
 from shoal.compression.layout import CHUNK
 from shoal.gossip.anchor import Anchor
 from shoal.gossip.delta import Delta, DeltaHeader, Verify
@@ -69,7 +72,7 @@ class MaskedRule(Rule):
         is_weighted: bool = False,
         read_initial: ReadInitial = no_initial_weights,
     ) -> None:
-        """is_weighted: whether members count by dataset size (masking/weighting.py)."""
+        """is_weighted: whether members count by dataset size (sums/weighting.py)."""
         self.schema, self.verify, self.is_weighted = schema, verify, is_weighted
         self._read_initial = read_initial
         self.rounds = MaskedRounds(lambda delta: self.parse(delta.frame[:]))
@@ -141,6 +144,9 @@ class MaskedTally(TimedTally):
     def __init__(self, rule: MaskedRule, index: DeltaIndex, committed: Anchor) -> None:
         self.rule, self.index = rule, index
         self.begin(committed, (), None)
+
+    def sender(self, member: Masker, made: int, weight: Callable[[], Weight]) -> MaskedSender:
+        return MaskedSender(self, member, made, lambda: weight().size)
 
     def begin(self, committed: Anchor, pending: Deltas, earlier: Earlier | None) -> list[Change]:
         self._messages = {each.header.id: self.rule.open(each, self.index) for each in pending}

@@ -2,11 +2,13 @@
 
 A mesh keeps one rule from its genesis on. With the strategy delta-log, that is clear.py, where each
 delta is applied individually, or masked.py (secure aggregation), where only sums are. With any
-other strategy, it is exact.py or exact_masked.py. A rule has three parts:
+other strategy, it is exact.py or exact_masked.py, and for a large model sliced_clear.py or
+sliced.py. A rule has three parts, each of which creates the next:
 
     Rule      computes the result of a cut, identically for members, followers and audits.
     Tally     tracks a member's pending deltas and decides when they are enough for a cut.
-    Sender    turns a member's local training into deltas and updates its residual (senders.py).
+              It also has the evidence about the last round that screening needs.
+    Sender    turns a member's local training into deltas and updates its residual.
 
 Invalid input raises GossipError or FrameError.
 """
@@ -14,7 +16,7 @@ Invalid input raises GossipError or FrameError.
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
@@ -22,9 +24,13 @@ from numpy.typing import NDArray
 from shoal.aggregation.rules.mesh_parameters import MeshParameters
 from shoal.aggregation.rules.shrinkage import ReadInitial, removed_share, shrink
 from shoal.aggregation.sliced.sketches import Sketches
+from shoal.aggregation.sums.member import Masker
 from shoal.aggregation.sums.step import Step
+from shoal.aggregation.weighting.basis import Weight
+from shoal.compression.blob import Blob, sha256_of
 from shoal.compression.codec import SparseDelta
 from shoal.compression.layout import CHUNK
+from shoal.compression.residual import Residual
 from shoal.compression.vectors import Array
 from shoal.gossip.anchor import Anchor
 from shoal.gossip.delta import Delta, DeltaHeader, DeltaReference, Verify
@@ -84,6 +90,7 @@ class Outcome:
 
     step: the sum that the cut unmasked; problems: why other sums could not be unmasked;
     is_void: whether the round of the cut before has failed, and is to be repeated;
+    bounds: what a sliced sum has measured, for the terms' `clip` (sliced/bounds.py);
     shrunk: what a new stage subtracted from the trainable values (shrinkage.py);
     shares: the members' weights, if it ends an exact round. If it checks a sliced sum, blamed: what
     its cut proves about members; silent: those whose answer it lacks; sketches: of a sum
@@ -99,6 +106,7 @@ class Outcome:
     step: Step | None = None
     problems: tuple[str, ...] = ()
     is_void: bool = False
+    bounds: tuple[float, ...] | None = None
     shrunk: NDArray[np.int32] | None = None
     shares: Mapping[bytes, float] = field(default_factory=dict)
     blamed: Mapping[bytes, str] = field(default_factory=dict)
@@ -117,12 +125,19 @@ class Outcome:
             anchor, Manifest.of(anchor), terms, settled, anchor.out_of_range(), shrunk=shrunk
         )
 
-    def counting(self, base: DeltaIndex, terms: DeltaTerms) -> DeltaTerms:
-        """Return the terms that `Rule.terms_after` has computed, without a void round."""
-        if not self.is_void:
-            return terms
-        before = base.terms(base.height - 1)
-        return replace(terms, tokens=before.tokens, rounds=before.rounds)
+    def completed(self, base: DeltaIndex, terms: DeltaTerms) -> DeltaTerms:
+        """Return the terms of `Rule.terms_after` with what only the opened sum has shown."""
+        if self.is_void:
+            before = base.terms(base.height - 1)
+            terms = replace(terms, tokens=before.tokens, rounds=before.rounds)
+        return replace(terms, clip=self.bounds or terms.clip)
+
+    def amended(self, base: DeltaIndex, cut: Deltas, **changes: Any) -> Outcome:
+        """Return a copy with other fields, and with the terms that follow from them."""
+        outcome = replace(self, **changes)
+        terms = outcome.completed(base, self.terms)
+        settled = base.settled.after((delta.header.key for delta in cut), terms)
+        return replace(outcome, terms=terms, settled=settled)
 
     @property
     def root(self) -> bytes:
@@ -185,6 +200,18 @@ class RollCall(NamedTuple):
     due_bytes: int = 0
 
 
+class Slice(NamedTuple):
+    """In a sliced round, the part of a member's update that this member has to add."""
+
+    member: bytes
+    sha256: bytes
+    size: int
+
+    def matches(self, words: Blob) -> bool:
+        """Whether these are its words."""
+        return len(words) == self.size and sha256_of(words) == self.sha256
+
+
 class Rule(ABC):
     """Computes the result of a cut.
 
@@ -194,6 +221,13 @@ class Rule(ABC):
     verify: Verify
     # Whether the model changes only in checkpoints, and whether only sums of updates are known.
     is_exact = is_masked = False
+    # Whether its rounds may be sliced, and so have many small messages.
+    is_sliced = False
+
+    @property
+    def proximal_mu(self) -> float:
+        """What its strategy makes members add to their loss (strategies/strategy.py)."""
+        return 0.0
 
     @property
     def is_open(self) -> bool:
@@ -280,6 +314,28 @@ class Tally(ABC):
 
     live: Anchor
 
+    # What the last exact round has shown. The members' shares of it, and those with data that it
+    # has gone on without:
+    shares: Mapping[bytes, float] = {}
+    left_out = frozenset[bytes]()
+    # Whether the newest cut has readable updates, and the norms of those that this node held.
+    has_readable_updates = False
+    norms: Mapping[bytes, float] = {}
+    # As in the newest `Outcome`. Only a sum that has failed has silent members.
+    sketches: Sketches | None = None
+    blamed: Mapping[bytes, str] = {}
+    silent = frozenset[bytes]()
+
+    # The slices of this member's update that others may fetch, by their hashes.
+    offered: Mapping[bytes, memoryview] = {}
+
+    @abstractmethod
+    def sender(self, member: Masker, made: int, weight: Callable[[], Weight]) -> Sender:
+        """Create the member's sender.
+
+        made: the number of its deltas so far; weight: returns its weight, once it trains.
+        """
+
     @abstractmethod
     def updates(self) -> Sequence[DeltaHeader]:
         """The pending deltas that contain training, as opposed to keys."""
@@ -330,6 +386,59 @@ class Tally(ABC):
     def awaited(self, away: Collection[bytes]) -> Collection[bytes]:
         """The responsive members that a checkpoint now would leave out of the others' sum."""
         return ()
+
+    def wanted_slices(self) -> tuple[Slice, ...]:
+        """The slices to fetch. It is the same object until they change."""
+        return ()
+
+    def add_slice(self, wanted: Slice, words: Blob | None) -> None:
+        """Take one of those, with the right hash. None means that it cannot be fetched."""
+        raise NotImplementedError("this rule wants no slices")
+
+    def slices_of(self, header: DeltaHeader) -> dict[bytes, tuple[bytes, memoryview]]:
+        """Return the hash and the words of each owner's slice, if this is the member's own head."""
+        return {}
+
+    def end_step(self, roll: RollCall) -> None:
+        """Stop waiting for the members that this roll call lacks, if it is not the last."""
+        raise NotImplementedError("this rule's rounds have one step")
+
+
+class Sender(Protocol):
+    """Holds one member's residual and creates its deltas."""
+
+    residual: Residual
+    # The sum of the member's updates since its last starting point.
+    local_update: Array
+    # Whether every round gets a new starting point, even if no other member's delta has arrived.
+    starts_each_round: bool
+    # How many of its deltas were key messages; the caller that numbers deltas counts them.
+    keys_made: int
+
+    @property
+    def has_unsent(self) -> bool:
+        """Whether it has training for its next delta, even without a further round."""
+
+    def absorb(self, delta: Array, steps: int, tokens: int) -> None:
+        """Add a round's update to the residual."""
+
+    def next_delta(self, terms: DeltaTerms) -> Draft | None:
+        """The next delta, if it is time for one. Raises NonFiniteError."""
+
+    def can_send(self, terms: DeltaTerms) -> bool:
+        """Whether `next_delta` would return a delta."""
+
+    def on_change(self, change: Change) -> bool:
+        """Handle a change of the live anchor; returns whether training should restart from it."""
+
+    def start(self, share: float, out: Array) -> None:
+        """Write a starting point: the live anchor with a share of the residual."""
+
+    def owes_keys(self, *, trains: bool) -> bool:
+        """Whether other members are waiting for this member's `keys`."""
+
+    def keys(self, *, trains: bool) -> Draft | None:
+        """The key message that a member sends after each checkpoint, whether it trains or not."""
 
 
 class TimedTally(Tally):

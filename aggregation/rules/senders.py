@@ -1,4 +1,4 @@
-"""Turn a member's local training into deltas, with error feedback, under each rule (rule.py).
+"""Turn a member's local training into deltas, with error feedback, under `delta-log`.
 
 Each round's update is added to the residual. Without secure aggregation, the largest values are
 sent at once and return to the residual if no cut includes them. With secure aggregation, the whole
@@ -9,27 +9,18 @@ once the sum that contains it is known. exact_senders.py has the senders for exa
 import math
 from collections.abc import Callable
 from dataclasses import replace
-from typing import Protocol
+from typing import TYPE_CHECKING
 
 import numpy as np
 from numpy.typing import NDArray
 
-from shoal.aggregation.rules.exact import ExactTally
-from shoal.aggregation.rules.exact_masked import ExactMaskedTally
-from shoal.aggregation.rules.exact_senders import ExactMaskedSender, ExactSender
-from shoal.aggregation.rules.masked import MaskedTally
 from shoal.aggregation.rules.rule import KEYS_TOKENS, Change, Draft, Expired, Summed, Tally
-from shoal.aggregation.rules.sliced_clear import ClearSlicedTally
-from shoal.aggregation.rules.sliced_clear_sender import ClearSlicedSender
-from shoal.aggregation.rules.sliced_sender import SlicedSender
-from shoal.aggregation.rules.sliced_tally import SlicedTally
 from shoal.aggregation.sums import step as sums
 from shoal.aggregation.sums.member import Masker
 from shoal.aggregation.sums.messages import Keys, RoundIntent
 from shoal.aggregation.sums.recovery import Round
 from shoal.aggregation.sums.ring import Levels
 from shoal.aggregation.sums.weighting import Weighting
-from shoal.aggregation.weighting.basis import Weight
 from shoal.compression.codec import SparseDelta, encode
 from shoal.compression.layout import Layout
 from shoal.compression.residual import Residual
@@ -37,6 +28,9 @@ from shoal.compression.select import select
 from shoal.compression.vectors import Array
 from shoal.gossip.delta import DeltaHeader
 from shoal.gossip.terms import DeltaTerms, Restored, clip_scales, message_norms
+
+if TYPE_CHECKING:
+    from shoal.aggregation.rules.masked import MaskedTally
 
 # Rounds for which a member keeps the levels it sent, until it knows which of them are in a sum.
 SENT_LEVELS_KEPT = 3
@@ -64,59 +58,6 @@ def _kept_share(norms: NDArray[np.float64], scales: NDArray[np.float64]) -> floa
     return math.hypot(*(norms * scales)) / math.hypot(*norms) if norms.any() else 1.0
 
 
-class Sender(Protocol):
-    """Holds one member's residual and creates its deltas."""
-
-    residual: Residual
-    # The sum of the member's updates since its last starting point.
-    local_update: Array
-    # Whether every round gets a new starting point, even if no other member's delta has arrived.
-    starts_each_round: bool
-    # How many of its deltas were key messages; the caller that numbers deltas counts them.
-    keys_made: int
-
-    def absorb(self, delta: Array, steps: int, tokens: int) -> None:
-        """Add a round's update to the residual."""
-
-    def next_delta(self, terms: DeltaTerms) -> Draft | None:
-        """The next delta, if it is time for one. Raises NonFiniteError."""
-
-    def can_send(self, terms: DeltaTerms) -> bool:
-        """Whether `next_delta` would return a delta."""
-
-    def on_change(self, change: Change) -> bool:
-        """Handle a change of the live anchor; returns whether training should restart from it."""
-
-    def start(self, share: float, out: Array) -> None:
-        """Write a starting point: the live anchor with a share of the residual."""
-
-    def owes_keys(self, *, trains: bool) -> bool:
-        """Whether other members are waiting for this member's `keys`."""
-
-    def keys(self, *, trains: bool) -> Draft | None:
-        """The key message that a member sends after each checkpoint, whether it trains or not."""
-
-
-def sender_of(
-    tally: Tally, member: Masker, made: int, weight: Callable[[], Weight] = lambda: Weight(1)
-) -> Sender:
-    """Create the sender for a tally's rule.
-
-    made: the number of this member's deltas so far; weight: returns its weight, once it trains.
-    """
-    if isinstance(tally, ClearSlicedTally):
-        return ClearSlicedSender(tally, member, made, weight)
-    if isinstance(tally, SlicedTally):
-        return SlicedSender(tally, member, made, weight)
-    if isinstance(tally, ExactMaskedTally):
-        return ExactMaskedSender(tally, member, made, weight)
-    if isinstance(tally, ExactTally):
-        return ExactSender(tally, member.me, weight)
-    if isinstance(tally, MaskedTally):
-        return MaskedSender(tally, member, made, lambda: weight().size)
-    return ClearSender(tally, member.me)
-
-
 def _zeros(tally: Tally) -> Array:
     """A zero vector whose memory is allocated lazily, where it is first written."""
     return np.zeros(tally.live.schema.trainable.layout.total, dtype=np.float32)
@@ -125,7 +66,7 @@ def _zeros(tally: Tally) -> Array:
 class ClearSender:
     """Sends a sparse delta after each round."""
 
-    starts_each_round, keys_made = True, 0
+    starts_each_round, keys_made, has_unsent = True, 0, False
 
     def __init__(self, tally: Tally, me: bytes) -> None:
         self._tally, self._me = tally, me
@@ -163,7 +104,7 @@ class MaskedSender:
     """Sends keys after each checkpoint, which unmask the last sum and mask the next update."""
 
     # Until a sum is unmasked, the live anchor does not include this member's update.
-    starts_each_round = False
+    starts_each_round = has_unsent = False
 
     def __init__(
         self, tally: MaskedTally, member: Masker, made: int, size: Callable[[], int]
@@ -171,7 +112,8 @@ class MaskedSender:
         self._tally, self.member = tally, member
         self._weighting: Weighting | None = None
         if tally.rule.is_weighted:
-            self._weighting = Weighting(size, np.random.default_rng(member.secret_seed()))
+            seed = int.from_bytes(member.secret_seed())
+            self._weighting = Weighting(size, np.random.default_rng(seed))
         self.residual, self.local_update = Residual(_zeros(tally), 1.0), _zeros(tally)
         # In earlier runs, every second delta was an update.
         self.keys_made, self._keys_height = made - made // 2, -1

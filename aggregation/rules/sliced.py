@@ -2,10 +2,13 @@
 
 Checkpoints alternate as in exact_masked.py. That of the updates holds their heads and the owners'
 sums. The next one also holds the check of the sum, which it applies only if that has passed.
+A round that only measures has the same two checkpoints, and does not count.
 """
 
+import math
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any
 
 from shoal.aggregation.rules.exact_masked import REJECTED, ExactMaskedRule, bases_of
@@ -13,10 +16,14 @@ from shoal.aggregation.rules.mesh_parameters import MeshParameters
 from shoal.aggregation.rules.rule import Deltas, Earlier, Outcome
 from shoal.aggregation.rules.sliced_tally import SlicedTally
 from shoal.aggregation.sliced import messages
-from shoal.aggregation.sliced.check import Committed
+from shoal.aggregation.sliced.bounds import next_bounds
+from shoal.aggregation.sliced.check import Check, Committed, Total
 from shoal.aggregation.sliced.messages import Head, Said, Whole
 from shoal.aggregation.sliced.round import SlicedRound, is_sliced
-from shoal.aggregation.sliced.scale import ASK_AGAIN, Mean
+from shoal.aggregation.sliced.scale import Ask, Scale
+from shoal.aggregation.sliced.sketch import squared_norm
+from shoal.aggregation.sliced.stored import was_discarded
+from shoal.aggregation.sliced.words import Mean
 from shoal.aggregation.sums.messages import Keys, WideUpdate, parse_wide_message
 from shoal.aggregation.sums.recovery import NotOpened, Round
 from shoal.aggregation.weighting.basis import outranked
@@ -31,18 +38,21 @@ from shoal.gossip.terms import DeltaTerms
 PARAMETERS_MIN = 1 << 17
 # A member sends up to six messages for one height, some of which may come too late for it.
 PENDING_MAX = 16
-EXCESSIVE = (
-    "a round left the model unchanged, because one member's weight or update was far larger than "
-    "the others'; that member is now scaled down to the limit"
-)
 WRONG_SHARES = "its shares did not give the secret that it had committed to"
+
+
+def _is_discarded(check: Check, said: Said, total: Total) -> bool:
+    if not check.round.is_stored:
+        return False
+    stated = check.stated(said, total).values()
+    return was_discarded([(bits, math.isqrt(squared_norm(cells))) for bits, cells in stated])
 
 
 @dataclass
 class SlicedRule(ExactMaskedRule):
     """Stored rounds that were not sliced are still computed as in the base class."""
 
-    pending_max = PENDING_MAX
+    is_sliced, pending_max = True, PENDING_MAX
 
     def __post_init__(self) -> None:
         self._committed: tuple[object, Committed] | None = None
@@ -51,7 +61,7 @@ class SlicedRule(ExactMaskedRule):
         return super().frame_bytes_max() + messages.OVERHEAD_BYTES_MAX
 
     def cut_bytes(self, terms: DeltaTerms, count: int) -> float:
-        return 8 * self.schema.layout.total
+        return self.bits / 4 * self.schema.layout.total
 
     def _message(self, delta: Delta) -> Any:
         if delta.frame[:1] in (b"K", b"U"):
@@ -67,7 +77,7 @@ class SlicedRule(ExactMaskedRule):
     def sliced(self, groups: list[Round], terms: DeltaTerms) -> SlicedRound | None:
         """Return the round of these groups, whose keys came with these terms, if it is sliced."""
         size = self.schema.layout.total
-        found = SlicedRound(groups, terms.members, size, is_private=self.is_masked)
+        found = SlicedRound(groups, terms, size, self.bits, is_private=self.is_masked)
         return found if is_sliced(groups) else None
 
     def committed(self, base: DeltaIndex, earlier: Earlier) -> Committed | None:
@@ -91,8 +101,9 @@ class SlicedRule(ExactMaskedRule):
         said = self._said(cut)
         kind = Head if said.of(Head) else Whole
         updates: Mapping[bytes, Any] = said.of(kind)
-        is_cancelled = any(each.shift == ASK_AGAIN for each in said.of(Keys).values())
-        if is_cancelled or len(updates) < self.summands_min(terms):
+        is_cancelled = any(each.ask == Ask.CANCEL for each in said.of(Keys).values())
+        measures = kind is Whole and not any(len(each.words) for each in updates.values())
+        if is_cancelled or measures or len(updates) < self.summands_min(terms):
             return []
         return [] if outranked(bases_of(updates.items())) else said.headers(kind, updates)
 
@@ -114,22 +125,45 @@ class SlicedRule(ExactMaskedRule):
             return super().apply_cut(base, anchor, cut, terms, earlier)
         for delta in cut:
             self.require_valid(delta, base)
+        outcome = self._opened(base, anchor, cut, terms, committed, said)
+        has_failed = outcome.sketches is None and not committed.round.is_stored
+        return self._voided(base, cut, earlier, outcome) if has_failed else outcome
+
+    def _opened(
+        self,
+        base: DeltaIndex,
+        anchor: Anchor,
+        cut: Deltas,
+        terms: DeltaTerms,
+        committed: Committed,
+        said: Said,
+    ) -> Outcome:
+        """Unmask a sum, check it, and apply it if it has passed."""
+        applied = partial(self._applied, base, anchor, cut, terms)
         try:
             check = committed.check(said)
         except NotOpened as error:
-            outcome = self._applied(base, anchor, cut, terms, (), {}, None, (str(error),))
+            outcome = applied((), {}, None, (str(error),))
             if error.reason == "wrong-shares":
                 return replace(outcome, blamed={error.member: WRONG_SHARES})
             return replace(outcome, silent=frozenset([error.member]))
-        verdict, mean, sketches = check.verdict(said), None, None
-        problems: tuple[str, ...] = (REJECTED,)
-        if (total := verdict.total()) is not None:
-            mean = Mean(total.words, total.weight, anchor.trainable, check.round.scale)
-            sketches = check.sketches(said, total, mean, self.schema.layout)
-            mean, problems = (None, (EXCESSIVE,)) if sketches.limits.exceeded else (mean, ())
-        bases = bases_of(committed.updates.items())
-        outcome = self._applied(base, anchor, cut, terms, check.senders, bases, mean, problems)
-        return replace(outcome, blamed=verdict.blamed, silent=verdict.silent, sketches=sketches)
+        verdict, bases = check.verdict(said), bases_of(committed.updates.items())
+        scale, layout = check.round.scale, self.schema.layout
+        if (total := verdict.total()) is None or _is_discarded(check, said, total):
+            outcome = applied(check.senders, bases, None, (REJECTED,))
+            return replace(outcome, blamed=verdict.blamed, silent=verdict.silent)
+        if check.round.measures:
+            outcome = applied((), bases, None, ())
+        else:
+            mean = Mean(total.words, total.weight, scale.units(anchor.trainable), layout)
+            outcome = applied(check.senders, bases, mean, ())
+            outcome = replace(outcome, sketches=check.sketches(said, total, mean, layout))
+        bounds = None
+        if isinstance(scale, Scale):
+            bounds = next_bounds(scale.bounds, total.squares, fall_max=2 * scale.headroom)
+        return outcome.amended(
+            base, cut, bounds=bounds, blamed=verdict.blamed, silent=verdict.silent
+        )
 
     def tally(self, me: bytes, index: DeltaIndex, committed: Anchor) -> SlicedTally:
-        return SlicedTally(self, self, me, index, committed)
+        return SlicedTally(self, me, index, committed)

@@ -11,20 +11,24 @@ Nothing has to stay secret here, which makes three differences:
 Each cut is of one kind or the other.
 """
 
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any
 
-from shoal.aggregation.rules.exact import ExactRule, ExactTally, trainers
+from shoal.aggregation.rules.exact import ExactRule, ExactTally, rounds_added, trainers
 from shoal.aggregation.rules.mesh_parameters import MeshParameters
 from shoal.aggregation.rules.rule import Change, Cut, Deltas, Earlier, Outcome, Part, RollCall
 from shoal.aggregation.rules.sliced import SlicedRule
+from shoal.aggregation.rules.sliced_clear_sender import ClearSlicedSender
 from shoal.aggregation.rules.sliced_tally import SlicedTally
 from shoal.aggregation.sliced.check import Committed
-from shoal.aggregation.sliced.scale import Scale
+from shoal.aggregation.sums.member import Masker
 from shoal.aggregation.sums.messages import is_keys
 from shoal.aggregation.sums.recovery import Round
+from shoal.aggregation.weighting.basis import Weight
 from shoal.compression.dense import is_dense
+from shoal.compression.layout import CHUNK
 from shoal.compression.vectors import Array
 from shoal.gossip.anchor import Anchor
 from shoal.gossip.delta import Delta, DeltaHeader
@@ -37,27 +41,45 @@ from shoal.gossip.terms import DeltaTerms
 WHOLE_MODELS_MAX = 4
 
 
-def _rounds_added(settled: SettledState, height: int) -> int:
-    return (settled.terms(height).rounds or 0) - (settled.terms(height - 1).rounds or 0)
-
-
 def _has_no_round(settled: SettledState, height: int) -> bool:
     """Whether one of the last two cuts has messages, but no round. Only then can it begin one."""
     has_messages = height > 0 and settled.recent[height - settled.height - 1]
-    return bool(has_messages) and _rounds_added(settled, height) <= 0
+    return bool(has_messages) and rounds_added(settled, height) <= 0
+
+
+class _Summing(SlicedRule):
+    """Sums in slices. Its masks only give the check a seed, and any round may reveal updates."""
+
+    is_masked = False
+
+    def committed(self, base: DeltaIndex, earlier: Earlier) -> Committed | None:
+        cut = earlier.get(base.height)
+        if not cut or _is_whole(cut) or not (found := super().committed(base, earlier)):
+            return None
+        measures = found.round.measures and found.groups
+        return found if measures or not _has_no_round(base.settled, base.height) else None
+
+    def _message(self, delta: Delta) -> Any:
+        return None if is_dense(delta.frame) else super()._message(delta)
+
+
+def _is_whole(cut: Deltas) -> bool:
+    if len(kinds := {is_dense(each.frame) for each in cut}) > 1:
+        raise GossipError("bad-round", "the round has both whole and sliced updates")
+    return any(kinds)
 
 
 @dataclass
-class ClearSlicedRule(SlicedRule):
-    """Hands the cuts of whole updates to `whole`."""
+class ClearSlicedRule(ExactRule):
+    """Hands every cut that has no whole updates to `summing`."""
 
-    # Its masks only give the check a seed. Any round may make the updates readable.
-    is_masked = False
+    is_sliced, pending_max = True, SlicedRule.pending_max
 
     @cached_property
-    def whole(self) -> ExactRule:
-        """The rule for whole updates."""
-        return ExactRule(self.schema, self.verify, self.strategy, self.bits, self.statistics)
+    def summing(self) -> SlicedRule:
+        """The rule for slices."""
+        given = self.schema, self.verify, self.strategy, self.bits, self.statistics
+        return _Summing(*given, has_full=False)
 
     def are_few(self, terms: DeltaTerms) -> bool:
         """Whether these members always send whole updates."""
@@ -72,61 +94,45 @@ class ClearSlicedRule(SlicedRule):
             next((it for it in heights if _has_no_round(settled, it)), heights.stop), heights.stop
         )
 
+    def frame_bytes_max(self, kept_per_chunk: int = CHUNK) -> int:
+        return self.summing.frame_bytes_max()
+
     def cut_bytes(self, terms: DeltaTerms, count: int) -> float:
         if self.are_few(terms):
-            return self.whole.cut_bytes(terms, count)
-        return super().cut_bytes(terms, count)
-
-    def _message(self, delta: Delta) -> Any:
-        return None if is_dense(delta.frame) else super()._message(delta)
+            return count * super().frame_bytes_max()
+        return self.summing.cut_bytes(terms, count)
 
     def _decode(self, delta: Delta) -> Any:
-        if is_dense(delta.frame):
-            return self.whole._decode(delta)
-        return super()._decode(delta)
-
-    def _is_whole(self, cut: Deltas) -> bool:
-        if len(kinds := {is_dense(each.frame) for each in cut}) > 1:
-            raise GossipError("bad-round", "the round has both whole and sliced updates")
-        return any(kinds)
+        return super()._decode(delta) if is_dense(delta.frame) else self.summing._decode(delta)
 
     def _updates_of_round(
         self, terms: DeltaTerms, cut: Deltas, mesh: MeshParameters
-    ) -> list[DeltaHeader]:
-        if self._is_whole(cut):
-            return [*self.whole._updates_of_round(terms, cut, mesh)]
-        updates = super()._updates_of_round(terms, cut, mesh)
+    ) -> Sequence[DeltaHeader]:
+        if _is_whole(cut):
+            return super()._updates_of_round(terms, cut, mesh)
+        updates = self.summing._updates_of_round(terms, cut, mesh)
         return updates if len(updates) >= self.updates_min(mesh, terms) else []
-
-    def committed(self, base: DeltaIndex, earlier: Earlier) -> Committed | None:
-        cut = earlier.get(base.height)
-        if not cut or self._is_whole(cut) or _has_no_round(base.settled, base.height):
-            return None
-        return super().committed(base, earlier)
 
     def apply_cut(
         self, base: DeltaIndex, anchor: Anchor, cut: Deltas, terms: DeltaTerms, earlier: Earlier
     ) -> Outcome:
-        if self._is_whole(cut):
-            return self.whole.apply_cut(base, anchor, cut, terms, earlier)
-        outcome = super().apply_cut(base, anchor, cut, terms, earlier)
-        if self.committed(base, earlier) is None or any(outcome.shares.values()):
+        if _is_whole(cut):
+            return super().apply_cut(base, anchor, cut, terms, earlier)
+        outcome = self.summing.apply_cut(base, anchor, cut, terms, earlier)
+        committed = self.summing.committed(base, earlier)
+        if committed is None or committed.round.measures or any(outcome.shares.values()):
             return outcome
         # The round is repeated, so nothing is lost, and silence is no reason for a suspension.
-        # Whole updates also show an excessive one as it is, so no member is scaled down.
         outcome = replace(outcome, shares={}, problems=(), silent=frozenset(), sketches=None)
-        outcome = replace(outcome, is_void=True)
-        terms = outcome.counting(base, terms)
-        settled = base.settled.after((each.header.key for each in cut), terms)
-        return replace(outcome, terms=terms, settled=settled)
+        return outcome.amended(base, cut, is_void=True)
 
     def parts(self, base: DeltaIndex, cut: Deltas, outcome: Outcome) -> dict[bytes, Part]:
-        if self._is_whole(cut):
-            return self.whole.parts(base, cut, outcome)
-        return super().parts(base, cut, outcome)
+        if _is_whole(cut):
+            return super().parts(base, cut, outcome)
+        return self.summing.parts(base, cut, outcome)
 
     def step_of(self, base: DeltaIndex, deltas: Deltas) -> Array | None:
-        return self.whole.step_of(base, deltas) if self._is_whole(deltas) else None
+        return super().step_of(base, deltas) if _is_whole(deltas) else None
 
     def tally(self, me: bytes, index: DeltaIndex, committed: Anchor) -> ClearSlicedTally:
         return ClearSlicedTally(self, me, index, committed)
@@ -135,20 +141,22 @@ class ClearSlicedRule(SlicedRule):
 class ClearSlicedTally(SlicedTally):
     """Leaves the heights of whole updates to a tally of its own."""
 
-    rule: ClearSlicedRule
     is_whole = False
 
     def __init__(
         self, rule: ClearSlicedRule, me: bytes, index: DeltaIndex, committed: Anchor
     ) -> None:
-        self._whole = ExactTally(rule.whole, index, committed)
+        self.clear_rule, self._whole = rule, ExactTally(rule, index, committed)
         # Those whose update the last round has waited for in vain, even if they have added a slice.
         self._late = frozenset[bytes]()
-        super().__init__(rule, rule, me, index, committed)
+        super().__init__(rule.summing, me, index, committed)
+
+    def sender(self, member: Masker, made: int, weight: Callable[[], Weight]) -> ClearSlicedSender:
+        return ClearSlicedSender(self, member, made, weight)
 
     def _move_to(self, committed: Anchor, earlier: Earlier | None) -> None:
         if earlier is None:
-            self.is_whole = self.rule.are_few(self.index.settled.recent_terms[-1])
+            self.is_whole = self.clear_rule.are_few(self.index.settled.recent_terms[-1])
         super()._move_to(committed, earlier)
 
     def _rounds(self, earlier: Earlier) -> tuple[list[Round], list[Round]]:
@@ -160,14 +168,14 @@ class ClearSlicedTally(SlicedTally):
     def _needs_whole(self, last: list[Round], begun: list[Round]) -> bool:
         settled = self.index.settled
         height, terms = settled.height, settled.recent_terms[-1]
-        if (are_few := self.rule.are_few(terms)) or terms.restored.height == height:
+        if (are_few := self.clear_rule.are_few(terms)) or terms.restored.height == height:
             return are_few
         if self.was_cancelled:
-            # Wider words may be enough.
+            # Other units may be enough.
             cancelled = self.rule.sliced(last, terms)
-            return cancelled is None or cancelled.scale == Scale()
+            return cancelled is None or not cancelled.may_be_cancelled
         is_stuck = _has_no_round(settled, height) and not any(each.begins for each in begun)
-        return is_stuck or _rounds_added(settled, height) < 0
+        return is_stuck or rounds_added(settled, height) < 0
 
     def begin(self, committed: Anchor, pending: Deltas, earlier: Earlier | None) -> list[Change]:
         changes = super().begin(
@@ -194,8 +202,10 @@ class ClearSlicedTally(SlicedTally):
         changes = super().commit(base, outcome, unknown, expired, earlier)
         self._whole.commit(base, outcome, unknown, expired, earlier)
         self.norms = self._whole.norms
-        self.had_whole_updates = bool(outcome.shares) and outcome.sketches is None
-        if _rounds_added(outcome.settled, outcome.terms.height) > 0:
+        self.has_readable_updates = bool(outcome.shares) and outcome.sketches is None
+        if self.has_readable_updates:
+            self.left_out = self._whole.left_out
+        if rounds_added(outcome.settled, outcome.terms.height) > 0:
             sent = self._committed.updates if self._committed else outcome.shares
             cut = (earlier or {}).get(outcome.terms.height, ())
             restarted = (each.header.sender for each in cut if is_keys(each.frame))

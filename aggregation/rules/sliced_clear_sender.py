@@ -1,19 +1,22 @@
 """A member's part in rounds that may be whole or sliced (sliced_clear.py)."""
 
 from collections.abc import Callable
+from typing import TYPE_CHECKING
 
 from shoal.aggregation.rules.exact_senders import ExactSender, Sent
 from shoal.aggregation.rules.rule import Closed, Draft
-from shoal.aggregation.rules.sliced_clear import ClearSlicedTally
 from shoal.aggregation.rules.sliced_sender import SlicedSender
-from shoal.aggregation.sliced.scale import TooNarrow
+from shoal.aggregation.sliced.round import SlicedRound
+from shoal.aggregation.sliced.words import Words
 from shoal.aggregation.sums.member import Masker
-from shoal.aggregation.sums.wide import OutOfRange
 from shoal.aggregation.weighting.basis import Weight
 from shoal.compression.dense import is_dense
 from shoal.compression.vectors import Array
 from shoal.gossip.delta import Delta
 from shoal.gossip.terms import DeltaTerms
+
+if TYPE_CHECKING:
+    from shoal.aggregation.rules.sliced_clear import ClearSlicedTally
 
 
 class ClearSlicedSender(SlicedSender):
@@ -26,7 +29,9 @@ class ClearSlicedSender(SlicedSender):
     ) -> None:
         super().__init__(tally, member, made, weight)
         self._sent_whole, terms = True, tally.terms
-        self.keys_made = 0 if tally.rule.are_few(terms) else max(0, made - (terms.rounds or 0))
+        self.keys_made = (
+            0 if tally.clear_rule.are_few(terms) else max(0, made - (terms.rounds or 0))
+        )
 
     def can_send(self, terms: DeltaTerms) -> bool:
         return (ExactSender if self._tally.is_whole else SlicedSender).can_send(self, terms)
@@ -39,11 +44,11 @@ class ClearSlicedSender(SlicedSender):
         if self._sent_whole:
             self._own = None
             return ExactSender._encode(self, values, weight)
-        try:
-            return super()._encode(values, weight)
-        except OutOfRange:
-            # If wider words do not help, the round is repeated with whole updates.
-            raise TooNarrow from None
+        return super()._encode(values, weight)
+
+    def _fits(self, update: Words, round: SlicedRound) -> bool:
+        # If wide words do not help, the round is repeated with whole updates.
+        return super()._fits(update, round) if round.may_be_cancelled else update.excess <= 1
 
     def _after(self, sent: Sent, closed: Closed) -> Sent | None:
         return (ExactSender if self._sent_whole else SlicedSender)._after(self, sent, closed)

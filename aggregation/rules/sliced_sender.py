@@ -1,42 +1,56 @@
 """A member's part in sliced rounds: its update, the sum of its slice, and its answers."""
 
 from collections.abc import Callable
-from functools import partial
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
+
+import numpy as np
 
 from shoal.aggregation.rules.exact_senders import ExactMaskedSender
 from shoal.aggregation.rules.rule import KEYS_TOKENS, Change, Closed, Draft
-from shoal.aggregation.rules.sliced_tally import SlicedTally, Step
+from shoal.aggregation.sliced.blur import level_of
+from shoal.aggregation.sliced.bounds import encode_squares
 from shoal.aggregation.sliced.check import ANSWERS, Stage
-from shoal.aggregation.sliced.limits import Restraint
 from shoal.aggregation.sliced.messages import Head, Lost, Message, Repair, SliceSum, Whole
-from shoal.aggregation.sliced.round import with_masks
-from shoal.aggregation.sliced.scale import ASK_AGAIN, ASK_WIDE, TooNarrow, Words
-from shoal.aggregation.sliced.sketch import Unsigned
+from shoal.aggregation.sliced.round import SlicedRound, Step, Summand
+from shoal.aggregation.sliced.scale import FULL, Ask, Scale
+from shoal.aggregation.sliced.sketch import Signed
+from shoal.aggregation.sliced.words import Words, largest_changes
 from shoal.aggregation.sums.member import Masker
 from shoal.aggregation.sums.recovery import Round
+from shoal.aggregation.sums.sum import Mask
 from shoal.aggregation.weighting.basis import Weight
+from shoal.compression.dense import WEIGHT_MAX
 from shoal.compression.vectors import Array
 from shoal.gossip.terms import DeltaTerms
 
-# After an update that did not fit, a member asks for wide words in this many rounds.
+if TYPE_CHECKING:
+    from shoal.aggregation.rules.sliced_tally import SlicedTally
+
+# After a sum that has failed, a member asks for wide words in this many rounds.
 WIDE_ROUNDS = 8
+# It also does once this many rounds in a row have only measured.
+MEASURED_MAX = 2
+# With few bits, values up to this multiple of the limit are clipped, and the rest follows later.
+CLIPPED_MAX = 4
+
+
+class DoesNotFit(Exception):
+    """An update has outgrown the units of this round."""
 
 
 class _Own(NamedTuple):
-    """The member's last update, which is kept until its sum is checked."""
+    """The member's last update, which is kept until its sum is checked.
+
+    words: computes them again without their masks, which saves memory. rest: what they lack.
+    """
 
     height: int
     weight: int
-    unmasked: Callable[[], Unsigned]
+    words: Callable[[], Signed]
+    rest: Array | None
     head: Head
     masked: memoryview
     mask_key: bytes
-
-    @property
-    def words(self) -> Unsigned:
-        """The words without their masks, which are computed again to save memory."""
-        return self.unmasked()
 
 
 class SlicedSender(ExactMaskedSender):
@@ -49,55 +63,77 @@ class SlicedSender(ExactMaskedSender):
     ) -> None:
         super().__init__(tally, member, made, weight)
         self._own: _Own | None = None
-        self._restraint = Restraint()
-        self._asked, self._wide_rounds, self._declined_at = ASK_WIDE, 0, -1
+        self._wide_rounds, self._measured, self._declined_at = 0, 0, -1
         # The types of the messages that it has sent for one height.
         self._answered: tuple[int, set[type]] = (-1, set())
 
     def on_change(self, change: Change) -> bool:
-        if isinstance(change, Closed) and change.members:
-            self._repeats = not any(self._tally.shares.values())
-            if found := self._tally.sketches:
-                self._restraint = self._restraint.after(found.limits, self._me)
+        if isinstance(change, Closed):
+            round = self._tally.collecting
+            self._measured += round is not None and round.measures
+            if change.members:
+                self._after_sum(change.members)
         return super().on_change(change)
+
+    def _after_sum(self, members: frozenset[bytes]) -> None:
+        tally, own = self._tally, self._own
+        self._repeats, self._measured = not any(tally.shares.values()), 0
+        self._wide_rounds = WIDE_ROUNDS if self._repeats else max(0, self._wide_rounds - 1)
+        has_counted = self._me in members and not self._repeats
+        if has_counted and own and own.rest is not None and own.height == tally.terms.height - 2:
+            self.residual.error += own.rest
+        self._own = None
 
     def _open_round(self) -> Round | None:
         return None if self._declined_at == self._tally.terms.height else super()._open_round()
 
-    def _shift(self) -> int:
+    def _ask(self) -> Ask:
         if self._declined_at == self._tally.terms.height:
-            return ASK_AGAIN
-        # Otherwise a member could cancel every round.
-        return ASK_WIDE if self._wide_rounds or self._tally.was_cancelled else self._asked
+            return Ask.CANCEL
+        if self._wide_rounds or self._measured >= MEASURED_MAX:
+            return Ask.WIDE
+        return Ask.MEASURE if self._tally.was_cancelled else Ask.USUAL
 
     def next_delta(self, terms: DeltaTerms) -> Draft | None:
         try:
             draft = super().next_delta(terms)
-        except TooNarrow:
+        except DoesNotFit:
             # The training stays in the residual, and the member's keys start the round again.
-            self._declined_at, self._wide_rounds = self._tally.terms.height, WIDE_ROUNDS
+            self._declined_at = self._tally.terms.height
             return None
-        return draft and self._own and draft._replace(sliced_bytes=len(self._own.masked))
+        return draft and draft._replace(sliced_bytes=len(self._own.masked) if self._own else 0)
+
+    def _fits(self, update: Words, round: SlicedRound) -> bool:
+        """Whether the rest of the update may wait for the next round, if there is any."""
+        may_wait = round.scale.bits < FULL and not self.is_last_round
+        return update.excess <= (CLIPPED_MAX if may_wait else 1) or not round.may_be_cancelled
 
     def _encode(self, values: Array, weight: Weight) -> bytes:
-        begun, tally, (heaviest, kept) = self._open_round(), self._tally, self._restraint
-        size, values = min(weight.size, heaviest), values if kept == 1 else kept * values
-        round = tally.collecting
+        begun, tally, size = self._open_round(), self._tally, min(weight.size, WEIGHT_MAX)
+        round, self._own = tally.collecting, None
         assert begun is not None and round is not None, "it can send"
-        self._own = None
-        update = Words(values, size, tally.live.trainable, len(round.able))
-        words, (masks, mask_key) = update.rounded(round.scale), self._member.masks(begun)
-        self._asked, self._wide_rounds = update.asked, max(0, self._wide_rounds - 1)
-        masked_weight, masked_words = with_masks(size, words, masks)
-        masked = masked_words.data.cast("B")
-        head = Head(weight.basis, masked_weight, round.hashes(masked), update.level(round.scale))
-        tally.offered = {
-            it: masked[part] for it, part in zip(head.hashes, round.slices, strict=True)
-        }
-        unmasked = partial(update.rounded, round.scale)
-        self._own = _Own(begun.height, size, unmasked, head, masked, mask_key)
-        self._spoke_at = begun.height
+        assert isinstance(round.scale, Scale), "its own keys are in the round"
+        largest = largest_changes(values, self._layout)
+        squares = encode_squares(largest.tolist(), size, self._member.secret_seed())
+        if round.measures:
+            masks, _ = self._masks(begun)
+            summand = Summand(size, np.empty(0, round.word_type), squares).with_masks(masks)
+            return Whole(weight.basis, summand.weight, b"", 0, summand.squares).to_bytes()
+        update = Words(values, largest, size, round.scale, tally.live.trainable)
+        if not self._fits(update, round):
+            raise DoesNotFit
+        (words, noise, rest), (masks, mask_key) = update.rounded(), self._masks(begun)
+        summand = Summand(size, words, squares).with_masks(masks)
+        masked = round.written(summand.words)
+        hashes = round.hashes(masked)
+        head = Head(weight.basis, summand.weight, hashes, level_of(noise), summand.squares)
+        tally.offered = {it: masked[part] for it, part in zip(hashes, round.slices, strict=True)}
+        self._own = _Own(begun.height, size, update.plain, rest, head, masked, mask_key)
         return head.to_bytes()
+
+    def _masks(self, begun: Round) -> tuple[list[Mask], bytes]:
+        self._spoke_at = begun.height
+        return self._member.masks(begun)
 
     def _owed(self) -> type | None:
         """The type of the message that the others are waiting for."""
@@ -138,16 +174,19 @@ class SlicedSender(ExactMaskedSender):
         if kind is SliceSum:
             assert round is not None
             heads, place = tally.progress.to_add, round.owners.index(self._me)
-            words = round.total({who: tally.fetched[it.hashes[place]] for who, it in heads.items()})
-            return round.slice_sum(self._me, heads, words.tobytes())
+            words = round.total(tally.fetched[each.hashes[place]] for each in heads.values())
+            return round.slice_sum(self._me, heads, round.written(words).tobytes())
         if kind is Lost or own is None:
             return Lost()
         if kind is Whole or kind is Repair:
-            whole: Whole = kind(own.head.basis, own.head.weight, bytes(own.masked), own.head.level)
+            head = own.head
+            whole: Whole = kind(
+                head.basis, head.weight, bytes(own.masked), head.level, head.squares
+            )
             return whole
         assert check is not None and verdict is not None
         if verdict.stage == Stage.STATEMENTS:
-            return check.statement(self._me, own.mask_key, own.weight, own.words)
+            return check.statement(self._me, own.mask_key, own.weight, own.words())
         if verdict.stage == Stage.EVIDENCE:
             return check.evidence(self._me, own.mask_key, verdict.cell)
         return check.proof(self._me, own.mask_key, verdict)

@@ -1,53 +1,27 @@
 """Tracks the steps of a sliced round at one member. sliced.py has its rule."""
 
-from collections.abc import Iterable, Mapping
-from enum import IntEnum
-from typing import Any, NamedTuple, Protocol
+from collections.abc import Callable, Iterable, Mapping
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-from shoal.aggregation.rules.exact_masked import ExactMaskedRule, ExactMaskedTally
+from shoal.aggregation.rules.exact_masked import ExactMaskedTally
 from shoal.aggregation.rules.mesh_parameters import MeshParameters
-from shoal.aggregation.rules.rule import Change, Cut, Deltas, Earlier, Outcome, RollCall
+from shoal.aggregation.rules.rule import Change, Cut, Deltas, Earlier, Outcome, RollCall, Slice
+from shoal.aggregation.rules.sliced_sender import SlicedSender
 from shoal.aggregation.sliced.check import ANSWERS, Check, Committed, Stage, Verdict
 from shoal.aggregation.sliced.messages import Head, Lost, Said, SliceSum, Whole
-from shoal.aggregation.sliced.round import SlicedRound
-from shoal.aggregation.sliced.scale import ASK_AGAIN
-from shoal.aggregation.sliced.sketches import Sketches
+from shoal.aggregation.sliced.round import SlicedRound, Step
+from shoal.aggregation.sliced.scale import Ask
+from shoal.aggregation.sums.member import Masker
 from shoal.aggregation.sums.messages import Keys
 from shoal.aggregation.sums.recovery import NotOpened, Round
-from shoal.compression.blob import Blob, sha256_of
+from shoal.aggregation.weighting.basis import Weight
+from shoal.compression.blob import Blob
 from shoal.gossip.anchor import Anchor
 from shoal.gossip.delta import DeltaHeader
 from shoal.gossip.relay.delta_index import DeltaIndex
-from shoal.gossip.terms import DeltaTerms
 
-
-class Slicing(Protocol):
-    """What the tally needs of its rule."""
-
-    def sliced(self, groups: list[Round], terms: DeltaTerms) -> SlicedRound | None: ...
-
-    def committed(self, base: DeltaIndex, earlier: Earlier) -> Committed | None: ...
-
-
-class Step(IntEnum):
-    """What a round that has begun is waiting for."""
-
-    HEADS = 0
-    SUMS = 1
-    WHOLES = 2
-    NOTHING = 3
-
-
-class Slice(NamedTuple):
-    """The slice of a member's update that this member has to add."""
-
-    member: bytes
-    sha256: bytes
-    size: int
-
-    def matches(self, words: Blob) -> bool:
-        """Whether these are its words."""
-        return len(words) == self.size and sha256_of(words) == self.sha256
+if TYPE_CHECKING:
+    from shoal.aggregation.rules.sliced import SlicedRule
 
 
 class Progress(NamedTuple):
@@ -65,49 +39,46 @@ class Progress(NamedTuple):
     verdict: Verdict | None = None
 
 
+def _cancel(groups: Iterable[Round]) -> bool:
+    """Whether the keys of these groups have cancelled the round before."""
+    return any(it.ask == Ask.CANCEL for each in groups for it in each.keys.values())
+
+
 class SlicedTally(ExactMaskedTally):
     """Collects keys, or the updates of the round `collecting`, or the check of the last one."""
 
+    rule: SlicedRule
     progress: Progress
-    # Whether the newest checkpoint holds readable updates (sliced_clear.py).
-    had_whole_updates = False
 
-    def __init__(
-        self,
-        rule: ExactMaskedRule,
-        slicing: Slicing,
-        me: bytes,
-        index: DeltaIndex,
-        committed: Anchor,
-    ) -> None:
-        self._slicing, self._me = slicing, me
-        # Of the newest checkpoint: what it proves about members, and who let its sum fail.
-        self.blamed: Mapping[bytes, str] = {}
-        self.silent = frozenset[bytes]()
-        self.sketches: Sketches | None = None
+    def __init__(self, rule: SlicedRule, me: bytes, index: DeltaIndex, committed: Anchor) -> None:
+        self._me = me
         super().__init__(rule, index, committed)
 
+    def sender(self, member: Masker, made: int, weight: Callable[[], Weight]) -> SlicedSender:
+        return SlicedSender(self, member, made, weight)
+
     def _move_to(self, committed: Anchor, earlier: Earlier | None) -> None:
-        self._committed = None if earlier is None else self._slicing.committed(self.index, earlier)
+        self._committed = None if earlier is None else self.rule.committed(self.index, earlier)
         self.check: Check | None = None
-        # Whether the newest checkpoint has cancelled a round for the width of its words.
+        # Whether the newest checkpoint has cancelled a round that an update did not fit.
         self.was_cancelled = False
-        # By their hashes: the slices of this member's update, and those that it has fetched.
-        self.offered: Mapping[bytes, memoryview] = {}
+        self.offered = {}
+        # By their hashes.
         self.fetched: dict[bytes, Blob | memoryview] = {}
         # The senders when the wait for heads ended, and whether that for the sums has.
         self._closed: frozenset[bytes] | None = None
         self._gave_up = False
         super()._move_to(committed, earlier)
-        self.collecting = self._slicing.sliced([*self.begun], self.terms)
+        self.collecting = self.rule.sliced([*self.begun], self.terms)
         self._refresh()
 
     def _rounds(self, earlier: Earlier) -> tuple[list[Round], list[Round]]:
         opening, begun = super()._rounds(earlier)
-        self.was_cancelled = any(
-            it.shift == ASK_AGAIN for each in begun for it in each.keys.values()
-        )
+        self.was_cancelled = _cancel(begun)
         return opening if self._committed is None else [*self._committed.groups], begun
+
+    def _was_cut_short(self, earlier: Earlier | None) -> bool:
+        return earlier is not None and _cancel(self.rule.rounds(self.index, earlier)[1])
 
     def commit(
         self,
@@ -126,8 +97,10 @@ class SlicedTally(ExactMaskedTally):
         self._refresh()
         return changes
 
+    def wanted_slices(self) -> tuple[Slice, ...]:
+        return self.progress.wanted
+
     def add_slice(self, wanted: Slice, words: Blob | None) -> None:
-        """Take a slice that has the right hash. None means that it cannot be fetched."""
         if wanted in self.progress.wanted:
             if words is None:
                 self._gave_up = True
@@ -136,7 +109,6 @@ class SlicedTally(ExactMaskedTally):
             self._refresh()
 
     def slices_of(self, header: DeltaHeader) -> dict[bytes, tuple[bytes, memoryview]]:
-        """Return the hash and the words of each owner's slice, if this is the member's own head."""
         said, round, offered = self.progress.said, self.collecting, self.offered
         head = said.of(Head).get(self._me)
         if round is None or head is None or said.headers(Head, [self._me]) != [header]:
@@ -145,7 +117,6 @@ class SlicedTally(ExactMaskedTally):
         return {owner: (each, offered[each]) for owner, each in owned if each in offered}
 
     def end_step(self, roll: RollCall) -> None:
-        """Stop waiting for the members that this roll call lacks."""
         if (roll.height, roll.step) == (self.terms.height, self.progress.roll.step):
             self._gave_up |= roll.step == Step.SUMS
             self._closed = self._closed or frozenset(each.sender for each in self.updates())

@@ -26,6 +26,11 @@ ROOM_BITS = 6
 RAISED_MAX = 4
 
 
+def noise_for(largest: float, block: float) -> float:
+    """Return the noise for the largest word, and the largest sum of the squares in a block."""
+    return max(largest, BLOCK_FACTOR * math.sqrt(block / BLOCK))
+
+
 def level_of(noise: float) -> int:
     """Return the lowest level with at least this standard deviation."""
     if noise <= 1:

@@ -14,6 +14,8 @@ check still fails after the one before:
                  them is dishonest, so the mask hid nothing from the dishonest members.
 
 If statements are missing, their total is what remains of the sum's, and must be within the limits.
+Words beyond a member's limit can make the sum wrap around. It then fails without a culprit, and the
+members ask for wide words, with which that cannot happen.
 A sum that fails is never added up again without its culprit: the members train anew.
 """
 
@@ -23,12 +25,12 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from enum import IntEnum
 from functools import cached_property
+from itertools import chain
 from typing import NamedTuple
 
 import numpy as np
 
 from shoal.aggregation.sliced.blur import amplitude, blur
-from shoal.aggregation.sliced.limits import Limits, Size
 from shoal.aggregation.sliced.messages import (
     Evidence,
     Proof,
@@ -37,30 +39,30 @@ from shoal.aggregation.sliced.messages import (
     Statement,
     Whole,
 )
-from shoal.aggregation.sliced.round import SlicedRound, with_masks
-from shoal.aggregation.sliced.scale import Mean
+from shoal.aggregation.sliced.round import SlicedRound, Summand
 from shoal.aggregation.sliced.sketch import (
     BUCKETS,
     CELLS,
     Cell,
+    Signed,
     Unsigned,
+    encode_cells,
     signed,
     sketch,
     squared_norm,
 )
 from shoal.aggregation.sliced.sketches import Sketches
+from shoal.aggregation.sliced.words import Mean
 from shoal.aggregation.sums.ciphers import public_key
 from shoal.aggregation.sums.groups import needed
 from shoal.aggregation.sums.messages import Keys
 from shoal.aggregation.sums.recovery import Round, pair_key
-from shoal.aggregation.sums.sum import Mask
+from shoal.aggregation.sums.sum import Mask, added
 from shoal.compression.dense import WEIGHT_MAX
 from shoal.compression.layout import Layout
 
-# A sketch may exceed the limit of the norm by this factor, since it only estimates the norm.
-NORM_SLACK = 4
-# The cell that stands for the weight.
-WEIGHT_CELL = CELLS
+# What stands in for a cell if only the weights differ, or if the sum's words have wrapped around.
+WEIGHT_CELL, WRAPPED = CELLS, CELLS + 1
 
 REPEATED = "it answered the check of a sum in two ways"
 TOO_LARGE = "its update or its weight exceeded the limit"
@@ -83,10 +85,11 @@ ANSWERS = dict(zip(Stage, (Statement, Repair, Evidence, Proof), strict=True))
 
 
 class Total(NamedTuple):
-    """The unmasked sums of the weights and of the words, and the sketch of those words."""
+    """The unmasked lanes of a sum, and the sketch of its words."""
 
     weight: int
-    words: Unsigned
+    words: Signed
+    squares: bytes
     cells: Unsigned
 
 
@@ -151,6 +154,8 @@ class Check:
         levels = [each.level * self.round.is_private for each in self._updates.values()]
         self._blur = amplitude(levels, self.round.scale.norm_max, max(1, min(honest) - 1))
         self._pairs = len(self.senders) / len(committed.groups) - 1
+        # The expected squared norm of one pair's blur in a row.
+        self._pair_blur = BUCKETS * self._blur * (self._blur + 1) // 3
         self._hashes: dict[Whole, list[bytes]] = {}
         self._repaired: tuple[Total, dict[bytes, str]] | None = None
         self._cells: dict[int, Cell] = {}
@@ -159,12 +164,12 @@ class Check:
 
     # --- answers --------------------------------------------------------------------------------
 
-    def statement(self, me: bytes, mask_key: bytes, weight: int, words: Unsigned) -> Statement:
+    def statement(self, me: bytes, mask_key: bytes, weight: int, words: Signed) -> Statement:
         """Return a sender's statement about its unmasked update."""
-        cells = sketch(words, self.seed)
+        cells = sketch(words, self.seed, self.round.cell_type)
         for mask in self._shared(me, mask_key).values():
-            cells += blur(mask, words.dtype, self._blur)
-        return Statement(weight.bit_length(), cells.tobytes())
+            cells += blur(mask, cells.dtype, self._blur)
+        return Statement(weight.bit_length(), encode_cells(cells))
 
     def evidence(self, me: bytes, mask_key: bytes, cell: int) -> Evidence:
         """Return a sender's evidence about a cell."""
@@ -183,15 +188,15 @@ class Check:
 
     def statements(self, said: Said) -> dict[bytes, Statement]:
         """The senders' statements that have the right size."""
-        stated, size = said.of(Statement), CELLS * self.round.word_bytes
-        return {
-            who: it for who, it in stated.items() if who in self.senders and len(it.cells) == size
-        }
+        stated = ((who, it) for who, it in said.of(Statement).items() if who in self.senders)
+        return {who: it for who, it in stated if self.round.are_cells(it.cells)}
 
     # --- the verdict ----------------------------------------------------------------------------
 
     def verdict(self, said: Said) -> Verdict:
         """Judge the messages of the height after the sum."""
+        if self.round.measures:
+            return Verdict(Stage.STATEMENTS, lambda: self._total)
         stated = self.statements(said)
         blamed = {member: TOO_LARGE for member, it in stated.items() if not self._is_within(it)}
         blamed |= {member: REPEATED for kind, member in said.repeated if kind in ANSWERS.values()}
@@ -204,6 +209,8 @@ class Check:
             return Verdict(Stage.STATEMENTS, lambda: self._if_rest_is_within(stated), silent)
         if (cell := self._difference(self._total, stated)) is None:
             return Verdict(Stage.STATEMENTS, lambda: self._total)
+        if cell == WRAPPED:
+            return Verdict(Stage.STATEMENTS)
         if not self._sums:
             wholes = {who: it for who, it in self._updates.items() if isinstance(it, Whole)}
             return self._by_evidence(said, wholes, cell, {})
@@ -216,35 +223,41 @@ class Check:
         total, blamed = self._repaired = self._repaired or self._repair(wholes)
         if (cell := self._difference(total, stated)) is None:
             return Verdict(Stage.REPAIRS, lambda: total, blamed=blamed)
+        if cell == WRAPPED:
+            return Verdict(Stage.REPAIRS, blamed=blamed)
         return self._by_evidence(said, wholes, cell, blamed)
 
     @cached_property
     def _total(self) -> Total:
         if self._sums:
             return self._unmasked(self.round.joined(self._sums.values()))
-        wholes = {who: it.words for who, it in self._updates.items() if isinstance(it, Whole)}
+        wholes = (it.words for it in self._updates.values() if isinstance(it, Whole))
         return self._unmasked(self.round.total(wholes))
 
     def _unmasked(self, words: Unsigned) -> Total:
         """Remove the known masks in place."""
-        masks = (mask for each in self._known.values() for mask in each)
-        weight, words = with_masks(sum(it.weight for it in self._updates.values()), words, [*masks])
-        return Total(weight, words, sketch(words, self.seed))
+        updates, masks = self._updates.values(), chain.from_iterable(self._known.values())
+        (squares,) = added((each.squares,) for each in updates)
+        total = Summand(sum(it.weight for it in updates), words, bytes(squares)).with_masks(masks)
+        integers = self.round.integers(total.words)
+        cells = sketch(integers, self.seed, self.round.cell_type)
+        return Total(total.weight, integers, total.squares, cells)
 
     def _is_within(self, stated: Statement) -> bool:
         if stated not in self._within:
             is_light = stated.weight_bits <= WEIGHT_MAX.bit_length()
-            self._within[stated] = is_light and self._is_short(self.round.words(stated.cells), 1)
+            self._within[stated] = is_light and self._is_short(self.round.cells(stated.cells), 1)
         return self._within[stated]
 
     def _is_short(self, cells: Unsigned, members: int) -> bool:
-        return squared_norm(cells) <= (NORM_SLACK * members * self.round.scale.norm_max) ** 2
+        most = self.round.scale.squared_sketch_max(math.ceil(self._pairs) * self._pair_blur)
+        return squared_norm(cells) <= members**2 * most
 
     def _rest(self, total: Total, stated: Mapping[bytes, Statement]) -> tuple[Unsigned, range]:
         """Return what remains of the sum's sketch, and the possible sums of the stated weights."""
         cells, weights = total.cells.copy(), [_weights(each) for each in stated.values()]
         for each in stated.values():
-            cells -= self.round.words(each.cells)
+            cells -= self.round.cells(each.cells)
         return cells, range(sum(it[0] for it in weights), sum(it[-1] for it in weights) + 1)
 
     def _if_rest_is_within(self, stated: Mapping[bytes, Statement]) -> Total | None:
@@ -255,28 +268,35 @@ class Check:
     def _difference(self, total: Total, stated: Mapping[bytes, Statement]) -> int | None:
         """Return the first cell in which the statements do not add up to the sum."""
         cells, weights = self._rest(total, stated)
-        if cells.any():
-            return int(np.flatnonzero(cells)[0])
-        return None if total.weight in weights else WEIGHT_CELL
+        # Masks add up modulo the range of a word, so only those bits can show a wrong one.
+        if (differing := np.flatnonzero(cells & (1 << self.round.scale.bits) - 1)).size:
+            return int(differing[0])
+        if total.weight not in weights:
+            return WEIGHT_CELL
+        return WRAPPED if cells.any() else None
+
+    def stated(self, said: Said, total: Total) -> dict[bytes, tuple[int, Unsigned]]:
+        """Return the bit length of each sender's weight, and its cells, once the sum has passed.
+
+        Silence hides nothing: the first member without a statement gets what remains of the sum's.
+        """
+        stated = self.statements(said)
+        found = {who: (it.weight_bits, self.round.cells(it.cells)) for who, it in stated.items()}
+        if silent := self.senders.difference(stated):
+            cells, weights = self._rest(total, stated)
+            found[min(silent)] = (total.weight - weights.start).bit_length(), cells
+        return found
 
     def sketches(self, said: Said, total: Total, mean: Mean, layout: Layout) -> Sketches:
-        """Return what the statements show, once their sum has passed."""
-        stated = self.statements(said)
-        cells = {member: self.round.words(each.cells) for member, each in stated.items()}
-        bits = {member: each.weight_bits for member, each in stated.items()}
-        # Silence hides nothing: the members without a statement answer for the rest together.
-        if silent := sorted(self.senders.difference(stated)):
-            cells[silent[0]], weights = self._rest(total, stated)
-            bits[silent[0]] = (total.weight - weights.start).bit_length()
-        norms = {member: math.isqrt(squared_norm(each)) for member, each in cells.items()}
-        limits = Limits.of({member: Size(bits[member], each) for member, each in norms.items()})
-        for member in silent[1:]:
-            cells[member], bits[member] = cells[silent[0]], bits[silent[0]]
-            limits = limits.shared(silent[0], member)
-        values = {who: signed(it).astype(np.float64) for who, it in cells.items() if bits[who]}
-        scale = layout, mean.factors, mean.unit(layout)
-        blurring = BUCKETS * self._blur * (self._blur + 1) / 3, self._pairs
-        return Sketches(self.seed, values, bits, frozenset(silent), limits, *scale, *blurring)
+        """Return what the statements show. The silent members answer for the rest together."""
+        stated, silent = self.stated(said, total), self.senders.difference(self.statements(said))
+        stated |= {member: stated[min(silent)] for member in silent}
+        bits = {member: each for member, (each, _) in stated.items()}
+        values = {
+            who: signed(it).astype(np.float64) for who, (_, it) in stated.items() if bits[who]
+        }
+        scale = layout, mean.factors, mean.unit()
+        return Sketches(self.seed, values, bits, silent, *scale, self._pair_blur, self._pairs)
 
     # --- finding the author ---------------------------------------------------------------------
 
@@ -287,23 +307,25 @@ class Check:
         return isinstance(head, Whole) or self._hashes[repair] != head.hashes
 
     def _repair(self, wholes: Mapping[bytes, Whole]) -> tuple[Total, dict[bytes, str]]:
-        words = self.round.total({member: each.words for member, each in wholes.items()})
-        right, parts = words.view(np.uint8), zip(self._sums.items(), self.round.slices, strict=True)
+        words = self.round.total(each.words for each in wholes.values())
+        right = self.round.written(words)
+        parts = zip(self._sums.items(), self.round.slices, strict=True)
         wrong = [owner for (owner, it), part in parts if right[part].tobytes() != it.words[:]]
         return self._unmasked(words), dict.fromkeys(wrong, WRONG_SLICE)
 
     def _cell(self, cell: int, weight: int, words: Unsigned, masks: list[Mask]) -> int:
         """Return a cell of a weight and of words, once these masks are added."""
         if cell == WEIGHT_CELL:
-            return with_masks(weight, words[:0], masks)[0]
+            return Summand(weight, words[:0]).with_masks(masks).weight
         if cell not in self._cells:
             self._cells[cell] = Cell(cell, self.seed, self.round.size)
-        return self._cells[cell](with_masks(weight, words.copy(), masks)[1])
+        return self._cells[cell](Summand(weight, words.copy()).with_masks(masks).words)
 
     def _pair_value(self, cell: int, mask: Mask) -> int:
         """Return how much more a pair's mask adds to a cell of the update than of the statement."""
-        zeros = np.zeros(self.round.size, self.round.scale.dtype)
-        blurred = 0 if cell == WEIGHT_CELL else int(blur(mask, zeros.dtype, self._blur)[cell])
+        zeros = np.zeros(self.round.size, self.round.word_type)
+        noise = blur(mask, self.round.cell_type, self._blur)
+        blurred = 0 if cell == WEIGHT_CELL else int(noise[cell])
         return (self._cell(cell, 0, zeros, [mask]) - blurred) % (1 << 64)
 
     def _by_evidence(
@@ -352,7 +374,7 @@ class Check:
     def _stated_values(self, stated: Statement, cell: int) -> range:
         if cell == WEIGHT_CELL:
             return _weights(stated)
-        value = int(self.round.words(stated.cells)[cell])
+        value = int(self.round.cells(stated.cells)[cell]) % (1 << self.round.scale.bits)
         return range(value, value + 1)
 
     def _proven(

@@ -1,15 +1,18 @@
 """The messages of a sliced round besides its keys. Each is the frame of a signed delta.
 
-    head        "H" | basis u8 | masked weight u64 | blur level u8 | the SHA-256 of each slice
+    head        "H" | start | the SHA-256 of each slice
     slice sum   "S" | digest[32] | n u16 | n * is a sender u8 | the sum of one slice
-    whole       "W" | basis u8 | masked weight u64 | blur level u8 | all masked words
+    whole       "W" | start | all masked words, or none if the round only measures
     statement   "C" | bits of the weight u8 | the sketch of the unmasked words
     repair      "R" | like a whole update
     evidence    "E" | cell u16 | for each member of the group, that cell of the pair's mask u64
     proof       "P" | for each disputed pair, the other's place u8 and the private key[32]
     lost        "X"
 
-All numbers are little-endian. Whether a message has the right size depends on its round.
+    start       basis u8 | masked weight u64 | blur level u8 | n u32 | masked squares[n] (bounds.py)
+
+All numbers are little-endian. Whether a message has the right size depends on its round. The basis
+has the bit CURRENT. Without it, a message is one that release 3ef2d568 has stored, with no squares.
 """
 
 from collections import defaultdict
@@ -20,18 +23,27 @@ from typing import Any, ClassVar
 
 import numpy as np
 
+from shoal.aggregation.sliced.bounds import DIGIT_BYTES
 from shoal.aggregation.sliced.sketch import CELLS
-from shoal.aggregation.sums.messages import GROUP_MAX
+from shoal.aggregation.sums.messages import CURRENT, GROUP_MAX
 from shoal.aggregation.weighting.basis import Basis
 from shoal.compression.blob import Blob, tail
 from shoal.gossip.delta import DeltaHeader
 from shoal.gossip.errors import DeltaError
+from shoal.gossip.schema import TENSORS_MAX
 from shoal.gossip.terms import MEMBERS_MAX
 
 _UPDATE, _SUM, _CELL = Struct("<cBQB"), Struct("<c32sH"), Struct("<cH")
 _HASH, _VALUE, _KEY = Struct("32s"), Struct("<Q"), Struct("B32s")
+_COUNT = Struct("<I")
+_START_BYTES_MAX = _UPDATE.size + _COUNT.size + DIGIT_BYTES * TENSORS_MAX
 # Everything in a frame but its words.
-OVERHEAD_BYTES_MAX = max(_UPDATE.size + _HASH.size * MEMBERS_MAX, 2 + 8 * CELLS)
+OVERHEAD_BYTES_MAX = max(_START_BYTES_MAX + _HASH.size * MEMBERS_MAX, 2 + 8 * CELLS)
+
+
+def _start(tag: bytes, update: Head | Whole) -> bytes:
+    start = _UPDATE.pack(tag, update.basis | CURRENT, update.weight, update.level)
+    return start + _COUNT.pack(len(update.squares)) + update.squares
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -42,9 +54,10 @@ class Head:
     weight: int
     hashes: Sequence[bytes]
     level: int = 0
+    squares: bytes = b""
 
     def to_bytes(self) -> bytes:
-        return _UPDATE.pack(b"H", self.basis, self.weight, self.level) + b"".join(self.hashes)
+        return _start(b"H", self) + b"".join(self.hashes)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -67,10 +80,11 @@ class Whole:
     weight: int
     words: Blob
     level: int = 0
+    squares: bytes = b""
     tag: ClassVar[bytes] = b"W"
 
     def to_bytes(self) -> bytes:
-        return _UPDATE.pack(self.tag, self.basis, self.weight, self.level) + self.words[:]
+        return _start(self.tag, self) + self.words[:]
 
 
 class Repair(Whole):
@@ -132,17 +146,15 @@ def parse(frame: Blob) -> Message:
 def _parse(frame: Blob) -> Message:
     match tag := frame[:1]:
         case b"W" | b"R":
-            _, basis, weight, level = _UPDATE.unpack(frame[: _UPDATE.size])
-            kind = Whole if tag == Whole.tag else Repair
-            return kind(Basis(basis), weight, tail(frame, _UPDATE.size), level)
+            return _parse_update(frame, Whole if tag == Whole.tag else Repair)
         case b"S":
             _, digest, count = _SUM.unpack(frame[: _SUM.size])
             if len(frame) >= (end := _SUM.size + count):
                 return SliceSum(digest, frame[_SUM.size : end], tail(frame, end))
         case b"H" if len(frame) <= OVERHEAD_BYTES_MAX:
-            _, basis, weight, level = _UPDATE.unpack(frame[: _UPDATE.size])
-            hashes = [each for (each,) in _HASH.iter_unpack(frame[_UPDATE.size :])]
-            return Head(Basis(basis), weight, hashes, level)
+            found = _parse_update(frame, Whole)
+            hashes = [each for (each,) in _HASH.iter_unpack(found.words[:])]
+            return Head(found.basis, found.weight, hashes, found.level, found.squares)
         case b"C" if 1 < len(frame) <= OVERHEAD_BYTES_MAX:
             return Statement(frame[1:2][0], frame[2:])
         case b"E" if len(frame) <= _CELL.size + GROUP_MAX * _VALUE.size:
@@ -153,6 +165,17 @@ def _parse(frame: Blob) -> Message:
         case b"X" if len(frame) == 1:
             return Lost()
     raise ValueError
+
+
+def _parse_update(frame: Blob, kind: type[Whole]) -> Whole:
+    _, basis, weight, level = _UPDATE.unpack(frame[: _UPDATE.size])
+    start = end = _UPDATE.size
+    if basis & CURRENT:
+        start += _COUNT.size
+        end = start + _COUNT.unpack(frame[_UPDATE.size : start])[0]
+    if end > min(len(frame), _START_BYTES_MAX):
+        raise ValueError
+    return kind(Basis(basis & ~CURRENT), weight, tail(frame, end), level, bytes(frame[start:end]))
 
 
 class Said:

@@ -9,20 +9,35 @@ fixes the senders before any mask is removed. check.py then verifies the result.
 """
 
 import hashlib
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from enum import IntEnum
 from functools import cached_property
 from itertools import pairwise
+from typing import NamedTuple
 
 import numpy as np
 
+from shoal.aggregation.sliced.bounds import DIGIT_BYTES
 from shoal.aggregation.sliced.messages import Head, Said, SliceSum, Whole
-from shoal.aggregation.sliced.scale import ASK_AGAIN, Scale
-from shoal.aggregation.sliced.sketch import Unsigned
+from shoal.aggregation.sliced.scale import WIDE, Ask, Scale, unsigned_type
+from shoal.aggregation.sliced.sketch import CELLS, Signed, Unsigned, decode_cells, signed
+from shoal.aggregation.sliced.stored import StoredScale
 from shoal.aggregation.sums.messages import Keys, RoundIntent
 from shoal.aggregation.sums.recovery import Round
-from shoal.aggregation.sums.sum import Mask, Sum, masked
+from shoal.aggregation.sums.ring import pack, unpack
+from shoal.aggregation.sums.sum import Mask, added, masked
 from shoal.compression.blob import PIECE_BYTES, Blob
+from shoal.gossip.terms import DeltaTerms
+
+
+class Step(IntEnum):
+    """What a round that has begun is waiting for."""
+
+    HEADS = 0
+    SUMS = 1
+    WHOLES = 2
+    NOTHING = 3
 
 
 @dataclass(frozen=True, eq=False)
@@ -44,30 +59,53 @@ class Group(Round):
 class SlicedRound:
     """The owners, slices and words that follow from a checkpoint of keys.
 
-    members: those of that checkpoint. size: the number of trainable parameters.
-    is_private: false if the mesh has no secure aggregation, so that any sum may be opened.
+    terms: those of that checkpoint, whose `clip` has the bounds. parameters: the trainable ones.
+    bits: the mesh's `update_bits`. is_private: false if the mesh has no secure aggregation, so that
+    any sum may be opened.
     """
 
     def __init__(
         self,
         groups: Iterable[Round],
-        members: Collection[bytes],
-        size: int,
+        terms: DeltaTerms,
+        parameters: int,
+        bits: int,
         *,
         is_private: bool = True,
     ) -> None:
         self.is_private = is_private
-        self._groups, self.size = [each for each in groups if each.begins], size
+        self._groups = [each for each in groups if each.begins]
         keys = {it.group[place]: it.keys_at(place) for it in self._groups for place in it.able}
-        self.able = sorted(keys.keys() & {*members})
+        self.able = sorted(keys.keys() & terms.members)
         training = [each for each in self.able if keys[each].plan != RoundIntent.FOLLOW]
         self.owners = training or self.able
-        self.scale = Scale.agreed(keys[each].shift for each in self.owners)
-        self.word_bytes = self.scale.bits // 8
+        self.is_stored = all(each.is_stored for each in self._groups)
+        self.scale: Scale | StoredScale
+        if self.is_stored:
+            self.scale = StoredScale.agreed(keys[each].ask for each in self.owners)
+            self.size, step, self.squares_bytes = parameters, 1, 0
+        else:
+            # Eight packed words end at the border of a byte.
+            step, asked = 8, [keys[each].ask for each in self.able]
+            self.scale = Scale.agreed(asked, terms.clip, bits, -(-parameters // step) * step)
+            self.size, self.squares_bytes = self.scale.size, DIGIT_BYTES * len(terms.clip)
+        self.word_type = unsigned_type(self.scale.bits)
+        self.cell_type = unsigned_type(self.scale.cell_bits)
         count = max(1, len(self.owners))
-        borders = (size * each // count * self.word_bytes for each in range(count + 1))
+        borders = (self.size // step * each // count * step for each in range(count + 1))
         # The bytes of each owner's slice.
-        self.slices = [slice(*each) for each in pairwise(borders)]
+        self.slices = [
+            slice(*each) for each in pairwise(it * self.scale.bits // 8 for it in borders)
+        ]
+
+    @property
+    def measures(self) -> bool:
+        """Whether it has no words, and only finds the bounds."""
+        return not self.scale.bits
+
+    @property
+    def _is_packed(self) -> bool:
+        return 0 < self.scale.bits < 8
 
     def groups(self, senders: Collection[bytes]) -> list[Group]:
         """Return the groups that have enough of these senders to be unmasked."""
@@ -83,24 +121,53 @@ class SlicedRound:
 
     def words(self, data: Blob | memoryview) -> Unsigned:
         """Read words."""
-        return np.frombuffer(data[:], self.scale.dtype)
+        if self._is_packed:
+            return unpack(bytes(data[:]), 8 * len(data) // self.scale.bits, self.scale.bits)
+        return np.frombuffer(data[:], self.word_type)
+
+    def written(self, words: Unsigned) -> memoryview:
+        """Return the bytes that `words` reads."""
+        if self._is_packed:
+            return memoryview(pack(words, self.scale.bits))
+        return words.view(np.uint8).data
+
+    def integers(self, words: Unsigned) -> Signed:
+        """Return unmasked words with their signs. They are changed in place."""
+        values = signed(words)
+        if self._is_packed:
+            # This drops the unused bits, and the shift copies the sign into them.
+            values *= 1 << 8 - self.scale.bits
+            values >>= 8 - self.scale.bits
+        return values
+
+    def cells(self, data: bytes) -> Unsigned:
+        """Read the cells of a sketch."""
+        return decode_cells(data, self.cell_type)
+
+    def are_cells(self, data: bytes) -> bool:
+        """Whether `cells` can read these bytes."""
+        width, rest = divmod(len(data), CELLS)
+        most = self.cell_type.itemsize
+        return not rest and (most if self.is_stored else 1) <= width <= most
 
     def joined(self, sums: Iterable[SliceSum]) -> Unsigned:
         """Return the words of all owners' sums."""
-        words = np.empty(self.size, self.scale.dtype)
-        for each, part in zip(sums, self.slices, strict=True):
-            place = words.data.cast("B")[part]
-            for at in range(0, len(place), PIECE_BYTES):
-                place[at : at + PIECE_BYTES] = each.words[at : at + PIECE_BYTES]
+        words, done = np.empty(self.size, self.word_type), 0
+        step = PIECE_BYTES // WIDE * self.scale.bits
+        for each in sums:
+            for at in range(0, len(each.words), step):
+                piece = self.words(each.words[at : at + step])
+                words[done : done + len(piece)] = piece
+                done += len(piece)
         return words
 
     def hashes(self, words: Blob | memoryview) -> list[bytes]:
         """Return the hashes of an update's slices."""
         return [hashlib.sha256(words[each]).digest() for each in self.slices]
 
-    def total(self, summands: Mapping[bytes, Blob | memoryview]) -> Unsigned:
+    def total(self, summands: Iterable[Blob | memoryview]) -> Unsigned:
         """Add up masked updates, or one slice of each."""
-        (words,) = Sum(b"", sorted(summands)).total(lambda member: (self.words(summands[member]),))
+        (words,) = added((self.words(each),) for each in summands)
         assert not isinstance(words, bytes)
         return words
 
@@ -113,20 +180,30 @@ class SlicedRound:
     # --- what has been said ---------------------------------------------------------------------
 
     def is_cancelled(self, said: Said) -> bool:
-        """Whether a member needs wider words. No update can be left out just for its size."""
-        asked = (it.shift for member, it in said.of(Keys).items() if member in self.able)
-        return (self.scale.bits == 32 or not self.is_private) and ASK_AGAIN in asked
+        """Whether a member needs other units. No update can be left out just for its size."""
+        asked = (it.ask for member, it in said.of(Keys).items() if member in self.able)
+        return (self.may_be_cancelled or not self.is_private) and Ask.CANCEL in asked
+
+    @property
+    def may_be_cancelled(self) -> bool:
+        """Some rounds must not be, or one member could cancel them all."""
+        return 0 < self.scale.bits < WIDE
+
+    def _fitting[T: (Head, Whole)](self, said: Said, kind: type[T]) -> Iterator[tuple[bytes, T]]:
+        found = zip(self.able, map(said.of(kind).get, self.able), strict=True)
+        return (
+            (member, it) for member, it in found if it and len(it.squares) == self.squares_bytes
+        )
 
     def heads(self, said: Said) -> dict[bytes, Head]:
         """The heads that fit this round."""
-        heads = zip(self.able, map(said.of(Head).get, self.able), strict=True)
-        return {member: it for member, it in heads if it and len(it.hashes) == len(self.owners)}
+        heads = () if self.measures else self._fitting(said, Head)
+        return {member: it for member, it in heads if len(it.hashes) == len(self.owners)}
 
     def wholes(self, said: Said, kind: type[Whole] = Whole) -> dict[bytes, Whole]:
         """The whole updates that fit this round."""
-        wholes = zip(self.able, map(said.of(kind).get, self.able), strict=True)
         size = self.slices[-1].stop
-        return {member: it for member, it in wholes if it and len(it.words) == size}
+        return {member: it for member, it in self._fitting(said, kind) if len(it.words) == size}
 
     def sums(self, said: Said) -> dict[bytes, SliceSum]:
         """The owners' sums, in the order of their slices."""
@@ -159,9 +236,15 @@ def is_sliced(groups: Sequence[Round]) -> bool:
     return any(each.has_pair_keys for each in groups)
 
 
-def with_masks(weight: int, words: Unsigned, masks: list[Mask]) -> tuple[int, Unsigned]:
-    """Add masks to the two lanes of a summand. The words are changed in place."""
-    lanes = (weight % (1 << 64)).to_bytes(8, "little"), words
-    first, second = masked(lanes, masks, in_place=True)
-    assert not isinstance(second, bytes)
-    return int.from_bytes(first, "little"), second
+class Summand(NamedTuple):
+    """The three lanes of an update or of a sum. squares: as in bounds.py."""
+
+    weight: int
+    words: Unsigned
+    squares: bytes = b""
+
+    def with_masks(self, masks: Iterable[Mask]) -> Summand:
+        """Add masks. The words are changed in place."""
+        lanes = (self.weight % (1 << 64)).to_bytes(8, "little"), self.words, self.squares
+        weight, _, squares = masked(lanes, masks, in_place=True)
+        return Summand(int.from_bytes(weight, "little"), self.words, bytes(squares))

@@ -1,160 +1,109 @@
-"""An update as words of 32 or 64 bits.
+"""The width and the units of the words in a sliced round.
 
-    word = round(update * weight / (unit_t * 2^shift))        unit_t: see `_units`
+    word = round(update * weight / unit_t)        unit_t = headroom * bound_t / limit
 
-With its keys, each member asks for the shift that would have suited its last update, and a round
-uses the largest. If a member has no such update, or 32 bits are too few for it, the words have 64
-bits and the shift is 0. The L2 norm of the words is limited, so that a sketch of them does not wrap
-around, and shows whether a member has kept to that limit.
+Each tensor has its own unit, from the bounds that the last sum has measured (bounds.py). Each of n
+members keeps its words within `limit`, an nth of their range, so that their sum cannot wrap around.
+Without bounds, or after an update that has outgrown them, a round has no words. It only *measures*,
+and the same updates are then sent again.
 """
 
 import math
-from collections.abc import Iterable
-from typing import NamedTuple
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from enum import IntEnum
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from shoal.aggregation.sliced.blur import BLOCK, BLOCK_FACTOR, ROOM_BITS, level_of
-from shoal.aggregation.sliced.sketch import Unsigned, signed
-from shoal.aggregation.sums.wide import ROUNDING_MAX, OutOfRange, largest_weights, rounded, units_of
-from shoal.compression.dense import Piece, pieces
-from shoal.compression.layout import Layout
-from shoal.compression.select import NonFiniteError
-from shoal.compression.vectors import Array
 from shoal.gossip.anchor import Anchor
 
-# In place of a shift: the member needs 64 bits; it needs them for the round that has begun.
-ASK_WIDE, ASK_AGAIN = 255, 254
-# An update may be this many times as large as its member's last one.
-HEADROOM = 16
-# Beside much larger updates, rounding may change one by this share of its norm.
-COARSE_MAX = 2.0**-5
-SAMPLED = 1 << 13
-# The unit of a tensor with small weights is raised toward the usual one by up to this factor.
-RAISED_UNIT_MAX = 64
+FULL, WIDE = 32, 64
+# Words get more bits than the mesh asks for until each member has this many levels to each side.
+LIMIT_MIN = 7
+# Levels beyond PRECISE_LIMIT let an update be up to HEADROOM_MAX times as large as its bound.
+PRECISE_LIMIT, HEADROOM_MAX = 256, 16
+# The L2 norm of a member's words stays below this, so that their sketch does not wrap around.
+NORM_MAX = 1 << 61
 
 
-class TooNarrow(Exception):
-    """An update does not fit the 32 bits of this round."""
+class Ask(IntEnum):
+    """What a member asks of the next round, with its keys."""
+
+    USUAL = 0
+    # The last round was cancelled.
+    MEASURE = 253
+    # The same, and it cancels the round that has begun, because its update does not fit.
+    CANCEL = 254
+    # A round with WIDE words cannot be cancelled, and shows the author of any fault.
+    WIDE = 255
 
 
-class Scale(NamedTuple):
-    """The words of one round."""
+def word_bits(bits: int, members: int) -> int:
+    """Return the usual width of the words in a mesh with these `update_bits`."""
+    needed = max(bits, (LIMIT_MIN * members).bit_length() + 1)
+    # Only words below a byte are packed.
+    return needed if needed <= 8 else max(needed, 16)
 
-    bits: int = 64
-    shift: int = 0
+
+def unsigned_type(bits: int) -> np.dtype[Any]:
+    """Return the type in which NumPy holds words of this width."""
+    return np.dtype(f"<u{max(1, bits // 8)}")
+
+
+@dataclass(frozen=True, slots=True)
+class Scale:
+    """The words of one round. size: their number; members: how many may send them."""
+
+    bits: int
+    size: int
+    members: int
+    bounds: Sequence[float]
 
     @classmethod
-    def agreed(cls, asked: Iterable[int]) -> Scale:
-        """Return the scale for what the members have asked for."""
-        shift = max(asked, default=ASK_WIDE)
-        return cls() if shift >= ASK_AGAIN else cls(32, shift)
+    def agreed(cls, asked: Collection[int], bounds: Sequence[float], bits: int, size: int) -> Scale:
+        """Return the scale for what each member has asked for. bits: the mesh's `update_bits`."""
+        members = max(1, len(asked))
+        if math.inf in bounds:
+            return cls(0, 0, members, bounds)
+        if Ask.WIDE in asked:
+            return cls(WIDE, size, members, bounds)
+        if Ask.MEASURE in asked or Ask.CANCEL in asked:
+            return cls(0, 0, members, bounds)
+        return cls(word_bits(bits, members), size, members, bounds)
 
     @property
-    def dtype(self) -> str:
-        """The type of a word in NumPy."""
-        return f"<u{self.bits // 8}"
+    def cell_bits(self) -> int:
+        """The width of the cells of a sketch, which add up many words without wrapping around."""
+        return FULL if self.bits < FULL else WIDE
+
+    def _limit(self, bits: int) -> int:
+        share = ((1 << bits) // 2 - 1) // self.members
+        return max(1, min(share, NORM_MAX // (math.isqrt(self.size) + 1)))
+
+    @property
+    def limit(self) -> int:
+        """The largest absolute word of a member."""
+        return self._limit(self.bits)
+
+    @property
+    def headroom(self) -> float:
+        """How many times as large as its bound an update may be without being clipped."""
+        return min(max(1.0, self.limit / PRECISE_LIMIT), HEADROOM_MAX)
 
     @property
     def norm_max(self) -> int:
         """The largest L2 norm of a member's words."""
-        return 1 << self.bits - 3
+        return self.limit * (math.isqrt(self.size) + 1)
 
+    def squared_sketch_max(self, squared_blur: int) -> int:
+        """The largest squared norm that the sketch of honest words shows, with this blur."""
+        # A sketch only estimates a norm, but must tell it from the noise that a wrong mask leaves.
+        # That has at least 3 times the largest square of the members that may be dishonest.
+        return 9 * (self.norm_max**2 + squared_blur) // 4
 
-def _units(largest: NDArray[np.float64]) -> NDArray[np.float64]:
-    """Return the units of sums/wide.py, but closer together.
-
-    A bias that began at zero changes as much as any tensor. In its own units, it would fill the
-    sketch and set the blur, and nothing could be measured of the other tensors.
-    """
-    usual = np.sort(largest)[len(largest) // 2]
-    return units_of(np.maximum(largest, np.minimum(usual, RAISED_UNIT_MAX * largest)))
-
-
-class Words:
-    """One member's weighted update, before it is rounded; raises NonFiniteError.
-
-    model: the trainable weights that the round started from. members: how many may take part.
-    """
-
-    def __init__(self, update: Array, weight: int, model: Anchor, members: int) -> None:
-        self._update, self._layout, self._members = update, model.schema.layout, members
-        largest = largest_weights(model)
-        self._units, self._is_unscaled, self._weight = _units(largest), largest == 0, weight
-        # For each chunk: the sum of its squares, the largest, and the blur for its blocks.
-        self._squares, most, blur = np.empty((3, len(largest)))
-        for piece in pieces(self._layout):
-            starts = self._layout.chunk_offsets[piece.chunks] - piece.values.start
-            squares = np.square(update[piece.values], dtype=np.float64)
-            blocks = np.union1d(starts, np.arange(0, len(squares), BLOCK))
-            sums, firsts = np.add.reduceat(squares, blocks), np.searchsorted(blocks, starts)
-            self._squares[piece.chunks] = np.add.reduceat(sums, firsts)
-            blur[piece.chunks] = np.maximum.reduceat(sums, firsts) * (BLOCK_FACTOR**2 / BLOCK)
-            most[piece.chunks] = np.maximum.reduceat(squares, starts)
-        if not np.isfinite(self._squares).all():
-            raise NonFiniteError
-        self._norm = weight * math.sqrt((self._squares / self._units**2).sum())
-        self._largest = weight * math.sqrt((most / self._units**2).max())
-        self._blur = max(self._largest, weight * math.sqrt((blur / self._units**2).max()))
-
-    def _excess(self, scale: Scale) -> float:
-        """By what factor the words exceed the limit of their norm, their sum or their blur."""
-        most = max(self._norm, self._largest * self._members / 2, self._blur * 2**ROOM_BITS)
-        return math.ldexp(most / scale.norm_max, -scale.shift)
-
-    def level(self, scale: Scale) -> int:
-        """Return the level of the blur that these words need."""
-        return level_of(math.ldexp(self._blur, -scale.shift))
-
-    def _error(self, shift: int, chunks: NDArray[np.bool_] | slice = slice(None)) -> float:
-        """The share of the update's norm by which rounding changes these chunks."""
-        if not (self._weight and self._squares.any()):
-            return 0.0
-        steps = np.ldexp(self._units, shift) / self._weight
-        errors = np.minimum(self._squares, np.diff(self._layout.chunk_offsets) * steps**2 / 12)
-        return math.sqrt(errors[chunks].sum() / self._squares.sum())
-
-    @property
-    def asked(self) -> int:
-        """What to ask for, if the next update is like this one."""
-        shift = max(0, math.frexp(HEADROOM * self._excess(Scale(32)))[1])
-        return ASK_WIDE if shift and self._error(shift) > ROUNDING_MAX else min(shift, ASK_WIDE)
-
-    def rounded(self, scale: Scale) -> Unsigned:
-        """Return the words; raises TooNarrow or OutOfRange."""
-        is_coarse = scale.shift and self._error(scale.shift) > COARSE_MAX
-        if scale.bits == 32 and (self._excess(scale) > 1 or is_coarse):
-            raise TooNarrow
-        if self._excess(scale) > 1:
-            raise OutOfRange("large")
-        if self._error(0, self._is_unscaled) > ROUNDING_MAX:
-            raise OutOfRange("small")
-        words = np.empty(len(self._update), scale.dtype)
-        factors = self._weight / np.ldexp(self._units, scale.shift)
-        for piece, values in rounded(self._update, factors, self._layout):
-            signed(words)[piece.values] = values
-        return words
-
-
-class Mean:
-    """The weighted mean of the updates, from the sums of their words and of their weights."""
-
-    def __init__(self, words: Unsigned, weight: int, model: Anchor, scale: Scale) -> None:
-        self._words, self.weight = signed(words), weight
-        self.factors = np.ldexp(_units(largest_weights(model)), scale.shift) / max(1, weight)
-
-    def unit(self, layout: Layout) -> float:
-        """Return the length of the mean divided by that of the words, from a sample of them."""
-        places = np.arange(0, layout.total, layout.total // SAMPLED | 1)
-        words = self._words[places].astype(np.float64)
-        # The sample can miss every word of a sparse sum, and a unit of 0 would blind the screening.
-        words += not words.any()
-        factors = self.factors[np.searchsorted(layout.chunk_offsets, places, "right") - 1]
-        return float(np.linalg.norm(words * factors) / np.linalg.norm(words))
-
-    def of(self, piece: Piece) -> NDArray[np.float64]:
-        """Return the mean of a piece."""
-        values = np.repeat(self.factors[piece.chunks], piece.sizes)
-        values *= self._words[piece.values]
-        return values
+    def units(self, model: Anchor) -> NDArray[np.float64]:
+        """What a word is worth in each tensor. Only stored rounds need the model for that."""
+        # Wide words have the precision of full ones, and the rest of their range as headroom.
+        return np.array(self.bounds, np.float64) * self.headroom / self._limit(min(self.bits, FULL))

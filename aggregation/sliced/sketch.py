@@ -1,4 +1,4 @@
-"""A count sketch of words: a few thousand random signed sums, modulo the range of a word.
+"""A count sketch of words: a few thousand random signed sums, modulo the range of a cell.
 
 It is linear, so the sketches of the summands add up to the sketch of their sum. In each row, every
 word is added to one random bucket with a random sign. Words that were fixed before the seed, and
@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import numpy as np
-from numpy.typing import NDArray
+from numpy.typing import DTypeLike, NDArray
 
 from shoal.aggregation.sums.ciphers import KeyStream, derived_key
 
@@ -21,6 +21,7 @@ CELLS = ROWS * BUCKETS
 _PIECE = 1 << 15
 
 type Unsigned = NDArray[np.unsignedinteger[Any]]
+type Signed = NDArray[np.signedinteger[Any]]
 
 
 def _places(seed: bytes, row: int, size: int) -> Iterator[tuple[slice, NDArray[np.intp]]]:
@@ -31,13 +32,14 @@ def _places(seed: bytes, row: int, size: int) -> Iterator[tuple[slice, NDArray[n
         yield slice(start, start + _PIECE), (drawn & 2 * BUCKETS - 1).astype(np.intp)
 
 
-def sketch[Number: np.number[Any]](words: NDArray[Number], seed: bytes) -> NDArray[Number]:
-    """Return the CELLS sums of some words, row after row."""
-    sums = np.zeros((ROWS, 2 * BUCKETS), words.dtype)
-    for row, buckets in enumerate(sums):
-        for piece, places in _places(seed, row, len(words)):
-            np.add.at(buckets, places, words[piece])
-    cells: NDArray[Number] = (sums[:, :BUCKETS] - sums[:, BUCKETS:]).ravel()
+def sketch(words: NDArray[Any], seed: bytes, dtype: DTypeLike | None = None) -> NDArray[Any]:
+    """Return the CELLS sums of some words, row after row. dtype: a wider one for the sums."""
+    sums = np.zeros((ROWS, 2 * BUCKETS), dtype or words.dtype)
+    for rows in zip(*(_places(seed, row, len(words)) for row in range(ROWS)), strict=True):
+        values = words[rows[0][0]].astype(sums.dtype, copy=False)
+        for buckets, (_, places) in zip(sums, rows, strict=True):
+            np.add.at(buckets, places, values)
+    cells: NDArray[Any] = (sums[:, :BUCKETS] - sums[:, BUCKETS:]).ravel()
     return cells
 
 
@@ -67,9 +69,26 @@ class Cell:
         return int(total % (1 << 8 * words.itemsize))
 
 
-def signed(words: Unsigned) -> NDArray[np.signedinteger[Any]]:
+def signed(words: Unsigned) -> Signed:
     """Read words in two's complement."""
     return words.view(f"i{words.itemsize}")
+
+
+def encode_cells(cells: Unsigned) -> bytes:
+    """Return the cells, each in the fewest bytes that hold them all with their signs."""
+    values = signed(cells)
+    width = max(int(values.max()), ~int(values.min())).bit_length() // 8 + 1
+    return cells.view(np.uint8).reshape(CELLS, -1)[:, :width].tobytes()
+
+
+def decode_cells(data: bytes, dtype: np.dtype[Any]) -> Unsigned:
+    """Read the result of `encode_cells`."""
+    cells, unused = np.zeros(CELLS, dtype), dtype.itemsize - len(data) // CELLS
+    given = np.frombuffer(data, np.uint8).reshape(CELLS, -1)
+    cells.view(np.uint8).reshape(CELLS, -1)[:, unused:] = given
+    values = signed(cells)
+    values >>= 8 * unused
+    return cells
 
 
 def squared_norm(cells: Unsigned) -> int:

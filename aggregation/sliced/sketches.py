@@ -2,7 +2,7 @@
 
 An inner product with an update is unbiased, since the seed was drawn after the words were fixed.
 Its standard error is 1 / 90 of the product of the two lengths, in the units of the words and with
-the blur. Only comparisons with the limits affect a checkpoint, so the rest may use any arithmetic.
+the blur. Nothing here affects a checkpoint, so it may use any arithmetic.
 """
 
 import math
@@ -13,7 +13,6 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from shoal.aggregation.sliced.limits import Limits
 from shoal.aggregation.sliced.sketch import CELLS, ROWS, sketch, unsketch
 from shoal.compression.layout import Layout
 from shoal.compression.vectors import Array
@@ -35,7 +34,6 @@ class Sketches:
     cells: Mapping[bytes, NDArray[np.float64]]
     weight_bits: Mapping[bytes, int]
     unstated: frozenset[bytes]
-    limits: Limits
     layout: Layout
     factors: NDArray[np.float64]
     unit: float

@@ -64,10 +64,10 @@ class Masker:
         members: Iterable[bytes],
         opened: Round | None,
         plan: RoundIntent = RoundIntent.WAIT,
-        shift: int | None = None,
+        ask: int | None = None,
     ) -> Keys:
         """The message to send once checkpoint `height` is committed: keys for the next round, and
-        the shares that unmask the previous one. shift: what it asks for, if the round is sliced.
+        the shares that unmask the previous one. ask: what it asks for, if the round is sliced.
         """
         group = group_of(self.me, members, height)
         secrets = _Secrets(self._draw(KEY_BYTES), self._draw(KEY_BYTES))
@@ -92,13 +92,13 @@ class Masker:
                 for place, other in enumerate(group)
             ),
             revealed=self._revealed_shares(opened) if opened is not None else {},
-            shift=shift or 0,
-            pair_keys=() if shift is None else public_pair_keys(secrets.mask_key, group),
+            ask=ask or 0,
+            pair_keys=() if ask is None else public_pair_keys(secrets.mask_key, group),
         )
 
-    def secret_seed(self) -> int:
+    def secret_seed(self) -> bytes:
         """A seed for random numbers that the other members cannot predict."""
-        return int.from_bytes(self._draw(KEY_BYTES), "big")
+        return self._draw(KEY_BYTES)
 
     def is_able(self, begun: Round) -> bool:
         """Whether this member can take part in a round, and has not done so yet."""

@@ -3,13 +3,14 @@
     keys    "K" | plan u8 | mask key[32] | seed fingerprint[32]
             | n u8 | n * (sealed shares[82] | fingerprints of both[2 * 16])
             | m u8 | m * (place u8 | share[33])
-            | shift u8 | n * pair key[32], only in a sliced round (aggregation/sliced/)
+            | ask u8 | n * pair key[32], only in a sliced round (aggregation/sliced/)
     update  "U" | width u8 | T * magnitude u32le | dataset size u32le, only in a weighted mesh
             | P values of `width` bits
     update  "U" | 64 | (P + 1) * u64le | long integer | [basis u8], in exact rounds (wide.py)
 
 A member sends its keys right after each checkpoint, and its update once it has trained. The
-unencrypted shares unmask the sum of the previous round.
+unencrypted shares unmask the sum of the previous round. The plan has the bit CURRENT, except in
+keys that were stored up to release 3ef2d568. An audit computes their rounds as that release did.
 """
 
 from dataclasses import dataclass
@@ -37,6 +38,7 @@ from shoal.gossip.errors import DeltaError
 from shoal.gossip.schema import ModelSchema
 
 GROUP_MAX = 16
+CURRENT = 0x80
 SEALED_BYTES = 2 * SHARE_BYTES + TAG_BYTES
 PRINT_BYTES = 16
 _HEAD = Struct(f">cB{KEY_BYTES}s32sB")
@@ -72,9 +74,10 @@ class Keys:
 
     mask_key: its public key for the next round; seed_print: the fingerprint of its self-mask seed;
     dealt: shares for each member of the group, in group order; revealed: shares that unmask the
-    previous round, by the position of the secret's owner. In a sliced round, shift: what it asks
+    previous round, by the position of the secret's owner. In a sliced round, ask: what it asks
     for (sliced/scale.py); pair_keys: a public key for each member of the group, derived from its
-    mask key, so that it can reveal one pair's mask and no other.
+    mask key, so that it can reveal one pair's mask and no other. is_stored: whether an earlier
+    release has written it.
     """
 
     plan: RoundIntent
@@ -82,18 +85,20 @@ class Keys:
     seed_print: bytes
     dealt: tuple[Dealt, ...]
     revealed: dict[int, bytes]
-    shift: int = 0
+    ask: int = 0
     pair_keys: tuple[bytes, ...] = ()
+    is_stored: bool = False
 
     def to_bytes(self) -> bytes:
         """Encode the message as a frame."""
+        plan = self.plan if self.is_stored else self.plan | CURRENT
         return b"".join(
             (
-                _HEAD.pack(_KEYS, self.plan, self.mask_key, self.seed_print, len(self.dealt)),
+                _HEAD.pack(_KEYS, plan, self.mask_key, self.seed_print, len(self.dealt)),
                 *(_DEALT.pack(*each) for each in self.dealt),
                 bytes([len(self.revealed)]),
                 *(_REVEALED.pack(place, share) for place, share in sorted(self.revealed.items())),
-                *((bytes([self.shift]), *self.pair_keys) if self.pair_keys else ()),
+                *((bytes([self.ask]), *self.pair_keys) if self.pair_keys else ()),
             )
         )
 
@@ -210,7 +215,8 @@ def _parse_keys(frame: bytes, is_sliced: bool = False) -> Keys:
         raise DeltaError(
             "bad-frame", "the key exchange message for secure aggregation is truncated"
         )
-    _, plan, mask_key, seed_print, dealt = _HEAD.unpack_from(frame)
+    _, flagged, mask_key, seed_print, dealt = _HEAD.unpack_from(frame)
+    plan = flagged & ~CURRENT
     end = _HEAD.size + dealt * _DEALT.size
     revealed = frame[end] if dealt <= GROUP_MAX and end < len(frame) else GROUP_MAX + 1
     last = end + 1 + revealed * _REVEALED.size
@@ -246,8 +252,9 @@ def _parse_keys(frame: bytes, is_sliced: bool = False) -> Keys:
         seed_print=seed_print,
         dealt=tuple(Dealt(*each) for each in _DEALT.iter_unpack(frame[_HEAD.size : end])),
         revealed=dict(shares),
-        shift=frame[last] if len(frame) > last else 0,
+        ask=frame[last] if len(frame) > last else 0,
         pair_keys=tuple(
             frame[at : at + KEY_BYTES] for at in range(last + 1, len(frame), KEY_BYTES)
         ),
+        is_stored=not flagged & CURRENT,
     )

@@ -103,6 +103,11 @@ class Round:
         """Whether the round is sliced. Then a member without such keys cannot take part."""
         return any(each.pair_keys for each in self.keys.values())
 
+    @property
+    def is_stored(self) -> bool:
+        """Whether an earlier release has begun the round."""
+        return all(each.is_stored for each in self.keys.values())
+
     @cached_property
     def able(self) -> tuple[int, ...]:
         """Positions of the members that may take part, having shared their secrets with the

@@ -54,12 +54,22 @@ def width_for(members: int) -> int:
 def pack(levels: Levels, width: int) -> bytes:
     """Encode values below 2^width in `width` bits each."""
     # Eight values fill `width` bytes, which are the low bytes of one 64-bit word.
-    groups = np.pad(levels & np.uint8((1 << width) - 1), (0, -len(levels) % 8)).reshape(-1, 8)
-    words = np.zeros(len(groups), dtype="<u8")
-    for index in range(8):
-        words |= groups[:, index].astype("<u8") << np.uint64(index * width)
-    data = words.view(np.uint8).reshape(-1, 8)[:, :width].tobytes()
+    words = np.zeros(-(-len(levels) // 8), "<u8")
+    np.bitwise_and(levels, (1 << width) - 1, out=words.view(np.uint8)[: len(levels)])
+    high = np.empty_like(words)
+    # Move every second value next to the one before, then every second pair, and so on.
+    for half in (1, 2, 4):
+        np.bitwise_and(words, ~_lower_halves(half, width), out=high)
+        words ^= high
+        high >>= np.uint64(half * (8 - width))
+        words |= high
+    data = np.ndarray(len(words), f"V{width}", words, strides=(8,)).tobytes()
     return data[: packed_bytes(len(levels), width)]
+
+
+def _lower_halves(half: int, width: int) -> np.uint64:
+    """The bits of the first `half` packed values in each `2 * half` bytes."""
+    return np.uint64(sum(((1 << half * width) - 1) << at for at in range(0, 64, 16 * half)))
 
 
 def packed_bytes(count: int, width: int) -> int:
@@ -75,7 +85,7 @@ def unpack(data: bytes, count: int, width: int) -> Levels:
     words, high = words.copy(), np.empty(groups, "<u8")
     # Move the upper four values to the word's upper half, and so on, until each has its own byte.
     for half in (4, 2, 1):
-        mask = np.uint64(sum(((1 << half * width) - 1) << at for at in range(0, 64, 16 * half)))
+        mask = _lower_halves(half, width)
         np.right_shift(words, np.uint64(half * width), out=high)
         high &= mask
         high <<= np.uint64(8 * half)

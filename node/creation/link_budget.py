@@ -12,6 +12,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from shoal.aggregation.rules.mesh_parameters import USUAL_STEPS, MeshParameters
+from shoal.aggregation.sliced.scale import word_bits
 from shoal.aggregation.sums.messages import GROUP_MAX
 from shoal.aggregation.sums.ring import packed_bytes, width_for
 from shoal.aggregation.weighting.density import LEVELS, budget_for
@@ -104,10 +105,10 @@ def describe_exact(mesh: MeshParameters, members: int, parameters: int, *, bits:
     )
 
 
-def describe_sliced(mesh: MeshParameters, members: int, parameters: int) -> str:
+def describe_sliced(mesh: MeshParameters, members: int, parameters: int, *, bits: int) -> str:
     """Describe what members send in sliced rounds: their update, and their slice of the sum."""
     return (
-        f"a member sends up to {parameters * 8 / 1e6:.3g} MB every "
+        f"a member sends up to {2 * parameters * word_bits(bits, members) / 8e6:.3g} MB every "
         f"{_steps(mesh.worked_out(members))}, however many members there are"
     )
 

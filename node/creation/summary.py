@@ -38,7 +38,7 @@ def summary_facts(created: CreatedMesh) -> dict[str, Any]:
     if not plan.recipe.is_exact:
         describe = describe_dense if is_secure else describe_sparse
     elif is_secure and trainable >= PARAMETERS_MIN:
-        describe = describe_sliced
+        describe = partial(describe_sliced, bits=plan.recipe.update_bits)
     else:
         describe = partial(describe_exact, bits=WIDE if is_secure else plan.recipe.update_bits)
     return {

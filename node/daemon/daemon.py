@@ -23,7 +23,6 @@ import structlog
 import uvloop
 
 from shoal import __version__
-from shoal.aggregation.rules.exact import ExactRule
 from shoal.consensus.ledger.ledger import Ledger
 from shoal.consensus.ledger.members import MemberRecord
 from shoal.gossip.anchor import Anchor
@@ -254,7 +253,7 @@ async def run_node(
         if child is not None:
             trainer = TrainerProcess(child, model.schema.weights.layout.total)
             steps = opened.spent.get("steps", [])
-            mu = model.rule.strategy.proximal_mu if isinstance(model.rule, ExactRule) else 0.0
+            mu = model.rule.proximal_mu
             prepare = partial(worker_configuration, settings, genesis, steps, mu)
             configuration = await aside(prepare, None)
             if genesis.budget is not None:

@@ -50,7 +50,7 @@ class Contributions:
         self.shares = tally.shares if isinstance(tally, ExactTally) else {}
         self.sketches = tally.sketches if isinstance(tally, SlicedTally) else None
         self.unstated = self.sketches.unstated if self.sketches else frozenset[bytes]()
-        is_sliced = isinstance(tally, SlicedTally) and not tally.had_whole_updates
+        is_sliced = isinstance(tally, SlicedTally) and not tally.has_readable_updates
         self.members = set[bytes]() if state.model.rule.is_masked or is_sliced else {*self.deltas}
         if self.sketches and any(self.shares.values()):
             self.members, self.is_first = {*self.sketches.cells}, found.terms.rounds == 1

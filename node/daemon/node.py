@@ -16,7 +16,6 @@ from typing import Any
 
 import structlog
 
-from shoal.aggregation.rules.senders import sender_of
 from shoal.aggregation.rules.shrinkage import is_relearning
 from shoal.aggregation.sums import member as masking
 from shoal.aggregation.weighting.basis import Weight
@@ -136,7 +135,7 @@ class Node:
         secrets = masking.Masker(
             identity.node_id, draw=os.urandom, shared_with=identity.shared_with
         )
-        sender = sender_of(model.tally, secrets, stored.facts.sequence, self._weight)
+        sender = model.tally.sender(secrets, stored.facts.sequence, self._weight)
         self.publisher = Publisher(
             identity, model, sender, stored.facts, self._worker.certain, self.state.disclosed
         )

@@ -8,9 +8,7 @@ from functools import partial
 
 import structlog
 
-from shoal.aggregation.rules.exact_senders import ExactSender
-from shoal.aggregation.rules.rule import Draft
-from shoal.aggregation.rules.senders import Sender
+from shoal.aggregation.rules.rule import Draft, Sender
 from shoal.gossip.delta import DeltaHeader, make_delta
 from shoal.gossip.errors import DeltaError
 from shoal.node.daemon.round_facts import RoundFacts
@@ -73,8 +71,9 @@ class Publisher:
 
     async def send_unsent(self, may_send: Callable[[], bool]) -> None:
         """In exact rounds, publish earlier training whenever `may_send`, until cancelled."""
-        if not isinstance(sender := self.sender, ExactSender):
+        if not self.model.rule.is_exact:
             return
+        sender = self.sender
         await self.certain.wait()
         while True:
             terms = self.model.terms
@@ -99,6 +98,8 @@ class Publisher:
         def still_trains() -> bool:
             state, end = self.facts.state, length()
             is_over = self.model.terms.tokens >= end if end else state == "finished"
+            # A last round whose sum fails is repeated.
+            is_over &= self.model.tally.is_applied() or not self.model.rule.is_exact
             is_spent = self.facts.has_spent_budget(self.model.mesh_now.local_steps)
             has_stopped = self.facts.is_withheld or state.startswith("failed")
             return trains and not (is_over or is_spent or has_stopped)

@@ -4,7 +4,6 @@ Everybody waits for each message of an exact round. If it is small, a request wo
 and more CPU than the message itself.
 """
 
-from shoal.aggregation.rules.sliced_tally import SlicedTally
 from shoal.gossip.delta import BLOB_OVERHEAD_BYTES, DeltaHeader, DeltaReference
 from shoal.node.daemon.shared_model import SharedModel
 from shoal.node.network.link_messages import PUSHED_BYTES_MAX, DeltasSent, SentDelta
@@ -21,7 +20,7 @@ def push(header: DeltaHeader, model: SharedModel, links: Links) -> None:
     is_small = BLOB_OVERHEAD_BYTES + header.frame_bytes <= PUSHED_BYTES_MAX
     if not (model.rule.is_exact and is_small and (delta := model.deltas.cached(header.reference))):
         return
-    slices = model.tally.slices_of(header) if isinstance(model.tally, SlicedTally) else {}
+    slices = model.tally.slices_of(header)
     own = SentDelta(header.reference, delta.to_bytes(), is_large=False)
     for peer in links.connected:
         sent = [own]

@@ -1,7 +1,7 @@
 """Where the error-feedback residual is kept: in the node's memory or on the trainer's GPU."""
 
-from shoal.aggregation.rules.rule import Change, Draft, Expired
-from shoal.aggregation.rules.senders import Sender, sparse_draft
+from shoal.aggregation.rules.rule import Change, Draft, Expired, Sender
+from shoal.aggregation.rules.senders import sparse_draft
 from shoal.compression.vectors import Array, norm
 from shoal.gossip.terms import DeltaTerms
 from shoal.node.daemon.shared_model import SharedModel

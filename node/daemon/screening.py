@@ -164,9 +164,6 @@ class Screening:
             return
         if isinstance(tally, SlicedTally) and (tally.blamed or tally.silent):
             self._record(CHECK, (), tests.by_check(tally.blamed, tally.silent), found.height)
-        if isinstance(tally, SlicedTally) and (it := tally.sketches) and it.limits.exceeded:
-            results = tests.by_limits(it.limits.excesses(), is_first=found.terms.rounds == 1)
-            self._record(CHECK, (), tests.doubted(results, it.unstated), found.height)
         if state.trainer is None or not (self._suspends or self._expels):
             return
         self.holds_training()

@@ -19,8 +19,7 @@ import structlog
 from shoal.aggregation.rules.mesh_parameters import MeshParameters, most_kept_per_chunk
 from shoal.aggregation.rules.outer_step import STRATEGY_FAILED
 from shoal.aggregation.rules.restoring import restored_outcome, restored_terms, source_of
-from shoal.aggregation.rules.rule import Change, Cut, Earlier, Outcome, Roster, Rule
-from shoal.aggregation.rules.sliced_tally import SlicedTally
+from shoal.aggregation.rules.rule import Change, Cut, Earlier, Outcome, Roster, Rule, Tally
 from shoal.compression.blob import Blob, LazyBytes
 from shoal.compression.codec import SparseDelta
 from shoal.compression.frame import FrameError
@@ -219,7 +218,7 @@ class SharedModel:
 
     def _is_note(self, header: DeltaHeader) -> bool:
         """Whether this is one of the many messages of a sliced round that hold no words."""
-        return isinstance(self.tally, SlicedTally) and header.frame_bytes <= INLINE_BYTES
+        return self.rule.is_sliced and header.frame_bytes <= INLINE_BYTES
 
     async def _compute_inline[T](self, work: Callable[[], T]) -> T:
         """Like `compute`, but without the thread if that is idle."""
@@ -279,8 +278,6 @@ class SharedModel:
         # Small deltas arrive in batches, and decoding one evicts everything else from the CPU
         # cache. So each yields between stages: all are checked, then added, then reported.
         is_staged = is_small and sparse is None
-        # A node can download the messages of a sliced round again.
-        is_sliced = isinstance(self.tally, SlicedTally)
         is_note = self._is_note(header)
         if is_staged:
             decode = await compute(lambda: self.rule.check(delta, self.index))
@@ -292,7 +289,8 @@ class SharedModel:
         async with self._lock:
             if not self.index.admit(header):
                 return False
-            may_wait = is_sliced or is_large(len(self.terms.members))
+            # A node can download the messages of a sliced round again.
+            may_wait = self.rule.is_sliced or is_large(len(self.terms.members))
             await self.deltas.put(delta, own=own, may_wait=may_wait)
             await compute(lambda: self._emit_changes(self.tally.add(opened)))
         if is_staged:
@@ -303,18 +301,15 @@ class SharedModel:
         await self._notify()
         return True
 
-    async def change_slices(self, change: Callable[[SlicedTally], None]) -> None:
+    async def change_slices(self, change: Callable[[Tally], None]) -> None:
         """Change the tally of sliced rounds, and notify waiters."""
-        tally = self.tally
-        assert isinstance(tally, SlicedTally), "the mesh has sliced rounds"
         async with self._lock:
-            await self._compute_inline(lambda: change(tally))
+            await self._compute_inline(lambda: change(self.tally))
         await self._notify()
 
     async def blob(self, reference: DeltaReference) -> Blob | None:
         """Return a stored delta, or the slice of this node's update whose hash is in its place."""
-        if isinstance(self.tally, SlicedTally) and reference.delta_id in self.tally.offered:
-            words = self.tally.offered[reference.delta_id]
+        if (words := self.tally.offered.get(reference.delta_id)) is not None:
             return LazyBytes(lambda at, count: bytes(words[at : at + count]), 0, len(words))
         return (await self.deltas.blobs([reference]))[0]
 

@@ -11,8 +11,7 @@ from typing import Any
 
 import structlog
 
-from shoal.aggregation.rules.rule import Outcome
-from shoal.aggregation.rules.sliced_tally import Slice
+from shoal.aggregation.rules.rule import Outcome, Slice
 from shoal.compression.blob import Blob
 from shoal.consensus.pbft.effects import Decided
 from shoal.gossip.delta import BLOB_OVERHEAD_BYTES, Delta, DeltaReference

@@ -7,8 +7,7 @@ from collections.abc import Generator
 from dataclasses import dataclass
 from typing import Any
 
-from shoal.aggregation.rules.rule import Cut, Outcome, RollCall, Roster
-from shoal.aggregation.rules.sliced_tally import Slice
+from shoal.aggregation.rules.rule import Cut, Outcome, RollCall, Roster, Slice
 from shoal.compression.blob import Blob
 from shoal.gossip.delta import Delta, DeltaReference
 from shoal.gossip.terms import DeltaTerms

@@ -10,7 +10,6 @@ from collections import Counter
 from collections.abc import Mapping
 from functools import partial
 
-from shoal.aggregation.rules.sliced_tally import SlicedTally
 from shoal.consensus.attest import Attestor, AttestorConfig
 from shoal.consensus.ledger.ledger import Ledger
 from shoal.consensus.pbft.effects import (
@@ -151,7 +150,7 @@ class Member:
                 cut_history=self.cut_history,
                 vote=self._vote,
             ),
-            *([fetch_slices(run, model.tally)] if isinstance(model.tally, SlicedTally) else ()),
+            *([fetch_slices(run, model.tally)] if model.rule.is_sliced else ()),
         )
 
     @property

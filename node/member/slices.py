@@ -2,7 +2,7 @@
 
 import structlog
 
-from shoal.aggregation.rules.sliced_tally import Slice, SlicedTally
+from shoal.aggregation.rules.rule import Slice, Tally
 from shoal.node.common.errors import PeerError
 from shoal.node.identity.identity import short
 from shoal.node.member.calls import AddSlice, DownloadSlice
@@ -15,27 +15,27 @@ log = structlog.get_logger()
 ATTEMPTS, RETRY_S = 3, 1.0
 
 
-def fetch_slices(run: Procedures, tally: SlicedTally) -> Procedure[None]:
+def fetch_slices(run: Procedures, tally: Tally) -> Procedure[None]:
     """Start one download for each slice, as soon as the head of its update is here."""
     known: tuple[Slice, ...] = ()
 
     def has_news() -> bool:
-        return tally.progress.wanted is not known
+        return tally.wanted_slices() is not known
 
     while True:
         yield from run.until(has_news)
-        before, known = known, tally.progress.wanted
+        before, known = known, tally.wanted_slices()
         for each in known:
             if each not in before:
                 run.attempt(_fetch(run, tally, each))
 
 
-def _fetch(run: Procedures, tally: SlicedTally, wanted: Slice) -> Procedure[None]:
+def _fetch(run: Procedures, tally: Tally, wanted: Slice) -> Procedure[None]:
     words = None
     for attempt in range(ATTEMPTS):
         if attempt:
             yield from run.sleep(RETRY_S)
-        if wanted not in tally.progress.wanted:
+        if wanted not in tally.wanted_slices():
             return
         try:
             words = yield from DownloadSlice(wanted)

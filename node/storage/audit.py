@@ -175,7 +175,7 @@ def audit_checkpoint(directory: Path, previous: Path | None = None, strategy: st
         try:
             terms, restored = rule.terms_after(base, cut, roster), base.terms(base.height).restored
             terms = replace(terms, stage=certified.stage, restored=restored)
-            problems += _differences(record, outcome, outcome.counting(base, terms))
+            problems += _differences(record, outcome, outcome.completed(base, terms))
         except GossipError as error:
             problems.append(Problem(error.reason, str(error)))
         limit = max_shrunk(roster.mesh, base.terms(base.height), len(members)) / WHOLE_SHARE

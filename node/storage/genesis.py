@@ -18,6 +18,7 @@ import numpy as np
 from pydantic import BaseModel, BeforeValidator, Field
 
 from shoal.aggregation.rules.clear import ClearRule
+from shoal.aggregation.rules.exact import ExactRule
 from shoal.aggregation.rules.exact_masked import ExactMaskedRule
 from shoal.aggregation.rules.masked import MaskedRule
 from shoal.aggregation.rules.mesh_parameters import (
@@ -216,9 +217,10 @@ class Genesis:
         if self.is_secure:
             rule = SlicedRule if is_large else ExactMaskedRule
             return rule(*given, has_full=version > 1, has_range=version > 2)
-        sliced = ClearSlicedRule(*given, has_full=False)
+        sliced = ClearSlicedRule(*given)
         may_slice = version > 2 and is_large and needs_only_sum(strategy)
-        return sliced if may_slice and sliced.frame_bytes_max() <= FRAME_BYTES_MAX else sliced.whole
+        fits = sliced.frame_bytes_max() <= FRAME_BYTES_MAX
+        return sliced if may_slice and fits else ExactRule(*given)
 
     def _rule(self, read_initial: ReadInitial) -> Rule:
         schema, recipe = self.schema.trainable, self.recipe

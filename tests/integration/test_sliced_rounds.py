@@ -69,10 +69,11 @@ def run(lab, rounds):  # noqa: F811
 
 
 def tags_in(node):
-    """The tags of the messages in the checkpoints that a node has kept."""
+    """The tags of the messages in the checkpoints that a node has kept, but not measurements."""
     logs = node.glob("checkpoints/*/deltas.bin")
     blobs = (each for log in logs for each in read_blobs(log, 1 << 24))
-    return {Delta.from_bytes(each, frame_bytes_max=1 << 24).frame[:1] for each in blobs}
+    frames = [Delta.from_bytes(each, frame_bytes_max=1 << 24).frame for each in blobs]
+    return {each[:1] for each in frames if each[:1] != b"W" or len(each) > len(FIRST)}
 
 
 @pytest.mark.parametrize(("count", "secure"), [(4, True), (6, False)], ids=["secure", "clear"])
@@ -89,9 +90,9 @@ def test_members_without_open_ports_get_the_mean_for_few_model_sizes(lab, count,
     assert not any(each.blamed for each in audits)
     verify_checkpoint(lab.last_checkpoint())
     assert tags_in(lab.nodes[0]) == SLICED
-    # The first round has words of 64 bits. Whole updates would be five or six times the model.
+    # Whole updates would be five or six times the model.
     received = sum(lab.status(count - 1).received_bytes.values())
-    assert received < 7 * 2.5 * FIRST.nbytes
+    assert received < 6 * 2.5 * FIRST.nbytes
 
 
 def test_an_owner_that_is_lost_in_a_round_loses_no_update(lab):  # noqa: F811
@@ -110,7 +111,7 @@ def test_an_owner_that_is_lost_in_a_round_loses_no_update(lab):  # noqa: F811
         assert np.abs(meshes[2].receive()["w"] - FIRST - sum(means)).max() < 1e-5
 
 
-def test_a_huge_update_in_a_large_mesh_is_shown_whole_and_undone(lab):  # noqa: F811
+def test_a_huge_update_in_a_large_mesh_is_undone(lab):  # noqa: F811
     lab.create(6, {"w": FIRST}, rounds=3)
     lab.start()
     with ThreadPoolExecutor(6) as pool:

@@ -1,6 +1,5 @@
 """The round loop of the strategies with exact rounds, with or without secure aggregation."""
 
-from shoal.aggregation.rules.exact_senders import ExactSender
 from shoal.aggregation.rules.rule import Change, Closed
 from shoal.gossip.errors import DeltaError
 from shoal.node.daemon.node_state import NodeState
@@ -27,7 +26,9 @@ class ExactLoop(RoundLoop):
         await super().run()
 
     def _is_due(self, plan: RoundPlan) -> bool:
-        return not (self._orders.in_flight or plan.is_over) and self._own.may_train()
+        return not (self._orders.in_flight or plan.is_over) and self._own.may_train(
+            is_last=plan.is_last
+        )
 
     def _note_wait(self, plan: RoundPlan) -> float:
         self._own.note_awaited()
@@ -50,8 +51,7 @@ class ExactLoop(RoundLoop):
 
     def _on_change(self, change: Change) -> None:
         if isinstance(change, Closed) and change.members is not None:
-            assert isinstance(self._sender, ExactSender), "the mesh has exact rounds"
-            problems, basis = self._model.problems, self._sender.basis
+            problems, basis = self._model.problems, self._own.basis
             self._loop.call_soon_threadsafe(self._lost.closed, problems, basis)
         super()._on_change(change)
 

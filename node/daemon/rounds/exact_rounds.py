@@ -12,7 +12,7 @@ from struct import Struct, error
 
 import structlog
 
-from shoal.aggregation.rules.exact_senders import ExactMaskedSender, ExactSender
+from shoal.aggregation.rules.exact_senders import ExactSender
 from shoal.aggregation.rules.rule import Draft
 from shoal.aggregation.sums.messages import is_update
 from shoal.compression.dense import is_dense
@@ -51,15 +51,21 @@ class ExactRounds:
         assert isinstance(publisher.sender, ExactSender), "the mesh has exact rounds"
         self._sender, self._model, self._facts = publisher.sender, publisher.model, publisher.facts
         self._me, self._trainer, self._presence = publisher.identity.node_id, trainer, presence
-        if isinstance(self._sender, ExactMaskedSender) and self._model.rule.is_masked:
+        if self._model.rule.is_masked:
             # The result of a single round must be the mean itself.
             self._sender.varies_repeats = self._model.mesh().rounds != 1
         self._path = directory / UNSENT
         self._stalled_at: float | None = None
         self._is_alone = self._has_file = False
 
-    def may_train(self) -> bool:
-        """Whether the next round may begin."""
+    @property
+    def basis(self) -> int:
+        """What the weight of this node's last round counts."""
+        return self._sender.basis
+
+    def may_train(self, *, is_last: bool = False) -> bool:
+        """Whether the next round may begin. is_last: whether the run ends with it."""
+        self._sender.is_last_round = is_last
         if self._sender.can_send(self._model.terms) and not self._sender.has_unsent:
             self._stalled_at, self._is_alone = None, False
             if self._has_file:
@@ -85,7 +91,7 @@ class ExactRounds:
         roll, presence, facts = roll_call(self._model), self._presence(), self._facts
         missing = awaited(roll, self._model.mesh(), presence.offline)
         facts.awaited = tuple((missing if presence.has_quorum else presence.offline) - {self._me})
-        if not facts.skipped.issuperset(missed := roll.missed - {self._me}):
+        if not facts.skipped.issuperset(missed := self._model.tally.left_out - {self._me}):
             facts.skipped.update(missed)
             log.warning("round.incomplete", without=named(missed, presence.names))
 

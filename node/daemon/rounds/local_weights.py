@@ -5,7 +5,7 @@ from pathlib import Path
 
 import numpy as np
 
-from shoal.aggregation.rules.senders import Sender
+from shoal.aggregation.rules.rule import Sender
 from shoal.compression.vectors import Array
 from shoal.node.daemon.shared_model import SharedModel
 from shoal.node.daemon.trainer import TrainerProcess

@@ -4,8 +4,7 @@ import asyncio
 import time
 from collections.abc import Callable
 
-from shoal.aggregation.rules.rule import Change
-from shoal.aggregation.rules.senders import Sender
+from shoal.aggregation.rules.rule import Change, Sender
 from shoal.gossip.terms import Restored
 from shoal.node.daemon.node_state import NodeState
 from shoal.node.daemon.residuals import InNode, InTrainer

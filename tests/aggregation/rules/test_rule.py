@@ -11,7 +11,6 @@ from shoal.aggregation.rules.clear import ClearRule
 from shoal.aggregation.rules.masked import MaskedRule
 from shoal.aggregation.rules.mesh_parameters import MeshParameters
 from shoal.aggregation.rules.rule import Roster
-from shoal.aggregation.rules.senders import sender_of
 from shoal.aggregation.sums.member import Masker
 from shoal.aggregation.sums.messages import is_update
 from shoal.aggregation.weighting.basis import Weight
@@ -49,7 +48,7 @@ class Mesh:
             member = Masker(me, draw=draw, shared_with=partial(common_secret, me))
             self.tallies[me] = tally
             weight = size if isinstance(size, tuple) else (size,)
-            self.senders[me] = sender_of(tally, member, 0, partial(Weight, *weight))
+            self.senders[me] = tally.sender(member, 0, partial(Weight, *weight))
 
     def publish(self, me, draft):
         if draft is None:
@@ -180,7 +179,7 @@ def test_nobody_waits_for_the_only_speaker_once_it_is_dead():
     for me in IDS[1:]:
         # They have started again, without the secrets of the round that has begun.
         member = Masker(me, draw=random.Random(0).randbytes, shared_with=partial(common_secret, me))
-        mesh.senders[me] = sender_of(mesh.tallies[me], member, 0)
+        mesh.senders[me] = mesh.tallies[me].sender(member, 0, partial(Weight, 1))
     mesh.keys()
     why_due = partial(mesh.tallies[IDS[1]].why_due, PARAMETERS, IDS, 3)
     assert not why_due((), None) and why_due(IDS[:1], None)

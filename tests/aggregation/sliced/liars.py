@@ -26,9 +26,9 @@ LIES = {
 WITHHOLDS = "withholds"
 
 
-def _changed(words, chance):
+def _changed(words, chance, bits):
     """Return words with an error, which may be the hardest to find: two flipped top bits."""
-    words, top = words.copy(), words.dtype.type(1 << 8 * words.itemsize - 1)
+    words, top = words.copy(), words.dtype.type(1 << bits - 1)
     places = chance.sample(range(len(words)), chance.choice((1, 2, 2, 20)))
     words[places] += chance.choice((top, words.dtype.type(1), top - words.dtype.type(1)))
     return words
@@ -48,21 +48,23 @@ def make_liar(sender, lie_now, chance):
         frame, round, own = encode(values, weight), tally.collecting, sender._own
         if own is None:
             return frame
-        told.update(lie=(lie := lie_now()), words=np.zeros_like(own.words), weight=0)
+        told.update(lie=(lie := lie_now()), words=np.zeros(round.size, round.word_type), weight=0)
         if lie.startswith("mask"):
-            told["words"] = _changed(told["words"], chance)
+            told["words"] = _changed(told["words"], chance, round.scale.bits)
         elif lie.startswith(("size", "noise")):
-            told["words"] = _noise(own.words, chance)
+            told["words"] = _noise(told["words"], chance)
         elif lie.startswith("weight"):
             told["weight"] = chance.choice((1 << 50, (1 << 64) - (1 << 30)))
         else:
             tally.offered = {} if lie == WITHHOLDS else tally.offered
             return frame
-        masked = (round.words(own.masked) + told["words"]).data.cast("B")
+        masked = round.written(round.words(own.masked) + told["words"])
         weight = (own.head.weight + told["weight"]) % (1 << 64)
         head = replace(own.head, weight=weight, hashes=round.hashes(masked))
-        words = own.words + told["words"] if lie == "size" else own.words
-        sender._own = own._replace(head=head, masked=masked, unmasked=lambda: words)
+        words = own.words()
+        if lie == "size":
+            words = round.integers(words.view(round.word_type) + told["words"])
+        sender._own = own._replace(head=head, masked=masked, words=lambda: words)
         tally.offered = {
             it: masked[part] for it, part in zip(head.hashes, round.slices, strict=True)
         }
@@ -73,13 +75,13 @@ def make_liar(sender, lie_now, chance):
         round = tally.collecting or tally.check.round
 
         def changed(data):
-            return _changed(round.words(data), chance).tobytes()
+            return round.written(_changed(round.words(data), chance, round.scale.bits)).tobytes()
 
         match message:
             case SliceSum() if lie.startswith("slice"):
                 return replace(message, words=changed(message.words))
             case Statement() if lie == "statement":
-                cells = round.words(message.cells).copy()
+                cells = round.cells(message.cells).copy()
                 cells[chance.randrange(len(cells))] += cells.dtype.type(1)
                 return replace(message, cells=cells.tobytes())
             case Statement() if lie == "noise and silence":

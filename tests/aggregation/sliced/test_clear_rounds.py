@@ -2,7 +2,6 @@
 
 from functools import partial
 
-import numpy as np
 import pytest
 
 from shoal.aggregation.rules.sliced_clear import ClearSlicedRule
@@ -21,7 +20,7 @@ def require_repeated(mesh, change, before):
     outcome = mesh.commit()
     assert all(is_dense(each.frame) for each in mesh.cuts[mesh.settled.height])
     assert outcome.terms.rounds == rounds + 1
-    assert all(each.had_whole_updates for each in mesh.tallies.values())
+    assert all(each.has_readable_updates for each in mesh.tallies.values())
     mesh.require_right(change, before)
 
 
@@ -35,13 +34,13 @@ def test_five_members_send_whole_updates():
 
 @pytest.mark.parametrize("count", [6, 18])
 def test_traffic_does_not_grow_with_the_members(count):
-    mesh = ClearMesh(count, size := 1 << 18).begin()
+    mesh = ClearMesh(count, size := 1 << 19).begin()
     mesh.right_round()
     mesh.sent_bytes.clear()
     outcome = mesh.right_round()
     assert max(mesh.sent_bytes.values()) <= 2.5 * 4 * size
     assert outcome.terms.rounds == 2 and outcome.sketches.pair_blur == 0
-    assert not mesh.tallies[mesh.ids[0]].had_whole_updates
+    assert not mesh.tallies[mesh.ids[0]].has_readable_updates
 
 
 @pytest.mark.parametrize("lie", LIES)
@@ -73,19 +72,24 @@ def test_a_wrong_slice_does_not_pass_beside_a_missing_statement():
 
 def test_a_member_with_far_more_data_keeps_its_weight():
     mesh = ClearMesh(6, weights=[10**6, 1, 2, 3, 4, 5])
+    mesh.begin()
     for _ in range(2):
-        before, change = mesh.begin().values, mesh.train()
-        mesh.finish()
-        require_repeated(mesh, change, before)
+        assert mesh.right_round().sketches
+    assert mesh.rounds == 2
 
 
-def test_an_update_that_no_words_hold_is_sent_whole():
+def test_an_update_of_any_size_is_measured_and_summed():
     mesh = ClearMesh(6).begin()
-    before, change = mesh.values, mesh.train(1e20)
+    assert mesh.right_round(1e20).sketches and mesh.rounds == 1
+
+
+def test_an_update_that_even_wide_words_do_not_hold_is_sent_whole():
+    mesh = ClearMesh(6)
+    mesh.senders[mesh.ids[0]]._wide_rounds = 1
+    before, change = mesh.begin().values, mesh.train(1e20)
     mesh.add_slices()
     mesh.commit()
     require_repeated(mesh, change, before)
-    assert np.isfinite(mesh.values).all()
 
 
 def test_a_lost_owner_loses_no_update():

@@ -9,8 +9,8 @@ import pytest
 
 from shoal.aggregation.rules.exact_masked import REJECTED, ExactMaskedRule
 from shoal.aggregation.sliced import check, sketch
-from shoal.aggregation.sliced.limits import Limits
 from shoal.aggregation.sliced.messages import Evidence, Lost, Proof, Repair, SliceSum, Statement
+from shoal.aggregation.sliced.words import Words
 from shoal.aggregation.sums import wide
 from shoal.aggregation.sums.sum import Mask
 from tests.aggregation.sliced import test_clear_rounds, test_rounds
@@ -25,7 +25,7 @@ class Plot:
         self.mesh = Mesh(7).begin()
         self.first, self.second, self.honest = self.mesh.ids[:3]
         self.round = self.mesh.tallies[self.first].collecting
-        self.error = np.zeros(self.round.size, self.round.scale.dtype)
+        self.error = np.zeros(self.round.size, self.round.word_type)
 
     @property
     def check(self):
@@ -41,11 +41,12 @@ class Plot:
         return replace(message, words=(words + self.error[: len(words)]).tobytes())
 
     def add_wrongly(self, amount):
-        self.error[:20] = amount
+        self.error[:50] = amount
         self.alter(self.first, SliceSum, self.with_error)
 
     def covering(self, stated):
-        cells = self.round.words(stated.cells) + sketch.sketch(self.error, self.check.seed)
+        error = sketch.sketch(sketch.signed(self.error), self.check.seed, self.round.cell_type)
+        cells = self.round.cells(stated.cells) + error
         return replace(stated, cells=cells.tobytes())
 
     def rejected(self):
@@ -61,7 +62,7 @@ def test_an_error_that_a_statement_covers_is_that_members_own_update():
     covered.add_wrongly(1 << 20)
     covered.alter(covered.second, Statement, covered.covering)
     # The same round, in which the second member adds the error to its update instead.
-    factor = np.ldexp(1.0, np.frexp(np.abs(chosen.mesh.values[:-10]).max())[1] - 24)
+    factor = chosen.round.scale.units(chosen.mesh.anchor)[0]
     own = np.float32((covered.error * factor) / chosen.mesh.weights[chosen.second])
     chosen.mesh.senders[chosen.second].absorb(own, 0, 0)
     for plot in covered, chosen:
@@ -70,15 +71,33 @@ def test_an_error_that_a_statement_covers_is_that_members_own_update():
     assert np.abs(covered.mesh.values - chosen.mesh.values).max() < 1e-7
 
 
-@pytest.mark.parametrize("amount", [1 << 40, 1 << 63])
 @pytest.mark.parametrize("help", ["covers", "is silent"])
-def test_a_large_error_passes_neither_as_a_statement_nor_as_silence(help, amount):
+def test_a_large_error_passes_neither_as_a_statement_nor_as_silence(help):
     plot = Plot()
-    plot.add_wrongly(amount)
+    plot.add_wrongly((1 << 31) - (1 << 28))
     plot.alter(plot.second, Statement, plot.covering if help == "covers" else lambda it: Lost())
     outcome = plot.rejected()
-    exceeded = outcome.sketches.limits.exceeded if outcome.sketches else set()
-    assert {*outcome.blamed, *outcome.silent, *exceeded} == {plot.second}
+    assert {*outcome.blamed, *outcome.silent} == {plot.second}
+
+
+def test_a_sum_that_wraps_around_is_repeated_until_wide_words_hold_it(monkeypatch):
+    mesh = Mesh(size=4000, weights=[5] * 4).begin()
+    rounded, largest = Words.rounded, (1 << 31) - 1
+
+    def too_large(self):
+        found = rounded(self)
+        if self._update[0] == 0:
+            found.words[0] = largest
+            self.plain = sketch.signed(found.words.copy()).copy
+        return found
+
+    monkeypatch.setattr(Words, "rounded", too_large)
+    for width, counted in (32, 0), (32, 0), (64, 1):
+        assert mesh.collecting.scale.bits == width
+        for place, sender in enumerate(mesh.senders.values()):
+            sender.absorb(np.full(4000, place / 100, np.float32), 1, 10)
+        mesh.send()
+        assert not mesh.finish().blamed and mesh.rounds == counted
 
 
 def test_a_repair_cannot_be_made_to_fit_a_wrong_slice():
@@ -122,6 +141,7 @@ def test_a_wrong_mask_in_a_round_without_slices_does_not_reach_the_model():
     masker.masks = wrong
     mesh.train()
     assert mesh.finish().problems == (REJECTED,) and (mesh.values == before).all()
+    assert mesh.rounds == 0
     masker.masks = masks
     mesh.right_round()
 
@@ -142,10 +162,6 @@ MUTANTS = {
         partial(
             test_an_error_that_is_passed_on_to_an_honest_member_stays_with_the_last_liar, "forged"
         ),
-    ),
-    "compares no sizes": (
-        (Limits, "of", lambda sizes: Limits()),
-        partial(test_a_large_error_passes_neither_as_a_statement_nor_as_silence, "covers", 1 << 40),
     ),
     "has no range": (
         (wide, "is_possible", lambda *given: True),

@@ -4,6 +4,7 @@
 """
 
 import hashlib
+import math
 import random
 from collections import Counter
 from dataclasses import replace
@@ -15,11 +16,11 @@ import pytest
 from shoal.aggregation.rules.exact_masked import ExactMaskedRule
 from shoal.aggregation.rules.mesh_parameters import MeshParameters
 from shoal.aggregation.rules.rule import Draft, Roster
-from shoal.aggregation.rules.senders import sender_of
 from shoal.aggregation.rules.sliced import REJECTED, WRONG_SHARES, SlicedRule
 from shoal.aggregation.sliced import check, sketch
 from shoal.aggregation.sliced.check import Check
 from shoal.aggregation.sliced.messages import Statement
+from shoal.aggregation.sliced.scale import Ask
 from shoal.aggregation.strategies.fedavg import FedAvg
 from shoal.aggregation.sums import member as masking
 from shoal.aggregation.weighting.basis import Weight
@@ -40,24 +41,29 @@ def secret(*both):
 
 
 class Mesh:
-    def __init__(self, count=4, size=400, seed=0, weights=None, kind=SlicedRule):
+    """Its bounds suit the updates of `train`, unless it has a model of its own, `first`."""
+
+    def __init__(
+        self, count=4, size=400, seed=0, weights=None, kind=SlicedRule, bits=32, first=None
+    ):
         self.chance, self.numbers = random.Random(seed), np.random.default_rng(seed)
-        shapes = {"a": (size - 10,), "b": (10,)}
-        schema = ModelSchema(tuple(TensorSchema(*it, dtype=FLOAT32) for it in shapes.items()))
-        first = self.numbers.normal(0, 0.1, size).astype(np.float32)
-        self.anchor, self.roster = (
-            Anchor(schema, first.view(np.int32)),
-            Roster(PARAMETERS, members(count)),
-        )
+        tensors = first or np.split(self.numbers.normal(0, 0.1, size), [size - 10])
+        named = (TensorSchema(f"t{n}", it.shape, dtype=FLOAT32) for n, it in enumerate(tensors))
+        schema, values = ModelSchema(tuple(named)), np.concatenate(tensors).astype(np.float32)
+        self.anchor, self.bits = Anchor(schema, values.view(np.int32)), bits
+        self.roster = Roster(PARAMETERS, members(count))
         self.ids = [me for me, *_ in self.roster.members]
         self.weights = dict(zip(self.ids, weights or range(1, count + 1), strict=True))
         self.rule = kind(schema, lambda *signed: True, FedAvg())
-        self.settled = SettledState.genesis(self.rule.first_terms(self.roster), staleness=2)
+        terms = self.rule.first_terms(self.roster)
+        if first is None:
+            terms = replace(terms, clip=(0.05 * math.hypot(*self.weights.values()),) * 2)
+        self.settled = SettledState.genesis(terms, staleness=2)
         self.cuts, self.deltas, self.sent_bytes = {}, {}, Counter()
         self.start(kind)
 
     def start(self, kind):
-        self.rule = kind(self.anchor.schema, lambda *signed: True, FedAvg())
+        self.rule = kind(self.anchor.schema, lambda *signed: True, FedAvg(), self.bits)
         self.tallies, self.senders = {}, {}
         for me in self.ids:
             self.restart(me)
@@ -70,7 +76,7 @@ class Mesh:
         tally = self.tallies[me] = self.rule.tally(me, index, self.anchor)
         tally.begin(self.anchor, pending, self.earlier())
         masker = masking.Masker(me, draw=self.chance.randbytes, shared_with=partial(secret, me))
-        self.senders[me] = sender_of(tally, masker, 0, partial(Weight, self.weights[me]))
+        self.senders[me] = tally.sender(masker, 0, partial(Weight, self.weights[me]))
 
     def kill(self, me):
         del self.tallies[me], self.senders[me]
@@ -78,6 +84,14 @@ class Mesh:
     @property
     def values(self):
         return self.anchor.array.view(np.float32).astype(np.float64)
+
+    @property
+    def rounds(self):
+        return self.settled.recent_terms[-1].rounds
+
+    @property
+    def collecting(self):
+        return next(iter(self.tallies.values())).collecting
 
     def earlier(self):
         return {each: self.cuts[each] for each in self.rule.looks_back_to(self.settled.height)}
@@ -117,7 +131,7 @@ class Mesh:
     def add_slices(self):
         """Go through the steps of a round, with all deadlines passing at once."""
         self.talk()
-        for _ in range(2 * isinstance(self.rule, SlicedRule)):
+        for _ in range(2 * self.rule.is_sliced):
             for tally in self.tallies.values():
                 for wanted in tally.progress.wanted:
                     holder = self.tallies.get(wanted.member)
@@ -158,6 +172,15 @@ class Mesh:
         self.talk()
         return self.commit()
 
+    def complete(self):
+        """Send the members' training, as often as it takes for a round to apply it."""
+        for _ in range(12):
+            self.send()
+            self.add_slices()
+            if (outcome := self.commit()).shares:
+                return outcome
+        raise AssertionError("no round has ended")
+
     def tags(self, back):
         return {each.frame[:1] for each in self.cuts[self.settled.height - back]}
 
@@ -167,7 +190,7 @@ class Mesh:
 
     def right_round(self, scale=1e-2):
         before, change = self.values, self.train(scale)
-        outcome = self.finish()
+        outcome = self.complete()
         self.require_right(change, before)
         return outcome
 
@@ -175,8 +198,8 @@ class Mesh:
 @pytest.mark.parametrize("weights", [(1, 2, 3, 4), (10**6, 10**5, 10**7, 3 * 10**6), (5, 0, 5, 5)])
 def test_the_result_is_the_weighted_mean(weights):
     mesh = Mesh(weights=weights).begin()
-    for bits in (64, 32, 32):
-        assert mesh.tallies[mesh.ids[0]].collecting.scale.bits == bits
+    for _ in range(3):
+        assert mesh.collecting.scale.bits == 32
         outcome = mesh.right_round()
         assert (mesh.tags(1), mesh.tags(0)) == ({b"H", b"S"}, {b"K", b"C"})
         assert not (outcome.problems or outcome.blamed or outcome.silent)
@@ -187,34 +210,57 @@ def test_the_result_is_the_weighted_mean(weights):
 @pytest.mark.parametrize("count", [4, 18])
 def test_traffic_does_not_grow_with_the_members(count):
     """Above 16 members, several groups share the owners."""
-    mesh = Mesh(count, size := 1 << 18).begin()
+    mesh = Mesh(count, size := 1 << 19).begin()
     mesh.right_round()
     mesh.sent_bytes.clear()
     mesh.right_round()
     assert 1.5 <= max(mesh.sent_bytes.values()) / (4 * size) <= 2.5
 
 
-def test_an_update_that_does_not_fit_repeats_the_round_with_wide_words():
+def test_an_update_that_does_not_fit_is_measured_and_sent_again():
     mesh = Mesh(weights=[10**6] * 4).begin()
     mesh.right_round(1e-4)
     before, change = mesh.values, mesh.train(1.0)
     mesh.add_slices()
-    assert mesh.commit().terms.rounds == 1
-    assert mesh.tallies[mesh.ids[0]].collecting.scale.bits == 64
+    assert mesh.commit().terms.rounds == 1 and mesh.collecting.measures
+    mesh.send()
+    assert not mesh.finish().shares and mesh.rounds == 1 and mesh.collecting.scale.bits == 32
     mesh.send()
     mesh.finish()
     mesh.require_right(change, before)
+    assert mesh.rounds == 2
 
 
-def test_a_member_cannot_cancel_one_round_after_another():
+def test_a_cancelled_round_leaves_nobody_out():
     mesh = Mesh().begin()
-    mesh.right_round()
+    before, change = mesh.values, mesh.train(1e3, among=mesh.ids[:1]) / 10
+    mesh.publish(mesh.ids[0], mesh.senders[mesh.ids[0]].keys(trains=True))
+    mesh.commit()
+    assert not any(it.left_out or it.roll_call(PARAMETERS).missed for it in mesh.tallies.values())
+    change += 0.9 * mesh.train(among=mesh.ids[1:])
+    mesh.complete()
+    mesh.require_right(change, before)
+    assert not any(each.left_out for each in mesh.tallies.values())
+
+
+@pytest.mark.parametrize("ask", [Ask.CANCEL, Ask.MEASURE])
+def test_a_member_cannot_hold_up_one_round_after_another(ask):
+    mesh = Mesh().begin()
     odd = mesh.senders[mesh.ids[0]]
-    odd._declined_at = mesh.settled.height
-    mesh.begin()
-    odd._shift = lambda: 0
-    assert mesh.begin().tallies[mesh.ids[1]].collecting.scale.bits == 64
+    odd._ask = lambda: ask
     mesh.right_round()
+    before, change = mesh.values, mesh.train()
+    mesh.complete()
+    mesh.require_right(change, before)
+    assert mesh.rounds == 2
+
+
+def test_a_member_that_cancels_every_round_gets_one_that_it_cannot_cancel():
+    mesh = Mesh().begin()
+    odd = mesh.senders[mesh.ids[0]]
+    odd._fits = lambda update, round: not round.may_be_cancelled
+    mesh.right_round()
+    assert mesh.rounds == 1
 
 
 def test_a_lost_owner_loses_no_update():
@@ -230,6 +276,7 @@ def test_a_slow_member_still_adds_its_slice():
     mesh = Mesh().begin()
     before, change = mesh.values, mesh.train(among=mesh.ids[1:])
     assert mesh.finish().shares.keys() == {*mesh.ids[1:]} and mesh.tags(1) == {b"H", b"S"}
+    assert all(each.left_out == {mesh.ids[0]} for each in mesh.tallies.values())
     mesh.require_right(change, before)
 
 
@@ -295,7 +342,7 @@ def test_a_member_that_deals_wrong_shares_is_named(monkeypatch):
 
     monkeypatch.setattr(masking.Masker, "keys", wrong)
     mesh.begin().train()
-    assert mesh.finish().blamed == {mesh.ids[3]: WRONG_SHARES}
+    assert mesh.finish().blamed == {mesh.ids[3]: WRONG_SHARES} and mesh.rounds == 0
 
 
 def test_two_statements_of_one_member_convict_it():
@@ -310,22 +357,26 @@ def test_two_statements_of_one_member_convict_it():
     assert mesh.commit().blamed == {liar: check.REPEATED}
 
 
-def planted(seed, count, rounds):
+def planted(seed, count, rounds, bits=32):
     """Return how often each lie was told. Up to f members lie in each round, each in its way."""
-    mesh, lies, told = Mesh(count, seed=seed).begin(), {}, Counter()
+    mesh, lies, told = Mesh(count, seed=seed, bits=bits).begin(), {}, Counter()
     liars = mesh.chance.sample(mesh.ids, (count - 1) // 3)
     for me in liars:
         make_liar(mesh.senders[me], partial(lies.get, me), mesh.chance)
     for _ in range(rounds):
         lies |= {me: mesh.chance.choice([*LIES]) for me in liars}
         told.update(lies.values())
-        before, change = mesh.values, mesh.train()
+        for each in mesh.senders.values():
+            # Otherwise nearly all rounds would be wide. Each begins without an earlier rest.
+            each._wide_rounds = 0
+            each.residual.clear()
+        counted, before, change = mesh.rounds, mesh.values, mesh.train()
         mesh.add_slices()
         mesh.commit()
         mesh.talk()
         # As an audit does, without anything that the members have computed.
         audited = mesh.outcome(
-            mesh.cut(), SlicedRule(mesh.anchor.schema, mesh.rule.verify, FedAvg())
+            mesh.cut(), SlicedRule(mesh.anchor.schema, mesh.rule.verify, FedAvg(), bits)
         )
         outcome = mesh.commit()
         assert (audited.root, audited.blamed) == (outcome.root, outcome.blamed)
@@ -335,18 +386,19 @@ def planted(seed, count, rounds):
             assert outcome.blamed.get(liars[0]) == LIES[lies[liars[0]]]
         if REJECTED in outcome.problems:
             assert (mesh.values == before).all() and {*lies.values()} != {"slice"}
+            assert mesh.rounds == counted
         elif not outcome.silent:
-            mesh.require_right(change, before)
+            mesh.require_right(change, before, 1e-4 if bits == 32 else 0.9)
         else:
             # While a statement is missing, a small error counts as the silent member's update.
             assert len(liars) > 1 and "noise and silence" not in lies.values()
     return told
 
 
-@pytest.mark.parametrize(("count", "rounds"), [(4, 60), (7, 40)])
+@pytest.mark.parametrize(("count", "rounds", "bits"), [(4, 60, 32), (7, 40, 32), (4, 60, 6)])
 @pytest.mark.slow
-def test_no_lie_is_certified_and_no_honest_member_is_blamed(count, rounds):
-    assert planted(count, count, rounds).keys() == LIES.keys()
+def test_no_lie_is_certified_and_no_honest_member_is_blamed(count, rounds, bits):
+    assert planted(count, count, rounds, bits).keys() == LIES.keys()
 
 
 MUTANTS = {
@@ -382,8 +434,8 @@ def test_a_statement_does_not_give_away_a_sparse_update():
         mesh.commit()
         mesh.talk()
         own, tally = mesh.senders[mesh.ids[0]]._own, mesh.tallies[mesh.ids[0]]
-        stated = tally.check.round.words(tally.progress.said.of(Statement)[mesh.ids[0]].cells)
-        plain = sketch.sketch(own.words, tally.check.seed)
+        stated = tally.check.round.cells(tally.progress.said.of(Statement)[mesh.ids[0]].cells)
+        plain = sketch.sketch(own.words(), tally.check.seed, stated.dtype)
         error = np.linalg.norm(np.float64(sketch.signed(stated - plain)))
         assert error > 8 * np.linalg.norm(np.float64(sketch.signed(plain)))
         assert not mesh.commit().problems

@@ -13,7 +13,6 @@ from itertools import product
 import numpy as np
 
 from shoal.aggregation.rules.rule import Expired
-from shoal.aggregation.rules.senders import sender_of
 from shoal.aggregation.sums import member as masking
 from shoal.aggregation.weighting.basis import Weight
 from shoal.consensus.pbft.effects import Decided, TimerFired
@@ -120,9 +119,7 @@ class Process:
         secrets = masking.Masker(
             self.me, draw=mesh.chance.randbytes, shared_with=self.machine.shared_with
         )
-        sender = sender_of(
-            self.model.tally, secrets, self.sequence, lambda: Weight(self.machine.size)
-        )
+        sender = self.model.tally.sender(secrets, self.sequence, lambda: Weight(self.machine.size))
         self.publisher = Publisher(identity, self.model, sender, self.facts, asyncio.Event())
         self.model.on_pending.append(lambda header: self.driver.feed(Held(header)))
         await self.model.restore_pending()
