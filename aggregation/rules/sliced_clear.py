@@ -18,7 +18,16 @@ from typing import Any
 
 from shoal.aggregation.rules.exact import ExactRule, ExactTally, rounds_added, trainers
 from shoal.aggregation.rules.mesh_parameters import MeshParameters
-from shoal.aggregation.rules.rule import Change, Cut, Deltas, Earlier, Outcome, Part, RollCall
+from shoal.aggregation.rules.rule import (
+    Change,
+    Cut,
+    Deltas,
+    Earlier,
+    Outcome,
+    Part,
+    RollCall,
+    Shortcut,
+)
 from shoal.aggregation.rules.sliced import SlicedRule
 from shoal.aggregation.rules.sliced_clear_sender import ClearSlicedSender
 from shoal.aggregation.rules.sliced_tally import SlicedTally
@@ -232,6 +241,10 @@ class ClearSlicedTally(SlicedTally):
         if self.is_whole:
             return self._whole.cut(limit)
         return super().cut(limit)
+
+    def shortcut(self, cut: Cut) -> Shortcut | None:
+        # Its rule computes both kinds of cut.
+        return self._whole.shortcut(cut)
 
     def covers(self, cut: Cut, held: Cut) -> bool:
         if self.is_whole:
