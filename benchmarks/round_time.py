@@ -1,7 +1,7 @@
 """The wall time and bytes of a round in Shoal and in Flower. Prints JSON lines.
 
     python -m benchmarks.round_time [--members 4] [--parameters 1000000] [--work epoch none]
-        [--systems shoal shoal-secure flower flower-secure superlink] [--mbit 0 100]
+        [--systems shoal shoal-secure shoal-8-bits flower flower-secure superlink] [--mbit 0 100]
         [--server-mbit 1000] [--strategy diloco] [--model gpt2] [--rounds 10] [--repeats 3]
         [--keep FOLDER] [--data FOLDER]
 
@@ -10,8 +10,8 @@ is one epoch of an MLP on hashed words of a member's share of Banking77. `none` 
 alone. `flower` is `start_server` and `start_client`, which are deprecated but faster than
 `superlink`, the recommended deployment, and `flower-secure` adds SecAgg+ to them. rivals/install.sh
 installs them. Flower runs without TLS and stores nothing, whereas Shoal signs, encrypts and stores
-as usual. Shoal runs with this interpreter and its PYTHONPATH. `--model gpt2 --parameters 124000000`
-has the 148 tensors of GPT-2.
+as usual. `shoal-8-bits` is secure too. Shoal runs with this interpreter and its PYTHONPATH.
+`--model gpt2 --parameters 124000000` has the 148 tensors of GPT-2.
 
 Each member and Flower's server is a site with a network namespace and a link (network.py). The
 systems take turns. A run's time is the mean over its rounds after the first two, and a line has the
@@ -59,6 +59,8 @@ POLL_S, LONGEST_S, LOG_SHOWN = 0.1, 900.0, 2000
 # Of the model's whole change. Leaving out one of 31 members in one of 12 rounds gives 0.015.
 # Training amplifies the differences in rounding.
 TOLERANCE = {"none": 0.002, "epoch": 0.02}
+# With 8 bits, the rounding error of the last round remains.
+ROUNDING = {"shoal-8-bits": 0.05}
 
 
 class Run:
@@ -126,7 +128,7 @@ def new_run(
             shutil.rmtree(run.directory)
 
 
-def start_shoal(run: Run, work: Work, is_secure: bool = False) -> list[int]:
+def start_shoal(run: Run, work: Work, is_secure: bool = False, bits: int = 32) -> list[int]:
     """Start the nodes and programs; returns the ids of the processes that aggregate."""
     nodes = shoal.create_mesh(
         run.directory / "mesh",
@@ -136,6 +138,7 @@ def start_shoal(run: Run, work: Work, is_secure: bool = False) -> list[int]:
         port=MESH_PORT,
         strategy=work.strategy,
         secure_aggregation=is_secure,
+        update_bits=bits,
         rounds=work.rounds,
     )
     daemons = [run.start(it.name, *SHOAL, "run", it, site=site) for site, it in enumerate(nodes)]
@@ -176,6 +179,7 @@ def start_superlink(run: Run, work: Work) -> list[int]:
 SYSTEMS: dict[str, Callable[[Run, Work], list[int]]] = {
     "shoal": start_shoal,
     "shoal-secure": partial(start_shoal, is_secure=True),
+    "shoal-8-bits": partial(start_shoal, is_secure=True, bits=8),
     "flower": start_flower,
     "flower-secure": partial(start_flower, is_secure=True),
     "superlink": start_superlink,
@@ -306,7 +310,7 @@ def take_turns(
                 if expected is None:
                     expected = expected_model(run.directory)
                 error = model_error([*run.directory.glob("final*")], first, expected)
-            if not error <= TOLERANCE[row["work"]]:
+            if not error <= TOLERANCE[row["work"]] + ROUNDING.get(system, 0):
                 sys.exit(f"{name}: the model is wrong; it is off by {error:.2g} of its change")
             figures["busiest_models"] = figures["busiest_mb"] * 1e6 / first.nbytes
             runs[system].append(figures | {"model_error": error})

@@ -43,12 +43,12 @@ from shoal.aggregation.sliced.round import SlicedRound, Summand
 from shoal.aggregation.sliced.sketch import (
     BUCKETS,
     CELLS,
-    Cell,
+    Hashed,
+    Rotated,
     Signed,
     Unsigned,
     encode_cells,
     signed,
-    sketch,
     squared_norm,
 )
 from shoal.aggregation.sliced.sketches import Sketches
@@ -147,7 +147,8 @@ class Check:
                 self._group_of[group.group[place]] = group
                 self._known[group.group[place]] = group.known_masks(place, found)
                 seeds.update(group.label + found[place])
-        self.seed = seeds.digest()
+        scale = self.round.scale
+        self.sketch = (Rotated if scale.cell_bits > scale.bits else Hashed)(seeds.digest())
         honest = (
             len(it.senders) - len(it.group) + needed(len(it.group)) for it in committed.groups
         )
@@ -158,7 +159,6 @@ class Check:
         self._pair_blur = BUCKETS * self._blur * (self._blur + 1) // 3
         self._hashes: dict[Whole, list[bytes]] = {}
         self._repaired: tuple[Total, dict[bytes, str]] | None = None
-        self._cells: dict[int, Cell] = {}
         self._values: dict[tuple[int, bytes], int] = {}
         self._within: dict[Statement, bool] = {}
 
@@ -166,7 +166,7 @@ class Check:
 
     def statement(self, me: bytes, mask_key: bytes, weight: int, words: Signed) -> Statement:
         """Return a sender's statement about its unmasked update."""
-        cells = sketch(words, self.seed, self.round.cell_type)
+        cells = self.sketch.of(words, self.round.cell_type)
         for mask in self._shared(me, mask_key).values():
             cells += blur(mask, cells.dtype, self._blur)
         return Statement(weight.bit_length(), encode_cells(cells))
@@ -240,7 +240,7 @@ class Check:
         (squares,) = added((each.squares,) for each in updates)
         total = Summand(sum(it.weight for it in updates), words, bytes(squares)).with_masks(masks)
         integers = self.round.integers(total.words)
-        cells = sketch(integers, self.seed, self.round.cell_type)
+        cells = self.sketch.of(integers, self.round.cell_type)
         return Total(total.weight, integers, total.squares, cells)
 
     def _is_within(self, stated: Statement) -> bool:
@@ -296,7 +296,7 @@ class Check:
             who: signed(it).astype(np.float64) for who, (_, it) in stated.items() if bits[who]
         }
         scale = layout, mean.factors, mean.unit()
-        return Sketches(self.seed, values, bits, silent, *scale, self._pair_blur, self._pairs)
+        return Sketches(self.sketch, values, bits, silent, *scale, self._pair_blur, self._pairs)
 
     # --- finding the author ---------------------------------------------------------------------
 
@@ -317,9 +317,8 @@ class Check:
         """Return a cell of a weight and of words, once these masks are added."""
         if cell == WEIGHT_CELL:
             return Summand(weight, words[:0]).with_masks(masks).weight
-        if cell not in self._cells:
-            self._cells[cell] = Cell(cell, self.seed, self.round.size)
-        return self._cells[cell](Summand(weight, words.copy()).with_masks(masks).words)
+        covered = Summand(weight, words.copy()).with_masks(masks).words
+        return int(self.sketch.of(signed(covered), self.round.cell_type)[cell])
 
     def _pair_value(self, cell: int, mask: Mask) -> int:
         """Return how much more a pair's mask adds to a cell of the update than of the statement."""

@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from shoal.aggregation.sliced.sketch import CELLS, ROWS, sketch, unsketch
+from shoal.aggregation.sliced.sketch import CELLS, ROWS, CountSketch
 from shoal.compression.layout import Layout
 from shoal.compression.vectors import Array
 
@@ -30,7 +30,7 @@ class Sketches:
     the sum. pair_blur: the expected squared norm of one pair's noise, and a member has `pairs`.
     """
 
-    seed: bytes
+    sketch: CountSketch
     cells: Mapping[bytes, NDArray[np.float64]]
     weight_bits: Mapping[bytes, int]
     unstated: frozenset[bytes]
@@ -49,9 +49,9 @@ class Sketches:
 
         A `decoy` other than 0 gives only such noise.
         """
-        seed = self.seed[:-1] + bytes([self.seed[-1] ^ decoy])
+        sketch = self.sketch.decoy(decoy)
         # The words are those of the start minus the trained weights.
-        return self._scaled(unsketch(-self.cells[member], seed, self.layout.total))
+        return self._scaled(sketch.transposed(-self.cells[member], self.layout.total))
 
     def shares(self) -> dict[bytes, float]:
         """The members' shares of the weight, to within a factor of two."""
@@ -60,7 +60,7 @@ class Sketches:
 
     def pulls(self, way: Array) -> dict[bytes, float]:
         """Return the inner product of a vector with each member's update."""
-        cells, shares = sketch(self._scaled(way.copy()), self.seed), self.shares()
+        cells, shares = self.sketch.of(self._scaled(way.copy())), self.shares()
         return {n: -float(cells @ each) / ROWS / shares[n] for n, each in self.cells.items()}
 
     def blurred_norm(self, member: bytes) -> float:

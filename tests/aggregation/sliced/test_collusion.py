@@ -45,7 +45,7 @@ class Plot:
         self.alter(self.first, SliceSum, self.with_error)
 
     def covering(self, stated):
-        error = sketch.sketch(sketch.signed(self.error), self.check.seed, self.round.cell_type)
+        error = self.check.sketch.of(sketch.signed(self.error), self.round.cell_type)
         cells = self.round.cells(stated.cells) + error
         return replace(stated, cells=cells.tobytes())
 

@@ -410,9 +410,9 @@ MUTANTS = {
     "ignores proofs": (Check, "_proven", lambda *given: ()),
     "trusts evidence": (Check, "_stated_values", lambda *given: range(1 << 64)),
     "has one bucket": (
-        sketch,
-        "_places",
-        lambda seed, row, size: [(slice(0, size), np.zeros(size, np.intp))],
+        sketch.Rotated,
+        "of",
+        lambda self, words, dtype: np.full(sketch.CELLS, words.sum()).astype(dtype),
     ),
 }
 
@@ -435,7 +435,7 @@ def test_a_statement_does_not_give_away_a_sparse_update():
         mesh.talk()
         own, tally = mesh.senders[mesh.ids[0]]._own, mesh.tallies[mesh.ids[0]]
         stated = tally.check.round.cells(tally.progress.said.of(Statement)[mesh.ids[0]].cells)
-        plain = sketch.sketch(own.words(), tally.check.seed, stated.dtype)
+        plain = tally.check.sketch.of(own.words(), stated.dtype)
         error = np.linalg.norm(np.float64(sketch.signed(stated - plain)))
         assert error > 8 * np.linalg.norm(np.float64(sketch.signed(plain)))
         assert not mesh.commit().problems
