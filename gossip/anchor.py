@@ -11,10 +11,12 @@ exact. The range of the values is checked once, in the result, not at every addi
 Source: the outer step of SparseLoCo (Sarfi et al., 2025, arXiv:2508.15706). It has no outer
 momentum, so it is linear in the deltas and can be written as a sum.
 
-In exact rounds (rule/exact.py), the same 32-bit words hold float32 values instead.
+In exact rounds (aggregation/rules/exact.py), the same 32-bit words hold float32 values instead.
 """
 
 import math
+import weakref
+from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
@@ -75,6 +77,8 @@ class Anchor:
         self._values = values
         # The Merkle leaves that cover only frozen values, once computed. Copies share the list.
         self._frozen_leaves: list[bytes] = []
+        # The memory of a copy that is no longer in use. Copies share this too.
+        self._spare: deque[NDArray[np.int32]] = deque(maxlen=1)
         # The addresses of its chunks. Whoever sets them promises that the values no longer change.
         self.addresses: tuple[bytes, ...] = ()
         if isinstance(values, np.ndarray):
@@ -205,10 +209,26 @@ class Anchor:
 
     def copy(self) -> Anchor:
         """An independent copy in memory."""
-        array = isinstance(self._values, np.ndarray)
-        copy = Anchor(self.schema, self.array.copy() if array else self.values.clone())
-        copy._frozen_leaves = self._frozen_leaves
+        is_array = isinstance(self._values, np.ndarray)
+        copy = Anchor(self.schema, self._copied_array() if is_array else self.values.clone())
+        copy._frozen_leaves, copy._spare = self._frozen_leaves, self._spare
         return copy
+
+    def _copied_array(self) -> NDArray[np.int32]:
+        """Where most values are frozen, reuse those of an earlier copy, and its mapped pages."""
+        values, schema = self.array, self.schema
+        trainable, saved = schema.trainable.layout.total, schema.saved.layout.total
+        if saved < 2 * trainable:
+            return values.copy()
+        try:
+            memory = self._spare.pop()
+            memory[:trainable], memory[saved:] = values[:trainable], values[saved:]
+        except IndexError:
+            memory = values.copy()
+        # Every view of this array refers to it, and not to `memory`, so it outlives them all.
+        array = np.frombuffer(memory.data, np.int32)
+        weakref.finalize(array, self._spare.append, memory)
+        return array
 
     def apply(self, delta: SparseDelta, increments: NDArray[np.int32]) -> None:
         """A[idx] -= increments[tensor, code]. `increments`: int32 [T, 4]."""

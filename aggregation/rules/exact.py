@@ -13,7 +13,7 @@ Later rounds go on without such updates, so that no member can hold up a run wit
 
 import math
 import operator
-from collections.abc import Callable, Container, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -286,7 +286,7 @@ class ExactTally(Tally):
         earlier: Earlier | None,
     ) -> list[Change]:
         senders = {member for member, _ in outcome.settled.recent[-1]}
-        if senders and not self._was_cut_short(earlier):
+        if senders and not self._was_cut_short(senders, earlier):
             self._missed = self._expected() - senders
         if outcome.shares:
             self.left_out = self._due_updates(base) - outcome.shares.keys()
@@ -302,8 +302,8 @@ class ExactTally(Tally):
     def _expected(self) -> frozenset[bytes]:
         return trainers(self.terms)
 
-    def _was_cut_short(self, earlier: Earlier | None) -> bool:
-        """Whether the newest cut has not waited for the members that it lacks."""
+    def _was_cut_short(self, senders: Collection[bytes], earlier: Earlier | None) -> bool:
+        """Whether these senders of the newest cut have started a round again, without waiting."""
         return False
 
     def _due_updates(self, base: DeltaIndex) -> frozenset[bytes]:

@@ -4,8 +4,9 @@
     updates    the masked updates
 
 So members always train from a certified model. A member that cannot take part in a round, for
-example after a restart, sends keys instead. If too few are left, the round starts again.
-So it does if the weights are not comparable (basis.py), since no update can be taken out of a sum.
+example after a restart, sends keys instead. The round then starts again with it. That happens once
+in a row, or else only if too few members are left. It also does if the weights are not comparable
+(basis.py), since no update can be taken out of a sum.
 A sum that cannot be opened, or that fails its check, makes its round *void*: it does not count.
 """
 
@@ -43,6 +44,8 @@ from shoal.gossip.relay.delta_index import DeltaIndex
 from shoal.gossip.terms import DeltaTerms
 
 REJECTED = "a round was repeated, because its sum failed the check"
+# The step of a round that starts again, which comes after any other.
+STARTS_AGAIN = 255
 
 
 class Mean(Protocol):
@@ -182,7 +185,20 @@ class ExactMaskedTally(ExactTally):
         opening, begun = ([], []) if earlier is None else self._rounds(earlier)
         self.opening = [each for each in opening if each.counts]
         self.begun = [each for each in begun if each.begins and not self.opening]
+        if self.begun and earlier and self._lacks_keys(earlier):
+            self.begun = []
         super()._move_to(committed, earlier)
+
+    def _lacks_keys(self, earlier: Earlier) -> bool:
+        """Whether the newest cut has started a round again before all its members knew of that."""
+        if self._has_updates(earlier):
+            return False
+        before, after = self.rule.rounds(self.index, earlier)
+        able = {each.group[place] for each in before if each.begins for place in each.able}
+        return not able <= {member for each in after for member in each.keys}
+
+    def _has_updates(self, earlier: Earlier) -> bool:
+        return any(is_update(each.frame) for each in earlier.get(self.index.height, ()))
 
     def _rounds(self, earlier: Earlier) -> tuple[list[Round], list[Round]]:
         return self.rule.rounds(self.index, earlier)
@@ -196,7 +212,23 @@ class ExactMaskedTally(ExactTally):
         }
 
     def _for_cut(self) -> list[DeltaHeader]:
-        return sorted(self._current().values(), key=lambda header: header.key)
+        current = self._current()
+        if self._starts_again(current):
+            current = {kind: header for kind, header in current.items() if not kind[1]}
+        return sorted(current.values(), key=lambda header: header.key)
+
+    def _starts_again(self, current: Collection[tuple[bytes, bool]]) -> bool:
+        """Whether a member has lost its keys for this round, and the others should wait for it."""
+        restarted = {member for member, is_update in current if not is_update}
+        if not (restarted and self.begun and self.rule.is_masked):
+            return False
+        # Otherwise one member could hold up the run. Shares are revealed only after a sum.
+        follows_sum = any(keys.revealed for each in self.begun for keys in each.keys.values())
+        return (follows_sum or self.terms.height == 1) and bool(restarted & self._expected())
+
+    def _was_cut_short(self, senders: Collection[bytes], earlier: Earlier | None) -> bool:
+        is_given_up = bool(self.begun) and not self._has_updates(earlier or {})
+        return is_given_up and not self._expected().isdisjoint(senders)
 
     def updates(self) -> Sequence[DeltaHeader]:
         return [header for (_, is_update), header in self._current().items() if is_update]
@@ -232,6 +264,8 @@ class ExactMaskedTally(ExactTally):
         # to start it again after the deadline.
         is_enough = len(sent) >= least
         unable = sent - {member for member, is_update in current if is_update}
+        if self._starts_again(current):
+            return RollCall(terms.height, unable, unable, self._missed, least, True, STARTS_AGAIN)
         if self.begun and len(self._plans().keys() - unable) < least:
             # Too few can still send an update, so the round starts again at once.
             is_enough, expected = True, sent

@@ -106,6 +106,8 @@ class ExactSender:
             self._forget()
             raise
         draft = Draft(frame, terms.height, min(steps, STEPS_MAX), min(tokens, TOKENS_MAX))
+        # An update that is only sent again is no further round.
+        self.keys_made += not self._steps
         self._sent = Sent(values, draft._replace(frame=b""), weight)
         self.residual.error, self._steps, self._tokens = self._zeros(), 0, 0
         return draft

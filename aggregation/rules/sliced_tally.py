@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from shoal.aggregation.rules.exact_masked import ExactMaskedTally
+from shoal.aggregation.rules.exact_masked import STARTS_AGAIN, ExactMaskedTally
 from shoal.aggregation.rules.mesh_parameters import MeshParameters
 from shoal.aggregation.rules.rule import Change, Cut, Deltas, Earlier, Outcome, RollCall, Slice
 from shoal.aggregation.rules.sliced_sender import SlicedSender
@@ -39,11 +39,6 @@ class Progress(NamedTuple):
     verdict: Verdict | None = None
 
 
-def _cancel(groups: Iterable[Round]) -> bool:
-    """Whether the keys of these groups have cancelled the round before."""
-    return any(it.ask == Ask.CANCEL for each in groups for it in each.keys.values())
-
-
 class SlicedTally(ExactMaskedTally):
     """Collects keys, or the updates of the round `collecting`, or the check of the last one."""
 
@@ -74,11 +69,10 @@ class SlicedTally(ExactMaskedTally):
 
     def _rounds(self, earlier: Earlier) -> tuple[list[Round], list[Round]]:
         opening, begun = super()._rounds(earlier)
-        self.was_cancelled = _cancel(begun)
+        self.was_cancelled = any(
+            it.ask == Ask.CANCEL for each in begun for it in each.keys.values()
+        )
         return opening if self._committed is None else [*self._committed.groups], begun
-
-    def _was_cut_short(self, earlier: Earlier | None) -> bool:
-        return earlier is not None and _cancel(self.rule.rounds(self.index, earlier)[1])
 
     def commit(
         self,
@@ -186,6 +180,8 @@ class SlicedTally(ExactMaskedTally):
             cut = [*keys, *said.headers(Head, summed), *said.headers(SliceSum, sums)]
             members = {each.sender for each in cut}
             return Progress(waiting(Step.NOTHING, members, members), said, cut)
+        if roll.step == STARTS_AGAIN:
+            return progress
         closed, wanted = self._closed, self._slices(round, heads)
         # A member that has restarted no longer has its slices, and sums that differ stay so.
         is_stuck = (

@@ -87,7 +87,7 @@ def create_mesh(
       ends. Each member that joins later extends the run by its share.
     - `strategy`: how updates are combined, as in `shoal init --strategy`. The default is "fedavg"
       with `min_updates=1`, or "delta-log" if one of that strategy's parameters is given.
-      `strategy_options` has the strategy's own options, and `update_bits` is 32, 16 or 8.
+      `strategy_options` has the strategy's own options, and `update_bits` is 32, 16, 8 or 6.
     - `local`: patterns for the names of tensors that stay at each site, such as `["*.bn*"]`.
     - `statistics`: BatchNorm's running statistics are "averaged" like weights (the default in exact
       rounds), "frozen" at their current values, or "local" to each member.

@@ -44,8 +44,10 @@ class Run:
         self.steps = self.steps * growth
         updates = np.float32(mesh.numbers.standard_t(3, (self.count, len(self.steps))) * self.steps)
         if restarts:
-            # No keys are left, so the round starts again with all members.
-            for each in mesh.ids:
+            for each in self.chance.sample(mesh.ids, self.chance.randint(1, self.count)):
+                mesh.restart(each)
+            # In the clear, a member that has restarted is late for one round instead.
+            for each in () if mesh.rule.is_masked else mesh.ids:
                 mesh.restart(each)
             mesh.begin()
         for sender, update in zip(mesh.senders.values(), updates, strict=True):

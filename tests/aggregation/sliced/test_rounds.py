@@ -263,6 +263,24 @@ def test_a_member_that_cancels_every_round_gets_one_that_it_cannot_cancel():
     assert mesh.rounds == 1
 
 
+@pytest.mark.parametrize("kind", [SlicedRule, ExactMaskedRule])
+def test_a_round_starts_again_once_for_a_member_that_has_restarted(kind):
+    mesh = Mesh(kind=kind, weights=[1, 1, 1, 1000]).begin()
+    *others, large = mesh.ids
+    mesh.right_round()
+    before, change = mesh.values, mesh.train(among=others) * 3 / 1003
+    mesh.restart(large)
+    mesh.begin().begin()
+    change += mesh.train(among=[large]) * 1000 / 1003
+    assert mesh.complete().shares.keys() == {*mesh.ids} and mesh.rounds == 2
+    mesh.require_right(change, before)
+    # One that restarts all the time cannot hold up the others.
+    mesh.train(among=others)
+    mesh.restart(large)
+    mesh.begin().begin().restart(large)
+    assert mesh.complete().shares.keys() == {*others}
+
+
 def test_a_lost_owner_loses_no_update():
     mesh = Mesh().begin()
     mesh.kill(mesh.ids[1])
