@@ -441,6 +441,29 @@ def decline(
 
 
 @job_commands.command()
+def allow(
+    directory: Directory,
+    job: JobName,
+    for_site: Annotated[
+        str | None,
+        typer.Option("--for", metavar="SITE", help="Consent for a site that has left the mesh."),
+    ] = None,
+    as_json: AsJson = False,
+) -> None:
+    """Let other sites train without this one, although that can reveal its updates.
+
+    Two models whose sites differ by one reveal that site's updates, even with secure aggregation.
+    The consent covers all of the site's jobs so far on this job's dataset, and cannot be undone.
+
+    Example: shoal job allow runs/mesh/node0 first
+    """
+    facts = jobs_of(directory).allow(job, for_site=for_site)
+    whose = f"the updates of {for_site}" if for_site else "this site's updates"
+    line = f"allowed jobs that reveal {whose} so far on dataset {facts['dataset']}"
+    answer(facts, [line], as_json=as_json)
+
+
+@job_commands.command()
 def start(directory: Directory, job: JobName, as_json: AsJson = False) -> None:
     """Start your own job now, without the sites that have not answered.
 

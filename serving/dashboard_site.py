@@ -148,7 +148,7 @@ class _Site:
         site = open_jobs(self._node).site
         try:
             checked = site.data_check(found := site.job(job))
-            require_consent(site, found.terms, checked.overlaps if checked else ())
+            require_consent(site, found.terms, checked.overlaps if checked else (), job=found)
         except UserError as error:
             # The job's description has any other obstacle.
             return error.risk if isinstance(error, NeedsConsent) else ""

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Literal
 from shoal.analysis.accounting import DEFAULT_EPSILON
 from shoal.node.common.errors import UserError
 from shoal.node.common.grpc_environment import configure_grpc
-from shoal.node.jobs import analyses, budgets, consent, dataset_log, protection
+from shoal.node.jobs import analyses, budgets, consent, dataset_log, exposure, protection
 from shoal.node.jobs.activity import Condition
 from shoal.node.jobs.analysis_run import keep_certificate
 from shoal.node.jobs.continuing import (
@@ -40,7 +40,7 @@ from shoal.node.jobs.propose import (
     staging,
     wake_daemon,
 )
-from shoal.node.jobs.records import REASON_MAX, Decline, Start, Stop
+from shoal.node.jobs.records import REASON_MAX, Allow, Decline, Start, Stop
 from shoal.node.jobs.site import DataCheck, Site, keep_data_check
 from shoal.node.jobs.standing import FRESH_S, Standing
 from shoal.node.jobs.state import FAULTS
@@ -79,7 +79,8 @@ class Jobs:
         directory: The node directory.
         notify: Receives notes for the user. The default issues them as warnings.
         allow_readable_updates: Agree to jobs without secure aggregation, in which other operators
-            can read this site's updates. The default is the node's [policy] setting of this name.
+            can read this site's updates, and to jobs that reveal them together with earlier ones.
+            The default is the node's [policy] setting of this name.
         allow_exact_results: Agree to analyses and evaluations without differential privacy, also
             if they overlap with earlier ones.
     """
@@ -477,7 +478,7 @@ class Jobs:
             consent.review(self.site, each)
             # What an analysis must consent to depends on its table.
             if not each.terms.analysis:
-                consent.require_consent(self.site, each.terms)
+                consent.require_consent(self.site, each.terms, job=each)
         checks = [
             self._check_data(each, base, task, strategy, settings, beside=undecided[:at])
             for at, each in enumerate(undecided)
@@ -519,6 +520,25 @@ class Jobs:
         consent.decline(self.site, found, Decline(reason=reason[:REASON_MAX]))
         return self._changed(found)
 
+    def allow(self, job: str, *, for_site: str | None = None) -> Facts:
+        """Consent to jobs that reveal this site's updates by their difference from this one.
+
+        That covers all of its jobs so far on the job's dataset, and cannot be undone. `for_site`
+        names a site that has left the mesh, for which all other sites must consent.
+        """
+        found = self.site.job(job)
+        member = found.participant_named(for_site) if for_site else self.site.id
+        if found.terms.is_summed:
+            raise UserError(f"job {found.name} trains no model, so it has no updates")
+        if member != self.site.id and member in members_of(self.site):
+            raise UserError(
+                f"{found.site_name(member)} is a member of the mesh, so only its operator can "
+                "consent; if it is gone for good, remove it with `shoal expel`"
+            )
+        with self.site.store(writes=True) as store:
+            self.site.say(store, found, Allow(site=member))
+        return self._changed(found)
+
     def start(self, job: str) -> Facts:
         """As the proposer, start a job now with the sites that have accepted."""
         found = self.site.job(job)
@@ -527,6 +547,8 @@ class Jobs:
             consent.require_open(self.site, found)
             if not (ready := found.ready(())):
                 raise UserError(f"too few sites have accepted job {found.name}")
+            if why := exposure.refusal_to_run(self.site, found, [each.author for each in ready]):
+                raise UserError(f"job {found.name} cannot start yet: {why}")
             self.site.say(store, found, Start(accepted=[each.id for each in ready]))
         return self._changed(found)
 

@@ -15,7 +15,7 @@ from shoal.analysis.errors import AnalysisError
 from shoal.analysis.request import Limits, Request
 from shoal.node.common.errors import UserError
 from shoal.node.common.memory import needed_bytes, require_memory
-from shoal.node.jobs import exact_results
+from shoal.node.jobs import exact_results, exposure
 from shoal.node.jobs.budgets import beyond_total, overdraft, policy_for
 from shoal.node.jobs.datasets import Dataset, read_datasets
 from shoal.node.jobs.draft import TOKENIZER, read_draft, require_arrived
@@ -124,9 +124,17 @@ def require_permitted(site: Site, terms: Propose, genesis: Genesis | None) -> Da
 
 
 def require_consent(
-    site: Site, terms: Propose, overlaps: Sequence[str] = (), option: str = TO_ACCEPT
+    site: Site,
+    terms: Propose,
+    overlaps: Sequence[str] = (),
+    option: str = TO_ACCEPT,
+    *,
+    job: Job | None = None,
 ) -> None:
-    """Raise NeedsConsent if other operators would get exact results, or could read updates."""
+    """Raise NeedsConsent if other operators would get exact results, or could read updates.
+
+    `job` has these terms, unless this site is about to propose them.
+    """
     policy = site.settings.policy
     # An evaluation always has masks.
     is_hidden = terms.is_hidden or terms.kind == "evaluation" or policy.allow_readable_updates
@@ -138,7 +146,9 @@ def require_consent(
             " and ".join([exact_results.TO_ACCEPT, *[option] * bool(readable)]),
             "" if overlaps or readable else exact_results.SETTING,
         )
-    require_job_consent(site, readable, option)
+    if not policy.allow_readable_updates:
+        risks = readable, exposure.own_risk(site, terms, job)
+        require_job_consent(site, "; ".join(filter(None, risks)), option if readable else TO_ACCEPT)
 
 
 def require_one_consent(site: Site, jobs: Sequence[Job], checks: Sequence[DataCheck]) -> None:
@@ -147,7 +157,7 @@ def require_one_consent(site: Site, jobs: Sequence[Job], checks: Sequence[DataCh
     for job, checked in zip(jobs, checks, strict=True):
         keep_data_check(site.place(job), checked)
         try:
-            require_consent(site, job.terms, checked.overlaps)
+            require_consent(site, job.terms, checked.overlaps, job=job)
         except NeedsConsent as error:
             needed[job.name] = error
     if len(jobs) == 1 and needed:
@@ -201,6 +211,9 @@ def renewed(site: Site, job: Job) -> DataCheck:
     if _is_policy_stricter(site, job):
         why = "the node's policy is stricter than it was when the job was accepted"
         raise Unacceptable(why, AGAINST_POLICY)
+    # The proposer may not have checked this, or not have known of a job that started meanwhile.
+    if not site.has_begun(job) and (why := exposure.refusal_to_run(site, job, job.participants)):
+        raise Unacceptable(why, why)
     if dataset != checked.dataset:
         is_moved = genesis is not None and dataset.source != checked.dataset.source
         settings = {**checked.settings, **({"train.data": dataset.source} if is_moved else {})}
@@ -358,6 +371,7 @@ def acceptance(
         repeats=earlier.id if earlier else None,
         repeated_sites=len(earlier.participants) if earlier else 0,
         is_free=is_free,
+        is_readable=exposure.has_exact_updates(terms) and policy.allow_readable_updates,
     )
 
 
@@ -385,7 +399,7 @@ def accept(site: Site, job: Job, checked: DataCheck, *, unless_decided: bool = F
             return
         require_open(site, job)
         keep_data_check(site.place(job), checked)
-        require_consent(site, job.terms, checked.overlaps)
+        require_consent(site, job.terms, checked.overlaps, job=job)
         site.say(store, job, acceptance(store, site, job, checked, is_automatic=unless_decided))
 
 
@@ -416,7 +430,7 @@ def decide(site: Site, job: Job, outcome: DataCheck | Unacceptable | None = None
             return f"it runs the task {genesis.workload.task}, so only the operator can accept it"
         # Before its consent, a site tells nothing about its table, not even that it does not fit.
         if not isinstance(outcome, DataCheck):
-            require_consent(site, job.terms)
+            require_consent(site, job.terms, job=job)
         if isinstance(outcome, Unacceptable):
             raise outcome
         accept(site, job, outcome or check_data(site, job, {}), unless_decided=True)

@@ -144,6 +144,19 @@ def names_of_data(directory: Path, name: str) -> set[str]:
     return {name} | {each for each, dataset in history if any(map(dataset.overlaps, own))}
 
 
+def names_of_other_data(directory: Path, name: str) -> set[str]:
+    """Return the names that have only ever had other data. A file of equal size may be a copy."""
+    history = _history(directory, read_datasets(directory))
+    same = names_of_data(directory, name)
+    sizes = {_file_size(dataset) for each, dataset in history if each in same} - {None}
+    copies = {each for each, dataset in history if _file_size(dataset) in sizes}
+    return {each for each, _ in history} - same - copies
+
+
+def _file_size(dataset: Dataset) -> int | None:
+    return os.path.getsize(dataset.place) if os.path.isfile(dataset.place) else None
+
+
 def _with_earlier_limits(
     history: Sequence[Named], name: str, dataset: Dataset, *, epsilon: bool, record: bool
 ) -> tuple[Dataset, list[str]]:

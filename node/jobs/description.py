@@ -13,7 +13,7 @@ from shoal.node.common.clock import time_text
 from shoal.node.common.errors import UserError
 from shoal.node.common.memory import gib, needed_bytes
 from shoal.node.common.terminal import printable
-from shoal.node.jobs import exact_results
+from shoal.node.jobs import exact_results, exposure
 from shoal.node.jobs.budgets import jobs_on, policy_for, spent_on, total_of
 from shoal.node.jobs.consent import request_of, review
 from shoal.node.jobs.datasets import Dataset, read_datasets
@@ -23,7 +23,7 @@ from shoal.node.jobs.job import ACCEPTED, DECLINED, UNDECIDED, Job
 from shoal.node.jobs.parties import inviters_of, parties_of, statement
 from shoal.node.jobs.places import full_name
 from shoal.node.jobs.protection import readable_risk
-from shoal.node.jobs.records import Accept, Body, Decline, End, Propose, Record, Start
+from shoal.node.jobs.records import Accept, Allow, Body, Decline, End, Propose, Record, Start
 from shoal.node.jobs.site import Site
 from shoal.node.jobs.standing import Standing
 from shoal.node.jobs.state import needed_sites
@@ -258,6 +258,8 @@ def _event(job: Job, record: Record[Body]) -> str:
             what = "proposed it"
         case Accept() | Decline():
             what = "accepted" if isinstance(body, Accept) else "declined"
+        case Allow():
+            what = f"allowed jobs that reveal the updates of {job.site_name(body.site)}"
         case Start():
             what = f"started it with {_counted(len(body.accepted), 'site')}"
         case End(root=str(root)):
@@ -288,6 +290,7 @@ def _next_step(site: Site, job: Job, state: str) -> Iterator[Line]:
             flag = f"--set {exact_results.SETTING}=true"
             yield "next", f"{exact_results.RISK}; a script must accept it with {flag}"
         risk = readable_risk(site, job.terms.sites, is_hidden=job.terms.is_hidden)
+        risk = "; ".join(filter(None, (risk, exposure.own_risk(site, job.terms, job))))
         if risk and job.terms.kind != "evaluation":
             yield "next", f"{risk}; a script must accept it with {BY_FLAG}"
         yield "next", f"`shoal job accept {where}` agrees to all of the above"

@@ -1,14 +1,15 @@
 """A job as its records describe it, and the rules for further records. No I/O."""
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from typing import cast
 
-from shoal.aggregation.sums.groups import MEMBERS_MIN
+from shoal.aggregation.sums.groups import MEMBERS_MIN, needed
 from shoal.consensus.quorum import quorum
+from shoal.node.common.errors import UserError
 from shoal.node.common.terminal import printable
-from shoal.node.jobs.records import Accept, Body, Decline, End, Propose, Record, Start, Stop
+from shoal.node.jobs.records import Accept, Allow, Body, Decline, End, Propose, Record, Start, Stop
 
 # The records of one type that a site may add to a job, such as changes of its decision.
 REPEATS_MAX = 8
@@ -80,6 +81,30 @@ class Job:
         job, sites = named.pop() if len(named) == 1 else (None, 0)
         return job if self.terms.analysis and sites == len(self.participants) else None
 
+    def consents(self, site: str) -> Iterator[tuple[str, int]]:
+        """Yield who has allowed that a site's updates are worked out, and the order of that."""
+        yield from ((it.author, it.order) for it in self._all(Allow) if it.body.site == site)
+        readable = (each for each in self._all(Accept) if each.body.is_readable)
+        yield from ((site, each.order) for each in readable if each.author == site)
+
+    def as_bits(self, sites: Collection[str]) -> int:
+        """Return some participants as an entry of `End.sums`."""
+        return sum(1 << place for place, each in enumerate(self.participants) if each in sites)
+
+    def opened_at(self, site: str) -> list[frozenset[str]]:
+        """Return the sites in each sum that a site has reported at its end."""
+        if site not in self.participants:
+            return []
+        if (sums := self.ends[site].body.sums) is None:
+            return [frozenset(self.participants)]
+        places = [*enumerate(self.participants)]
+        return [frozenset(each for place, each in places if bits >> place & 1) for bits in sums]
+
+    @property
+    def has_reported_sums(self) -> bool:
+        """Whether so many sites have ended that an honest one has reported each opened sum."""
+        return len(self.ends.keys() & self.participants) >= needed(len(self.participants))
+
     def _acceptances(self, start: Start) -> list[Record[Accept]]:
         return [each for each in self._all(Accept) if each.id in start.accepted]
 
@@ -98,6 +123,19 @@ class Job:
         """Return the names of several sites as a list for a sentence."""
         return ", ".join(sorted(map(self.site_name, sites)))
 
+    def participant_named(self, text: str) -> str:
+        """Return the participant with this name or start of an id; raises UserError."""
+        sites = self.participants
+        by_id = [each for each in sites if len(text) >= 4 and each.startswith(text.lower())]
+        # A site chooses its own name, which could imitate an id.
+        found = by_id or [each for each in sites if self.site_name(each) == f"{text} ({each[:8]})"]
+        if len(found) != 1:
+            names = self.site_names(sites)
+            raise UserError(
+                f'"{text}" does not name one site of job {self.name}, which has {names}'
+            )
+        return found[0]
+
     def refusal(self, record: Record[Body]) -> str:
         """Return why a record cannot be added to this job, or ""."""
         body, author = record.body, record.author
@@ -105,8 +143,10 @@ class Job:
             return "this site was not asked to take part"
         if record.order <= self.proposal.order:
             return "it precedes the proposal"
-        if sum(each.author == author for each in self._all(type(body))) >= REPEATS_MAX:
-            return f"a site may add at most {REPEATS_MAX} such records to a job"
+        # A site may have to consent for each of the others.
+        most = REPEATS_MAX * (len(self.terms.sites) if isinstance(body, Allow) else 1)
+        if sum(each.author == author for each in self._all(type(body))) >= most:
+            return f"a site may add at most {most} such records to a job"
         if isinstance(body, Start | Stop) and author != self.proposal.author:
             return f"only the proposer, {self.site_name(self.proposal.author)}, may do that"
         if isinstance(body, Accept) and self.terms.draft and not (self.terms.size or body.size):

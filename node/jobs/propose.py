@@ -34,6 +34,7 @@ from shoal.node.jobs.draft import (
     read_draft,
 )
 from shoal.node.jobs.evaluation.lineage import owners_needed
+from shoal.node.jobs.exposure import refusal_to_propose
 from shoal.node.jobs.job import Job
 from shoal.node.jobs.places import claim
 from shoal.node.jobs.protection import TO_PROPOSE
@@ -341,6 +342,8 @@ def propose_analysis(site: Site, ask: Asking, request: Request, *, is_secure: bo
 
 def publish(site: Site, terms: Propose, files: Path, checked: DataCheck) -> Job:
     """Store a proposal with its files and this site's acceptance, all or nothing."""
+    if why := refusal_to_propose(site, terms):
+        raise UserError(f"job {terms.name} was not proposed: {why}")
     # Whoever asks for exact results agrees to them.
     require_consent(replace(site, allows_exact=True), terms, option=TO_PROPOSE)
     keep_data_check(files, checked)

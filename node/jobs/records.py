@@ -21,6 +21,7 @@ TEXT_BYTES_MAX = 32 * 1024
 # Every site of a job is one of its validators.
 SITES_MAX = VALIDATORS_MAX
 REASON_MAX = 1000
+SUMS_MAX = 1000
 NAME_PATTERN = r"[a-z0-9][a-z0-9_-]{0,47}"
 NAME_RULE = "use up to 48 lowercase letters, digits, hyphens and underscores"
 # The records of a release have this and its name in place of a job's id.
@@ -104,6 +105,16 @@ class Accept(_Strict):
     repeated_sites: _Count = 0
     # The site spends no epsilon: it sends nothing, or takes part only if the job is a repetition.
     is_free: bool = False
+    # For a model: the site also consents as with `Allow`.
+    is_readable: bool = False
+
+
+class Allow(_Strict):
+    """Consents that others work out a site's updates, in its jobs so far on this job's dataset."""
+
+    says: Literal["allow"] = "allow"
+    # The author, or a member that has left and cannot consent itself.
+    site: _Hex
 
 
 class Decline(_Strict):
@@ -139,6 +150,9 @@ class End(_Strict):
     is_general: bool = False
     height: _Count = 0
     root: _Hex | None = None
+    # For a model: who was in each sum that the site has helped to unmask, with one bit for each
+    # participant. None if the site has no record of that.
+    sums: Annotated[list[_Count], Field(max_length=SUMS_MAX)] | None = None
 
 
 class ReleasedModel(_Strict):
@@ -188,7 +202,7 @@ class Refuse(_Strict):
     reason: _Reason = ""
 
 
-Body = Propose | Accept | Decline | Start | Stop | End | Sign | Refuse
+Body = Propose | Accept | Allow | Decline | Start | Stop | End | Sign | Refuse
 
 
 class _Content(_Strict):

@@ -22,12 +22,13 @@ from shoal.node.storage.genesis import document_bytes
 ARRIVAL_S = 20.0
 
 
-def retrain_job(place: Path, without: str) -> str:
+def retrain_job(place: Path, without: str, agrees: bool = False) -> str:
     """Propose the job in `place` without a site, or accept that proposal; raises UserError."""
-    # The site has agreed to the same terms with more sites.
-    site = Site.load(place.absolute().parents[1]).agreeing()
+    site = Site.load(place.absolute().parents[1])
     job = site.job(owner(place) or place.name)
-    left_out = _participant(job, without)
+    # Without masks, the site has agreed to readable updates on the same terms with more sites.
+    site = site.agreeing(agrees or not job.terms.is_secure)
+    left_out = job.participant_named(without)
     if left_out == site.id:
         raise UserError(f"the other sites of job {job.name} run this command, not the one left out")
     read_draft(job, place)
@@ -63,16 +64,6 @@ def retrain_job(place: Path, without: str) -> str:
         "starts once the other sites have run this command too; see `shoal job wait "
         f"{site.directory} {again.name}`"
     )
-
-
-def _participant(job: Job, text: str) -> str:
-    by_id = [each for each in job.participants if len(text) >= 4 and each.startswith(text.lower())]
-    # A site chooses its own name, which could imitate an id.
-    found = by_id or [it for it in job.participants if job.site_name(it) == f"{text} ({it[:8]})"]
-    if len(found) != 1:
-        sites = job.site_names(job.participants)
-        raise UserError(f'"{text}" does not name one site of job {job.name}, which has {sites}')
-    return found[0]
 
 
 def _accept(site: Site, job: Job, options: dict[str, object]) -> None:

@@ -2,7 +2,7 @@
 
 import json
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -25,6 +25,7 @@ FAILURE_FILE = "failure.txt"
 # The summary and the metrics of a finished run, which its process writes last.
 OUTCOME_FILE = "outcome.json"
 ATTENDANCE_FILE = "attendance.json"
+OPENED_SUMS_FILE = "opened_sums.json"
 
 
 class Attendance(NamedTuple):
@@ -136,6 +137,10 @@ class Site:
         store.add(record)
         return record
 
+    def has_begun(self, job: Job) -> bool:
+        """Whether the process of a model's job has ever run here."""
+        return (self.place(job) / "safety.db").exists()
+
     def data_check(self, job: Job) -> DataCheck | None:
         """Return the result of the latest successful check of this site's data."""
         return read_data_check(self.place(job))
@@ -170,6 +175,19 @@ def read_outcome(place: Path) -> dict[str, Any]:
         return dict(json.loads((place / OUTCOME_FILE).read_bytes()))
     except FileNotFoundError, ValueError:
         return {}
+
+
+def keep_opened_sums(place: Path, sums: Iterable[Collection[str]]) -> None:
+    """Store the sites in each different sum that this site has helped to unmask."""
+    write_durably(place / OPENED_SUMS_FILE, json.dumps([*map(sorted, sums)]).encode())
+
+
+def read_opened_sums(place: Path) -> list[frozenset[str]] | None:
+    """Return what `keep_opened_sums` has stored, or None if the job keeps no such record."""
+    try:
+        return [*map(frozenset, json.loads((place / OPENED_SUMS_FILE).read_bytes()))]
+    except FileNotFoundError, ValueError, TypeError:
+        return None
 
 
 def keep_attendance(place: Path, attendance: Attendance) -> None:

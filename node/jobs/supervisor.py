@@ -27,15 +27,16 @@ from shoal.node.jobs.description import listing
 from shoal.node.jobs.evaluation.follow_ups import is_agreed
 from shoal.node.jobs.evaluation.proposing import propose_follow_ups
 from shoal.node.jobs.evaluation.run import run_evaluation
+from shoal.node.jobs.exposure import begin_record, refusal_to_run
 from shoal.node.jobs.job import ACCEPTED, NOT_ASKED, UNDECIDED, Job
 from shoal.node.jobs.model_run import ModelRun, last_checkpoint
 from shoal.node.jobs.parties import Lineage, initial_members, keep_lineage
 from shoal.node.jobs.places import claim
 from shoal.node.jobs.processes import exit_text, first_of, running
-from shoal.node.jobs.records import REASON_MAX, End, Start, Stop
+from shoal.node.jobs.records import REASON_MAX, SUMS_MAX, End, Start, Stop
 from shoal.node.jobs.releases.host import ReleaseHost
 from shoal.node.jobs.scheduling import blockers, waits_for
-from shoal.node.jobs.site import FAILURE_FILE, DataCheck, Site
+from shoal.node.jobs.site import FAILURE_FILE, DataCheck, Site, read_opened_sums
 from shoal.node.jobs.standby import Standby
 from shoal.node.jobs.standing import Standing
 from shoal.node.jobs.store import FILE_NAME, Store
@@ -217,10 +218,18 @@ class Supervisor:
                 left_s = ready_at + job.terms.wait_s - loop.time()
             if why := job.shortfall(board.departed):
                 await board.say(job, Stop(reason=why[:REASON_MAX]))
-            elif ready and (not undecided or (left_s is not None and left_s <= 0)):
-                await board.say(job, Start(accepted=[each.id for each in ready]))
-            else:
+            elif not ready or (undecided and (left_s is None or left_s > 0)):
                 await watch.wait(left_s)
+            elif not (why := await self._exposure(job, [each.author for each in ready])):
+                await board.say(job, Start(accepted=[each.id for each in ready]))
+            elif undecided:
+                # The sites that have yet to answer may make it safe.
+                await watch.wait()
+            else:
+                await board.say(job, Stop(reason=why[:REASON_MAX]))
+
+    async def _exposure(self, job: Job, sites: Sequence[str]) -> str:
+        return await aside(partial(refusal_to_run, self.board.site, job, sites), None)
 
     async def _take_part(self, job: Job) -> End:
         """Run a job here, and return how it has ended."""
@@ -239,7 +248,14 @@ class Supervisor:
         if job.terms.is_summed:
             return end
         height, root = await aside(partial(last_checkpoint, place), None)
-        return End(outcome=end.outcome, reason=end.reason, height=height, root=root)
+        sums = await aside(partial(self._opened_sums, job), None)
+        return End(outcome=end.outcome, reason=end.reason, height=height, root=root, sums=sums)
+
+    def _opened_sums(self, job: Job) -> list[int] | None:
+        site = self.board.site
+        if (sums := read_opened_sums(site.place(job))) is None:
+            return None if site.has_begun(job) else []
+        return [*map(job.as_bits, sums[:SUMS_MAX])]
 
     async def _stranded(self, job: Job) -> End:
         await self._watcher.until_stranded(job)
@@ -254,7 +270,7 @@ class Supervisor:
 
         watch, paused = Watch(board.changed), self._watcher.paused_for
         # The other sites of a job that has run before will not wait for this one.
-        is_new = not (board.site.place(job) / "safety.db").exists()
+        is_new = not board.site.has_begun(job)
         while True:
             while earlier := ahead(board.jobs[job.id], everywhere=is_new):
                 why, stall = f"waiting for job {waits_for(job, earlier).name}", paused.get(job.id)
@@ -290,6 +306,7 @@ class Supervisor:
             return End(outcome="finished", root=root)
         if job.terms.kind == "evaluation":
             return End(outcome="finished", root=await run_evaluation(board, job, checked))
+        await aside(partial(begin_record, board.site, job), None)
         self._runs[job.id] = ModelRun(board, job, checked)
         try:
             await self._runs[job.id].train()

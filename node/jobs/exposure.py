@@ -1,0 +1,146 @@
+"""Keeps jobs from revealing a site's update together, unless that site has consented. Calls block.
+
+The site at risk is often not in the later job, so each site of that job protects it, from the
+signed records. Every member is taken to know every sum, since models are passed on.
+"""
+
+from collections.abc import Collection, Iterable, Iterator, Mapping
+
+from shoal.node.jobs.datasets import names_of_other_data
+from shoal.node.jobs.differences import Summands, exposed_by
+from shoal.node.jobs.job import DECLINED, Job
+from shoal.node.jobs.protection import has_one_operator
+from shoal.node.jobs.records import Propose
+from shoal.node.jobs.site import Site, keep_opened_sums, read_opened_sums
+from shoal.node.membership.readable_updates import EPSILON_MAX
+
+# For a member that has left, no single site may consent.
+PROXIES_MIN = 2
+# Each exposed site's secure jobs that its consent does not cover, oldest first.
+Exposed = Mapping[str, list[Job]]
+
+
+def has_exact_updates(terms: Propose) -> bool:
+    """Whether a job trains a model without enough noise to hide a site's records."""
+    return not terms.is_summed and not 0 < terms.epsilon <= EPSILON_MAX
+
+
+def _readable(terms: Propose, sums: Iterable[Summands]) -> set[Summands]:
+    """Return what the sites of a job see: without masks, each update by itself."""
+    if terms.is_secure:
+        return {*sums}
+    return {frozenset([site]) for each in sums if len(each) > 1 for site in each}
+
+
+def _sums(site: Site, job: Job) -> set[Summands]:
+    """Return the sums that a job has opened, or may yet open."""
+    found = {each for author in job.ends for each in job.opened_at(author)}
+    is_running_here = site.id in job.participants and site.id not in job.ends
+    if is_running_here:
+        found.update(read_opened_sums(site.place(job)) or ())
+    if is_running_here or not job.has_reported_sums:
+        found.add(frozenset(job.participants))
+    return _readable(job.terms, found)
+
+
+def _repeats(site: Site, terms: Propose, sites: Summands, job: Job) -> bool:
+    """Whether this site has already opened the same sum, in a job that was checked for it."""
+    is_alike = (job.terms.dataset, job.terms.is_secure) == (terms.dataset, terms.is_secure)
+    is_known = site.id in job.ends and sites in job.opened_at(site.id)
+    return is_alike and is_known and job.participants.keys() == sites
+
+
+def _is_covered(jobs: Iterable[Job], member: str, job: Job, sites: Summands) -> bool:
+    """Whether a member has consented since it accepted a job, or `sites` have in its place."""
+    signers = {
+        author
+        for each in jobs
+        if each.terms.dataset == job.terms.dataset
+        for author, order in each.consents(member)
+        if order >= job.participants[member].order
+    }
+    proxies = signers & job.participants.keys()
+    is_unanimous = len(proxies) >= PROXIES_MIN and proxies >= sites & job.participants.keys()
+    return member in signers or is_unanimous
+
+
+def exposed(site: Site, terms: Propose, sites: Collection[str], job_id: str = "") -> Exposed:
+    """Return the sites whose updates a job with these sites would reveal, with other jobs."""
+    if not has_exact_updates(terms) or has_one_operator(site, sites):
+        return {}
+    jobs, summands = site.jobs_by_id(), frozenset(sites)
+    apart = names_of_other_data(site.directory, terms.dataset)
+    # A program and Shoal's own training compute different things, which do not cancel.
+    related = [
+        each
+        for each in jobs.values()
+        if each.start and each.id != job_id and has_exact_updates(each.terms)
+        if each.terms.kind == terms.kind and each.terms.dataset not in apart
+    ]
+    if any(_repeats(site, terms, summands, each) for each in related):
+        return {}
+    sums = {each.id: _sums(site, each) for each in related}
+    if job_id in jobs and jobs[job_id].start:
+        related.append(jobs[job_id])
+    earlier = set[Summands]().union(*sums.values())
+    return {
+        member: [
+            each
+            for each in related
+            if each.terms.is_secure and any(member in it for it in sums.get(each.id, [summands]))
+            if not _is_covered(jobs.values(), member, each, summands)
+        ]
+        for member in sorted(exposed_by(_readable(terms, [summands]), earlier))
+    }
+
+
+def own_risk(site: Site, terms: Propose, job: Job | None = None) -> str:
+    """Return what this site must consent to before it takes part in a job, or ""."""
+    sites = [each for each in terms.sites if job is None or job.decision(each) != DECLINED]
+    jobs = exposed(site, terms, {*sites, site.id}, job.id if job else "").get(site.id)
+    if jobs is None or not (jobs or terms.is_secure):
+        return ""
+    return (
+        "this job and earlier ones have nearly the same sites, so the difference of their models "
+        "can reveal this site's own updates, and with them its data"
+    )
+
+
+def refusal_to_propose(site: Site, terms: Propose) -> str:
+    """Return whose consent a proposal lacks, or "". The sites that it asks decide on accepting."""
+    found = exposed(site, terms, terms.sites)
+    return _refusal({each: jobs for each, jobs in found.items() if each not in terms.sites})
+
+
+def refusal_to_run(site: Site, job: Job, sites: Collection[str]) -> str:
+    """Return whose consent a job lacks to add up the updates of these sites, or ""."""
+    found = exposed(site, job.terms, sites, job.id)
+    if job.start or not job.terms.is_secure:
+        return _refusal(found)
+    # Before the start, this job is not yet among those that need consent.
+    unasked = (each for each in found if each in sites and not any(job.consents(each)))
+    return _refusal({**found, **{each: [*found[each], job] for each in unasked}})
+
+
+def begin_record(site: Site, job: Job) -> None:
+    """Make the process of a job that has yet to run check its first sum, and record all."""
+    is_guarded = job.terms.is_secure and has_exact_updates(job.terms)
+    if is_guarded and not (site.has_begun(job) or has_one_operator(site, job.participants)):
+        keep_opened_sums(site.place(job), [])
+
+
+def _refusal(found: Exposed) -> str:
+    if not (steps := [*_steps(found)]):
+        return ""
+    return (
+        "together with other jobs, it would reveal a site's own updates, which needs that site's "
+        f"consent: {'; '.join(steps)}. For a site that has left the mesh, each of the others runs "
+        "that command with --for SITE. A job with differential privacy needs no consent"
+    )
+
+
+def _steps(found: Exposed) -> Iterator[str]:
+    for member, jobs in found.items():
+        # Consent covers a site's earlier jobs on the same dataset too.
+        for job in {each.terms.dataset: each for each in jobs}.values():
+            yield f"{job.site_name(member)} must run `shoal job allow DIR {job.name}`"
