@@ -5,7 +5,7 @@ progress, so it can never send two updates under one mask. The keys that it need
 derived from its identity key.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from functools import lru_cache
 from typing import NamedTuple
 
@@ -46,11 +46,12 @@ class Masker:
         *,
         draw: Callable[[int], bytes],
         shared_with: Callable[[bytes], bytes],
+        allows: Callable[[Collection[bytes], Collection[bytes]], bool] = lambda *_: True,
     ) -> None:
         """draw(n): n secret random bytes; shared_with(member): 32 bytes that only this member and
-        that one can compute."""
+        that one can compute; allows(senders, group): whether it may help to unmask their sum."""
         self.me = me
-        self._draw = draw
+        self._draw, self._allows = draw, allows
         self._shared_with = lru_cache(maxsize=4 * GROUP_MAX)(shared_with)
         self._secrets: dict[int, _Secrets] = {}
 
@@ -127,6 +128,8 @@ class Masker:
     def _revealed_shares(self, opened: Round) -> dict[int, bytes]:
         """The shares that may be revealed, now that a checkpoint records who took part."""
         if self.me not in opened.group or not opened.counts:
+            return {}
+        if not self._allows(opened.sum_of(opened.senders).members, opened.group):
             return {}
         mine = opened.group.index(self.me)
         revealed = {}

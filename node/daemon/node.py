@@ -41,6 +41,7 @@ from shoal.node.daemon.message_capture import open_capture
 from shoal.node.daemon.model_card import keep_model_card
 from shoal.node.daemon.neighbour_watch import watch_neighbours
 from shoal.node.daemon.node_state import CHECKPOINTS_SHOWN, NodeState
+from shoal.node.daemon.opened_sums import OpenedSums
 from shoal.node.daemon.peer_selection import PeerSelection, contacts, ledger_version
 from shoal.node.daemon.publisher import Publisher
 from shoal.node.daemon.pushing import push
@@ -132,8 +133,12 @@ class Node:
         )
         model.on_pending.append(self._on_pending)
 
+        self._opened_sums = OpenedSums(settings.node.directory, lambda: model.terms)
         secrets = masking.Masker(
-            identity.node_id, draw=os.urandom, shared_with=identity.shared_with
+            identity.node_id,
+            draw=os.urandom,
+            shared_with=identity.shared_with,
+            allows=self._opened_sums.allows,
         )
         sender = model.tally.sender(secrets, stored.facts.sequence, self._weight)
         self.publisher = Publisher(
@@ -391,6 +396,7 @@ class Node:
             self._submissions.share_applicants(self.links),
             log_state(self.status),
             self.jobs.run() if self.jobs else record_attendance(self.state),
+            self._opened_sums.hold_updates(self.state),
         ]
         async with asyncio.TaskGroup() as group:
             for coroutine in coroutines:

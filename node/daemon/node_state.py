@@ -94,6 +94,8 @@ class NodeState:
     checkpoints: dict[int, CheckpointFacts] = field(default_factory=dict)
     # The newest checkpoint with a delta of each member.
     last_updates: dict[bytes, int] = field(default_factory=dict)
+    # Why the first sum of a job cannot be unmasked with the sites that train (opened_sums.py).
+    held_for_sites: str = ""
     # In event loop time; 0 if nothing was committed since this node started.
     committed_at: float = 0.0
     # Seconds between the last checkpoints.
@@ -125,6 +127,8 @@ class NodeState:
         """Return why this node may send no update at the moment, or ""."""
         if self.is_suspended:
             return SUSPENDED
+        if self.held_for_sites:
+            return self.held_for_sites
         is_listed = self.node_id in self.model.terms.members
         if self.facts.is_withheld and not is_listed and self.node_id in self.shards():
             return "waiting for membership"

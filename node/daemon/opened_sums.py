@@ -1,0 +1,102 @@
+"""In the mesh of a job, decides which sums this site helps to unmask, and records them.
+
+The sites have checked the job for all of its participants (jobs/exposure.py). A sum that lacks one
+of them may reveal more, so the first round's sum is checked again. That one matters most, because
+the proposer chooses the weights that it starts from. The updates of a refused sum are sent again.
+"""
+
+import asyncio
+from collections.abc import Callable, Collection, Iterable
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+import structlog
+
+from shoal.aggregation.sums.groups import MEMBERS_MIN
+from shoal.aggregation.sums.messages import GROUP_MAX
+from shoal.gossip.terms import DeltaTerms
+from shoal.node.common.errors import UnreachableError, UserError
+from shoal.node.common.threads import aside
+from shoal.node.daemon.node_state import NodeState
+from shoal.node.daemon.rounds.slow_members import has_stopped
+from shoal.node.jobs.differences import Summands
+from shoal.node.jobs.exposure import refusal_to_run
+from shoal.node.jobs.places import owner
+from shoal.node.jobs.site import Site, keep_opened_sums, read_opened_sums
+from shoal.node.telemetry.status_client import ask_status
+
+log = structlog.get_logger()
+
+LOOK_S = 1.0
+
+
+class OpenedSums:
+    """The sums of the job in a directory. Without a record there, every sum is allowed."""
+
+    def __init__(self, place: Path, terms: Callable[[], DeltaTerms]) -> None:
+        self._place, self._terms, self._sums = place, terms, read_opened_sums(place)
+        self._has_refused = False
+
+    @property
+    def _is_first_round(self) -> bool:
+        if not self._sums:
+            return self._sums is not None
+        # An exact round is counted before it is unmasked, and may follow a sum of sizes only.
+        terms = self._terms()
+        return terms.rounds in (0, 1) and not terms.restored.number
+
+    def allows(self, senders: Collection[bytes], group: Collection[bytes]) -> bool:
+        """Whether the sum of some of a group may be unmasked; if so, that is on disk. Blocks."""
+        summands = _ids(senders)
+        if self._sums is None:
+            return True
+        try:
+            if summands not in self._sums:
+                if self._is_first_round and (why := self._refusal(summands, _ids(group))):
+                    raise UserError(why)
+                keep_opened_sums(self._place, [*self._sums, summands])
+                self._sums.append(summands)
+        except (OSError, UserError) as error:
+            log.warning("sum.refused", why=str(error))
+        self._has_refused = summands not in self._sums
+        return not self._has_refused
+
+    def _refusal(self, present: Summands, group: Summands) -> str:
+        site = Site.load(self._place.absolute().parents[1])
+        job = site.job(owner(self._place) or self._place.name)
+        # A large job has several sums at a time, of which this site sees one.
+        absent = (group if len(job.participants) > GROUP_MAX else {*job.participants}) - present
+        remaining = job.participants.keys() - absent
+        if not absent or len(remaining) < MEMBERS_MIN:
+            return ""
+        why = refusal_to_run(site, job, remaining)
+        return why and f"the first round cannot end without {job.site_names(absent)}: {why}"
+
+    async def hold_updates(self, state: NodeState) -> None:
+        """Send no updates while a sum of the sites that train would be refused."""
+        everyone = _ids(each.node_id for each in state.genesis.initial_members)
+        while self._is_first_round:
+            present = everyone
+            if self._has_refused or not self._sums:
+                present = _ids(await self._training(state))
+            why = ""
+            if present != everyone:
+                with suppress(UserError):
+                    why = await aside(partial(self._refusal, present, everyone), None)
+            state.held_for_sites = why
+            await asyncio.sleep(LOOK_S)
+        state.held_for_sites = ""
+
+    async def _training(self, state: NodeState) -> set[bytes]:
+        members = state.member.replica.ledger.contributors.keys() - state.member.liveness.dead
+        # Programs start at different times, which is no reason to pause before a sum is lost.
+        for peer in members - {state.node_id} if self._has_refused else ():
+            with suppress(UnreachableError):
+                if has_stopped(await ask_status(state.links.channel(peer), peer.hex(), brief=True)):
+                    members.remove(peer)
+        return members
+
+
+def _ids(members: Iterable[bytes]) -> Summands:
+    return frozenset(map(bytes.hex, members))
