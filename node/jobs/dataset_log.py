@@ -6,7 +6,7 @@ from contextlib import suppress
 from typing import Any
 
 from shoal.analysis.memory import DisclosedSums
-from shoal.analysis.scoring.request import OPEN
+from shoal.analysis.scoring.request import HIDDEN, OPEN
 from shoal.node.common.clock import time_text
 from shoal.node.common.errors import DamagedError, UserError
 from shoal.node.jobs.budgets import total_of
@@ -132,7 +132,7 @@ def _disclosed(site: Site, job: Job | None, disclosure: DisclosedSums) -> Iterat
         return
     if job.terms.kind == "evaluation":
         own, request = read_findings(site.place(job)), job.terms.evaluation or {}
-        is_silent = request.get("alone") or (own and own.stance < OPEN)
+        is_silent = request.get("alone") or (own and own.stance not in (OPEN, HIDDEN))
         what = "the names of frequent labels" if request.get("task") else "metrics"
         noise = ", with noise" if job.terms.epsilon else ""
         yield "nothing" if is_silent else f"at most {what}{noise}"

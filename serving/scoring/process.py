@@ -24,7 +24,16 @@ from shoal.analysis.scoring.fits import Fitted, Scored, hash_of, score_fits
 from shoal.analysis.scoring.private import guarantee_of
 from shoal.analysis.scoring.protocol import Scorer
 from shoal.analysis.scoring.records import NO_RECORDS, Records, records_of, records_of_labels
-from shoal.analysis.scoring.request import FAILED, HIDDEN, KEPT, ONLY_EXACT, OPEN, Findings, Scoring
+from shoal.analysis.scoring.request import (
+    FAILED,
+    HIDDEN,
+    KEPT,
+    NOT_ASKED,
+    ONLY_EXACT,
+    OPEN,
+    Findings,
+    Scoring,
+)
 from shoal.analysis.scoring.result import Evaluation
 from shoal.analysis.scoring.text import names_of
 from shoal.node.common.atomic_files import write_durably
@@ -60,7 +69,11 @@ def findings_of(site: Site, job: Job, checked: DataCheck) -> tuple[Findings, Rec
         found, records = _measured(site, job, request, checked)
     except (UserError, TrainingError, AnalysisError, InputError, TableError, OSError) as error:
         why = error.local if isinstance(error, TableError) else error
-        return Findings(FAILED, notes=(f"the data could not be used: {why}",)), NO_RECORDS
+        found, records = Findings(FAILED, notes=(f"the data could not be used: {why}",)), NO_RECORDS
+        if not request.epsilon:
+            return found, records
+        # One record can decide whether data is usable, so others see a site without records.
+        found = replace(found, stance=ONLY_EXACT if _has_programs(site, request) else NOT_ASKED)
     if sends_nothing(site, job.terms) or job.participants[site.id].body.is_free:
         return replace(found, stance=KEPT), NO_RECORDS
     policy = site.settings.policy
@@ -69,6 +82,11 @@ def findings_of(site: Site, job: Job, checked: DataCheck) -> tuple[Findings, Rec
     else:
         stance = ScoredRecords(site.directory, job.id, found.records).stance(policy, found)
     return replace(found, stance=stance), records if request.epsilon else NO_RECORDS
+
+
+def _has_programs(site: Site, request: Scoring) -> bool:
+    jobs = site.jobs_by_id()
+    return any(jobs[it.job].terms.kind == "program" for it in request.models if it.job in jobs)
 
 
 def _measured(

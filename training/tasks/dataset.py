@@ -61,10 +61,12 @@ def count_records(examples: Iterable[Example]) -> int:
     return len({each.record or number for number, each in enumerate(examples)})
 
 
-def read_examples(task: BuiltinTask, source: str, *, for_test: bool = False) -> Dataset:
+def read_examples(
+    task: BuiltinTask, source: str, *, for_test: bool = False, least: int = 2
+) -> Dataset:
     """Read a source. If the model already has labels, examples with other labels are skipped.
 
-    Raises TrainingError if the source is unreadable or has fewer than two usable examples.
+    Raises TrainingError if the source is unreadable or has fewer than `least` usable examples.
     """
     reader = ExampleReader(source, task.columns, has_task=True, for_test=for_test)
     # A token classifier's outputs have a prefix that the labels in its data lack.
@@ -103,7 +105,7 @@ def read_examples(task: BuiltinTask, source: str, *, for_test: bool = False) -> 
         dataset.report.left_out[str(file)] = (
             f"{count} rows: {first[file]}" if count > 1 else first[file]
         )
-    if len(dataset.examples) < 2:
+    if len(dataset.examples) < least:
         raise TrainingError(
             f"{source} has too few usable examples for {task.name}: "
             + _cause(task, dataset, source, [*map(str, refused)])

@@ -314,7 +314,8 @@ class BuiltinWorkload(Workload):
 
     def test_items(self, source: str) -> tuple[list[Item], int]:
         with task_errors(self.task.name):
-            data = read_examples(self.task, source, for_test=True)
+            # In a private evaluation, one record must not decide whether another counts.
+            data = read_examples(self.task, source, for_test=True, least=1)
             return [*map(_item, data.examples)], data.unusable
 
     def scorer(self, module: Any, device: torch.device) -> BuiltinModel:

@@ -95,6 +95,7 @@ def training_lines(site: Site, job: Job, policy: PolicySettings) -> Iterator[Lin
             f"the sites compare the model with job {ancestors[0].name} on {datasets}",
         )
         yield "afterwards", f"the new model is offered to {', '.join(sorted(names))} for that"
-        epsilon = 0.0 if has_one_operator(site, terms.sites) else DEFAULT_EPSILON
+        sites = {*terms.sites}.union(*(each.participants for each in ancestors))
+        epsilon = 0.0 if has_one_operator(site, sites) else DEFAULT_EPSILON
         disclosed = _disclosed(policy, epsilon, is_labels=False, by_site=True)
         yield from (("they then see", text) for _, text in disclosed)
