@@ -3,6 +3,7 @@ replace, parameters."""
 
 import json
 import sys
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -208,7 +209,8 @@ def retrain(
     the mesh returns to the last checkpoint without its updates. `shoal admit` lets it train again.
 
     For a job, each of the other sites runs the command. The first proposes the same job under a
-    new name, and the others accept that. The earlier result is kept.
+    new name, and the others accept that. The earlier result is kept. If the job was secure, the
+    site that is left out must first consent, with `shoal job allow`.
 
     Example: shoal retrain runs/mesh/node0 --without 3f2a
     """
@@ -217,7 +219,10 @@ def retrain(
     from shoal.node.storage.genesis import load_document
 
     is_job = load_document(directory / "genesis")[0].job
-    _print_result((retrain_job if is_job else restoring.retrain)(directory, without), as_json)
+    if is_job:
+        _print_result(with_consent(partial(retrain_job, directory, without)), as_json)
+    else:
+        _print_result(restoring.retrain(directory, without), as_json)
 
 
 def replace(

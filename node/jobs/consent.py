@@ -18,7 +18,7 @@ from shoal.node.common.memory import needed_bytes, require_memory
 from shoal.node.jobs import exact_results, exposure
 from shoal.node.jobs.budgets import beyond_total, overdraft, policy_for
 from shoal.node.jobs.datasets import Dataset, read_datasets
-from shoal.node.jobs.draft import TOKENIZER, read_draft, require_arrived
+from shoal.node.jobs.draft import TOKENIZER, has_equal_weights, read_draft, require_arrived
 from shoal.node.jobs.evaluation.lineage import lineage, scoring_of
 from shoal.node.jobs.evaluation.terms import only_consents
 from shoal.node.jobs.exact_results import check_order, sends_nothing
@@ -232,6 +232,9 @@ def is_current(site: Site, job: Job, checked: DataCheck) -> bool:
 def review(site: Site, job: Job) -> tuple[Dataset, Genesis | None]:
     """Check everything that needs no data. Returns the dataset, and the genesis of a model."""
     genesis = read_draft(job, site.place(job)) if job.terms.draft else None
+    is_open = not job.start and exposure.has_exact_updates(job.terms)
+    if genesis and is_open and job.terms.has_equal_weights != has_equal_weights(genesis):
+        raise UserError(f"job {job.name} is invalid: its proposal and its draft disagree")
     dataset = require_permitted(site, job.terms, genesis)
     with site.store() as store:
         try:

@@ -64,6 +64,11 @@ def facts_of(genesis: Genesis) -> dict[str, Any]:
     }
 
 
+def has_equal_weights(genesis: Genesis) -> bool:
+    """Return that field of a proposal. Stored proposals lack it, so it is not among the facts."""
+    return genesis.privacy is not None and genesis.is_secure and not genesis.privacy.weighted
+
+
 def require_arrived(job: Job, files: Iterable[Path]) -> None:
     """Raise UserError unless the daemon has fetched these files of a proposal."""
     if not all(map(Path.is_file, files)):

@@ -45,23 +45,41 @@ def _sums(site: Site, job: Job) -> set[Summands]:
 
 def _repeats(site: Site, terms: Propose, sites: Summands, job: Job) -> bool:
     """Whether this site has already opened the same sum, in a job that was checked for it."""
-    is_alike = (job.terms.dataset, job.terms.is_secure) == (terms.dataset, terms.is_secure)
+    fields = {"dataset", "is_secure", "has_equal_weights"}
+    is_alike = job.terms.model_dump(include=fields) == terms.model_dump(include=fields)
     is_known = site.id in job.ends and sites in job.opened_at(site.id)
     return is_alike and is_known and job.participants.keys() == sites
 
 
+def _reweighted(terms: Propose, sites: Summands, job: Job, sums: Iterable[Summands]) -> set[str]:
+    """Return the sites that two jobs weight differently. Their sizes decide which is revealed."""
+    are_secure = terms.is_secure and job.terms.is_secure
+    if not are_secure or terms.has_equal_weights == job.terms.has_equal_weights:
+        return set()
+    return {member for each in sums if len(each & sites) > 1 for member in each & sites}
+
+
 def _is_covered(jobs: Iterable[Job], member: str, job: Job, sites: Summands) -> bool:
     """Whether a member has consented since it accepted a job, or `sites` have in its place."""
+    accepted = job.participants.get(member) or job.decisions[member]
     signers = {
         author
         for each in jobs
         if each.terms.dataset == job.terms.dataset
         for author, order in each.consents(member)
-        if order >= job.participants[member].order
+        if order >= accepted.order
     }
     proxies = signers & job.participants.keys()
     is_unanimous = len(proxies) >= PROXIES_MIN and proxies >= sites & job.participants.keys()
     return member in signers or is_unanimous
+
+
+def _related(site: Site, terms: Propose, jobs: Iterable[Job]) -> list[Job]:
+    """Return the jobs whose sums may have the same updates, as far as this site can tell."""
+    apart = names_of_other_data(site.directory, terms.dataset)
+    started = (each for each in jobs if each.start and has_exact_updates(each.terms))
+    # A program and Shoal's own training compute different things, which do not cancel.
+    return [it for it in started if it.terms.kind == terms.kind and it.terms.dataset not in apart]
 
 
 def exposed(site: Site, terms: Propose, sites: Collection[str], job_id: str = "") -> Exposed:
@@ -69,29 +87,21 @@ def exposed(site: Site, terms: Propose, sites: Collection[str], job_id: str = ""
     if not has_exact_updates(terms) or has_one_operator(site, sites):
         return {}
     jobs, summands = site.jobs_by_id(), frozenset(sites)
-    apart = names_of_other_data(site.directory, terms.dataset)
-    # A program and Shoal's own training compute different things, which do not cancel.
-    related = [
-        each
-        for each in jobs.values()
-        if each.start and each.id != job_id and has_exact_updates(each.terms)
-        if each.terms.kind == terms.kind and each.terms.dataset not in apart
-    ]
-    if any(_repeats(site, terms, summands, each) for each in related):
+    others = [each for each in _related(site, terms, jobs.values()) if each.id != job_id]
+    if any(_repeats(site, terms, summands, each) for each in others):
         return {}
-    sums = {each.id: _sums(site, each) for each in related}
-    if job_id in jobs and jobs[job_id].start:
-        related.append(jobs[job_id])
-    earlier = set[Summands]().union(*sums.values())
-    return {
-        member: [
-            each
-            for each in related
-            if each.terms.is_secure and any(member in it for it in sums.get(each.id, [summands]))
-            if not _is_covered(jobs.values(), member, each, summands)
-        ]
-        for member in sorted(exposed_by(_readable(terms, [summands]), earlier))
-    }
+    sums = {each.id: _sums(site, each) for each in others}
+    found = exposed_by(_readable(terms, [summands]), set[Summands]().union(*sums.values()))
+    found.update(*(_reweighted(terms, summands, each, sums[each.id]) for each in others))
+
+    def uncovered(member: str) -> list[Job]:
+        own = [each for each in others if any(member in it for it in sums[each.id])]
+        if job_id and member in summands and member in jobs[job_id].decisions:
+            own.append(jobs[job_id])
+        secure = (each for each in own if each.terms.is_secure)
+        return [each for each in secure if not _is_covered(jobs.values(), member, each, summands)]
+
+    return {member: uncovered(member) for member in sorted(found)}
 
 
 def own_risk(site: Site, terms: Propose, job: Job | None = None) -> str:
@@ -101,8 +111,8 @@ def own_risk(site: Site, terms: Propose, job: Job | None = None) -> str:
     if jobs is None or not (jobs or terms.is_secure):
         return ""
     return (
-        "this job and earlier ones have nearly the same sites, so the difference of their models "
-        "can reveal this site's own updates, and with them its data"
+        "this job has nearly the same sites as earlier ones, or weights them differently, so the "
+        "difference of their models can reveal this site's own updates, and with them its data"
     )
 
 
@@ -114,12 +124,7 @@ def refusal_to_propose(site: Site, terms: Propose) -> str:
 
 def refusal_to_run(site: Site, job: Job, sites: Collection[str]) -> str:
     """Return whose consent a job lacks to add up the updates of these sites, or ""."""
-    found = exposed(site, job.terms, sites, job.id)
-    if job.start or not job.terms.is_secure:
-        return _refusal(found)
-    # Before the start, this job is not yet among those that need consent.
-    unasked = (each for each in found if each in sites and not any(job.consents(each)))
-    return _refusal({**found, **{each: [*found[each], job] for each in unasked}})
+    return _refusal(exposed(site, job.terms, sites, job.id))
 
 
 def begin_record(site: Site, job: Job) -> None:

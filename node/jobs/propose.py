@@ -31,6 +31,7 @@ from shoal.node.jobs.draft import (
     TOKENIZER_BYTES_MAX,
     draft_of,
     facts_of,
+    has_equal_weights,
     read_draft,
 )
 from shoal.node.jobs.evaluation.lineage import owners_needed
@@ -246,6 +247,7 @@ def propose_model(
     terms = ask.terms(
         max(genesis.parameters.min_members, genesis.parameters.min_updates),
         **facts_of(genesis),
+        has_equal_weights=has_equal_weights(genesis),
         **_descent(site, ask, genesis) | further,
         draft=hashlib.sha256(draft).hexdigest(),
         train={key: given[f"train.{key}"] for key in SHARED_SETTINGS if f"train.{key}" in given},
@@ -306,9 +308,10 @@ def propose_again(site: Site, ask: Asking, job: Job, draft: bytes, checked: Data
     """Propose the model of an earlier job, from the same initial weights, with a new draft."""
     place = site.place(job)
     genesis = read_draft(job, place)
-    frame = {"name", "dataset", "sites", "minimum", "wait_s", "needed"}
+    frame = {"name", "dataset", "sites", "minimum", "wait_s", "needed", "has_equal_weights"}
     terms = ask.terms(
         max(genesis.parameters.min_members, genesis.parameters.min_updates),
+        has_equal_weights=has_equal_weights(genesis),
         **job.terms.model_dump(exclude=frame) | {"draft": hashlib.sha256(draft).hexdigest()},
     )
     require_permitted(site, terms, genesis)

@@ -54,6 +54,8 @@ class Propose(_Strict):
     # How long the others may still answer once the minimum has accepted; None: until all have.
     wait_s: _Amount | None = None
     is_secure: bool = False
+    # For a secure model: its sites count equally, and not by the size of their data.
+    has_equal_weights: bool = False
     is_large: bool = False
     epsilon: _Amount = 0.0
     # For a private analysis or evaluation with Gaussian noise, whose costs add up slowly.

@@ -46,7 +46,7 @@ def retrain_job(place: Path, without: str, agrees: bool = False) -> str:
         again = propose_again(site, ask, job, draft, consent.check_data(site, job, options))
         done = "proposed"
     else:
-        frame = {"name", "sites", "minimum", "wait_s", "draft", "needed"}
+        frame = {"name", "sites", "minimum", "wait_s", "draft", "needed", "has_equal_weights"}
         if (
             again.terms.draft != hashlib.sha256(draft).hexdigest()
             or again.terms.sites.keys() != sites

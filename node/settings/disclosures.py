@@ -263,6 +263,7 @@ JOB_DISCLOSURES = (
     "the size of its dataset, if the job trains a model with no privacy mode",
     "how far the job is here, and the kind of any stall, such as a full disk, but no error text",
     "whether the job finished here, and the hash of its result",
+    "which sites were in each secure sum of a model, and this site's consent to reveal its updates",
 )
 
 
