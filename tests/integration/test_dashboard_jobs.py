@@ -16,7 +16,7 @@ from shoal.node.settings.node_settings import load_settings
 from tests.analysis.cohort import cohort
 from tests.integration.watched import Watched
 from tests.node.telemetry.test_dashboard import Page, dashboard
-from tests.support.consortium import PROGRAM, Consortium, say
+from tests.support.consortium import PROGRAM, Consortium, say, write_table
 from tests.support.mesh import any_address
 from tests.support.processes import invite
 from tests.training.base_models import write_base
@@ -52,6 +52,9 @@ def sites(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Consortium]:
         found = Consortium(place, nodes)
         found.running = first.running
         (place / "program.py").write_text(MEASURING)
+        # After a readable job on the same table, a secure one would need consent too.
+        for index in range(3):
+            found.register(index, "unused", write_table(place / f"unused{index}.csv", 9, rows=50))
         found.start(1, 2)
         yield found
 
@@ -169,7 +172,7 @@ def _commands_reach_the_running_job(sites: Consortium) -> None:
 def test_a_job_is_declined_with_a_reason_that_the_others_read(
     visit: Visit, sites: Consortium
 ) -> None:
-    sites.propose("unwanted", by=1)
+    sites.propose("unwanted", by=1, dataset="unused")
     page = visit("unwanted").page
     expect(page.locator("#disclosed")).to_contain_text("masked updates")
     expect(page.locator("#consent")).to_be_hidden()
@@ -184,7 +187,7 @@ def test_a_job_is_declined_with_a_reason_that_the_others_read(
 def test_another_web_page_can_neither_decide_nor_read_nor_frame(
     visit: Visit, sites: Consortium, server: Page, tmp_path: Path
 ) -> None:
-    sites.propose("bait", by=1)
+    sites.propose("bait", by=1, dataset="unused")
     page = visit().page
     expect(page.locator("#jobs tr", has_text="bait")).to_contain_text("awaits your decision")
     own, job = page.url, f"http://{server.address}/jobs/bait/"

@@ -38,12 +38,12 @@ MESH = bytes(32)
 class Story:
     """A group that goes through one round; `leave` makes some of its members drop out for good."""
 
-    def __init__(self, members: int, numbers: random.Random) -> None:
+    def __init__(self, members: int, numbers: random.Random, **options) -> None:
         self.numbers = numbers
         ids = [numbers.randbytes(32) for _ in range(members)]
         (self.group,) = groups_of(ids, 4)
         self.members = {
-            each: Masker(each, draw=numbers.randbytes, shared_with=self._shared(each))
+            each: Masker(each, draw=numbers.randbytes, shared_with=self._shared(each), **options)
             for each in self.group
         }
         self.left: set[bytes] = set()
@@ -112,6 +112,16 @@ def test_a_thousand_random_groups_get_the_plain_sum(members, rounds) -> None:
     numbers = random.Random(members.start)
     opened = [tell_story(count, numbers) for count in members for _ in range(rounds)]
     assert len(opened) in (925, 81) and 0.5 * len(opened) < sum(opened) < len(opened)
+
+
+@pytest.mark.parametrize("absent", [0, 1])
+def test_a_sum_stays_masked_unless_the_members_allow_it(absent) -> None:
+    story = Story(4, random.Random(1), allows=lambda senders, group: {*senders} == {*group})
+    keys = story.keys()
+    story.left = {*story.group[:absent]}
+    opened = Round(MESH, 5, story.group, keys, story.updates(keys))
+    sums, _ = open_all([opened], story.revealed(opened))
+    assert opened.counts and len(sums) == 1 - absent
 
 
 def test_what_a_member_sends_looks_random_to_all_but_many() -> None:
