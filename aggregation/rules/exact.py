@@ -240,7 +240,7 @@ class ExactTally(Tally):
         self.begin(committed, (), None)
 
     def sender(self, member: Masker, made: int, weight: Callable[[], Weight]) -> ExactSender:
-        return ExactSender(self, member.me, weight)
+        return ExactSender(self, member.me, weight, self.rule.bits)
 
     def begin(self, committed: Anchor, pending: Deltas, earlier: Earlier | None) -> list[Change]:
         self._held = {each.header.id: self.rule.open(each, self.index) for each in pending}

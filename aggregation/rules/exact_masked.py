@@ -32,7 +32,7 @@ from shoal.aggregation.sums.messages import (
     parse_wide_message,
     wide_bytes,
 )
-from shoal.aggregation.sums.recovery import MaskedRounds, Round, RoundMessages, open_all
+from shoal.aggregation.sums.recovery import MaskedRounds, NotOpened, Round, RoundMessages, open_all
 from shoal.aggregation.weighting.basis import MIXED, Weight, outranked
 from shoal.compression.dense import Piece
 from shoal.compression.layout import CHUNK
@@ -54,6 +54,12 @@ class Mean(Protocol):
     weight: int
 
     def of(self, piece: Piece) -> Values: ...
+
+
+def unopened_text(error: NotOpened) -> str:
+    """What users are told about a sum that stays masked."""
+    # A round with too few updates has no sum, and only starts again.
+    return "" if error.reason == "too-few" else f"a round was repeated, because {error.detail}"
 
 
 def bases_of(messages: Iterable[tuple[bytes, Any]]) -> dict[bytes, int]:
@@ -117,7 +123,7 @@ class ExactMaskedRule(ExactRule):
         sums, unopened = open_all(opening, keys)
         members = [member for each in sums for member in each.members]
         bases = bases_of(item for it in opening for item in it.updates.items())
-        problems, mean = tuple(map(str, unopened)), None
+        problems, mean = tuple(filter(None, map(unopened_text, unopened))), None
         possible = (wide.is_possible(each.quantized, len(each.members)) for each in sums)
         if not self.has_range or all(possible):
             mean = wide.Mean([each.quantized for each in sums], anchor.trainable, self.full)
@@ -179,7 +185,7 @@ class ExactMaskedTally(ExactTally):
     begun: Sequence[Round] = ()
 
     def sender(self, member: Masker, made: int, weight: Callable[[], Weight]) -> ExactMaskedSender:
-        return ExactMaskedSender(self, member, made, weight)
+        return ExactMaskedSender(self, member, made, weight, self.rule.full)
 
     def _move_to(self, committed: Anchor, earlier: Earlier | None) -> None:
         opening, begun = ([], []) if earlier is None else self._rounds(earlier)

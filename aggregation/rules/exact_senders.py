@@ -4,9 +4,9 @@ No training is lost. What the member trains while it cannot send stays in its re
 update that no round has used is sent again. Both are then part of its next update.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple, Protocol
 
 import numpy as np
 
@@ -21,12 +21,10 @@ from shoal.compression.dense import DenseFrame, encode_dense
 from shoal.compression.residual import Residual
 from shoal.compression.select import NonFiniteError
 from shoal.compression.vectors import Array
+from shoal.gossip.anchor import Anchor
 from shoal.gossip.delta import TOKENS_MAX, Delta, DeltaHeader
+from shoal.gossip.relay.settled import SettledState
 from shoal.gossip.terms import DeltaTerms, Restored
-
-if TYPE_CHECKING:
-    from shoal.aggregation.rules.exact import ExactTally
-    from shoal.aggregation.rules.exact_masked import ExactMaskedTally
 
 STEPS_MAX = (1 << 32) - 1
 # The smallest share of its update that a member sends in a repeated secure round.
@@ -43,6 +41,24 @@ class Sent(NamedTuple):
     is_lost: bool = False
 
 
+class Rounds(Protocol):
+    """What an ExactSender reads of its tally (exact.py)."""
+
+    live: Anchor
+    settled: SettledState
+    shares: Mapping[bytes, float]
+
+    @property
+    def terms(self) -> DeltaTerms: ...
+
+
+class SecureRounds(Rounds, Protocol):
+    """The same for an ExactMaskedSender (exact_masked.py)."""
+
+    opening: Sequence[Round]
+    begun: Sequence[Round]
+
+
 class ExactSender:
     """Sends one dense update for each round."""
 
@@ -52,10 +68,13 @@ class ExactSender:
     # As in ExactMaskedSender. Readable updates need no such care.
     varies_repeats = False
 
-    def __init__(self, tally: ExactTally, me: bytes, weight: Callable[[], Weight]) -> None:
-        """weight: returns the member's weight for the round that it has just trained."""
+    def __init__(
+        self, tally: Rounds, me: bytes, weight: Callable[[], Weight], bits: int = 32
+    ) -> None:
+        """weight: returns the member's weight for the round that it has just trained. bits: of
+        each value of a readable update."""
         self._tally, self._me, self._round_weight = tally, me, weight
-        self._layout = tally.rule.schema.layout
+        self._layout, self._bits = tally.live.schema.trainable.layout, bits
         self.residual, self.local_update = Residual(self._zeros(), 1.0), np.empty(0, np.float32)
         self._steps, self._tokens, self._weight = 0, 0, Weight(0)
         self._sent: Sent | None = None
@@ -116,7 +135,7 @@ class ExactSender:
         return values
 
     def _encode(self, values: Array, weight: Weight) -> bytes:
-        return self._dense(values, weight, self._tally.rule.bits)
+        return self._dense(values, weight, self._bits)
 
     def _dense(self, values: Array, weight: Weight, bits: int) -> bytes:
         return encode_dense(values, self._layout, bits=bits, weight=weight.size, basis=weight.basis)
@@ -172,7 +191,7 @@ class ExactSender:
         if newest is not None and newest.header.height >= restored:
             header = newest.header
             draft = Draft(b"", header.height, header.steps, header.tokens)
-            values = self._decode(newest.frame, self._tally.rule.bits)
+            values = self._decode(newest.frame, self._bits)
             self._sent = self._after(Sent(values, draft, self._weight, header), Closed(None))
         if unsent is not None and unsent.height >= restored:
             self.residual.error = self._decode(unsent.frame, 32)
@@ -192,13 +211,19 @@ class ExactMaskedSender(ExactSender):
     `varies_repeats`, each member therefore sends a secret random share of that one update.
     """
 
-    _tally: ExactMaskedTally
+    _tally: SecureRounds
 
     def __init__(
-        self, tally: ExactMaskedTally, member: Masker, made: int, weight: Callable[[], Weight]
+        self,
+        tally: SecureRounds,
+        member: Masker,
+        made: int,
+        weight: Callable[[], Weight],
+        full: wide.Positions = wide.NOWHERE,
     ) -> None:
+        """full: the values that are summed without error."""
         super().__init__(tally, member.me, weight)
-        self._member = member
+        self._member, self._full = member, full
         # In earlier runs, every second delta was an update.
         self.keys_made, self._spoke_at = made - made // 2, -1
         restored = tally.terms.restored
@@ -226,7 +251,7 @@ class ExactMaskedSender(ExactSender):
     def _encode(self, values: Array, weight: Weight) -> bytes:
         begun, tally = self._open_round(), self._tally
         assert begun is not None, "it can send"
-        quantized = wide.quantize(values, weight.size, tally.live.trainable, tally.rule.full)
+        quantized = wide.quantize(values, weight.size, tally.live.trainable, self._full)
         self._spoke_at = begun.height
         return replace(self._member.update(begun, quantized), basis=weight.basis).to_bytes()
 

@@ -146,7 +146,8 @@ class MaskedTally(TimedTally):
         self.begin(committed, (), None)
 
     def sender(self, member: Masker, made: int, weight: Callable[[], Weight]) -> MaskedSender:
-        return MaskedSender(self, member, made, lambda: weight().size)
+        size = (lambda: weight().size) if self.rule.is_weighted else None
+        return MaskedSender(self, member, made, size)
 
     def begin(self, committed: Anchor, pending: Deltas, earlier: Earlier | None) -> list[Change]:
         self._messages = {each.header.id: self.rule.open(each, self.index) for each in pending}

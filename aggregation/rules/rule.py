@@ -393,7 +393,7 @@ class Tally(ABC):
 
     def add_slice(self, wanted: Slice, words: Blob | None) -> None:
         """Take one of those, with the right hash. None means that it cannot be fetched."""
-        raise NotImplementedError("this rule wants no slices")
+        raise AssertionError("this rule wants no slices")
 
     def slices_of(self, header: DeltaHeader) -> dict[bytes, tuple[bytes, memoryview]]:
         """Return the hash and the words of each owner's slice, if this is the member's own head."""
@@ -401,7 +401,7 @@ class Tally(ABC):
 
     def end_step(self, roll: RollCall) -> None:
         """Stop waiting for the members that this roll call lacks, if it is not the last."""
-        raise NotImplementedError("this rule's rounds have one step")
+        raise AssertionError("this rule's rounds have one step")
 
 
 class Sender(Protocol):

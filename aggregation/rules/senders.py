@@ -9,7 +9,7 @@ once the sum that contains it is known. exact_senders.py has the senders for exa
 import math
 from collections.abc import Callable
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import numpy as np
 from numpy.typing import NDArray
@@ -26,11 +26,9 @@ from shoal.compression.layout import Layout
 from shoal.compression.residual import Residual
 from shoal.compression.select import select
 from shoal.compression.vectors import Array
+from shoal.gossip.anchor import Anchor
 from shoal.gossip.delta import DeltaHeader
 from shoal.gossip.terms import DeltaTerms, Restored, clip_scales, message_norms
-
-if TYPE_CHECKING:
-    from shoal.aggregation.rules.masked import MaskedTally
 
 # Rounds for which a member keeps the levels it sent, until it knows which of them are in a sum.
 SENT_LEVELS_KEPT = 3
@@ -58,9 +56,9 @@ def _kept_share(norms: NDArray[np.float64], scales: NDArray[np.float64]) -> floa
     return math.hypot(*(norms * scales)) / math.hypot(*norms) if norms.any() else 1.0
 
 
-def _zeros(tally: Tally) -> Array:
+def _zeros(live: Anchor) -> Array:
     """A zero vector whose memory is allocated lazily, where it is first written."""
-    return np.zeros(tally.live.schema.trainable.layout.total, dtype=np.float32)
+    return np.zeros(live.schema.trainable.layout.total, dtype=np.float32)
 
 
 class ClearSender:
@@ -70,7 +68,10 @@ class ClearSender:
 
     def __init__(self, tally: Tally, me: bytes) -> None:
         self._tally, self._me = tally, me
-        self.residual, self.local_update = Residual(_zeros(tally), 1.0), np.empty(0, np.float32)
+        self.residual, self.local_update = (
+            Residual(_zeros(tally.live), 1.0),
+            np.empty(0, np.float32),
+        )
 
     def absorb(self, delta: Array, steps: int, tokens: int) -> None:
         self.residual.absorb(delta)
@@ -100,6 +101,17 @@ class ClearSender:
         return None
 
 
+class SummedRounds(Protocol):
+    """What a MaskedSender reads of its tally (masked.py)."""
+
+    live: Anchor
+    terms: DeltaTerms
+    opening: list[Round]
+    begun: list[Round]
+
+    def awaits(self, member: bytes) -> bool: ...
+
+
 class MaskedSender:
     """Sends keys after each checkpoint, which unmask the last sum and mask the next update."""
 
@@ -107,14 +119,15 @@ class MaskedSender:
     starts_each_round = has_unsent = False
 
     def __init__(
-        self, tally: MaskedTally, member: Masker, made: int, size: Callable[[], int]
+        self, tally: SummedRounds, member: Masker, made: int, size: Callable[[], int] | None
     ) -> None:
+        """size: returns the member's dataset size, if the mesh is weighted."""
         self._tally, self.member = tally, member
         self._weighting: Weighting | None = None
-        if tally.rule.is_weighted:
+        if size is not None:
             seed = int.from_bytes(member.secret_seed())
             self._weighting = Weighting(size, np.random.default_rng(seed))
-        self.residual, self.local_update = Residual(_zeros(tally), 1.0), _zeros(tally)
+        self.residual, self.local_update = Residual(_zeros(tally.live), 1.0), _zeros(tally.live)
         # In earlier runs, every second delta was an update.
         self.keys_made, self._keys_height = made - made // 2, -1
         self._keys: Keys | None = None

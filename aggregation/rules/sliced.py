@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
-from shoal.aggregation.rules.exact_masked import REJECTED, ExactMaskedRule, bases_of
+from shoal.aggregation.rules.exact_masked import REJECTED, ExactMaskedRule, bases_of, unopened_text
 from shoal.aggregation.rules.mesh_parameters import MeshParameters
 from shoal.aggregation.rules.rule import Deltas, Earlier, Outcome
 from shoal.aggregation.rules.sliced_tally import SlicedTally
@@ -143,7 +143,7 @@ class SlicedRule(ExactMaskedRule):
         try:
             check = committed.check(said)
         except NotOpened as error:
-            outcome = applied((), {}, None, (str(error),))
+            outcome = applied((), {}, None, (unopened_text(error),))
             if error.reason == "wrong-shares":
                 return replace(outcome, blamed={error.member: WRONG_SHARES})
             return replace(outcome, silent=frozenset([error.member]))
@@ -166,4 +166,4 @@ class SlicedRule(ExactMaskedRule):
         )
 
     def tally(self, me: bytes, index: DeltaIndex, committed: Anchor) -> SlicedTally:
-        return SlicedTally(self, me, index, committed)
+        return SlicedTally(self, self, me, index, committed)

@@ -155,17 +155,22 @@ class ClearSlicedTally(SlicedTally):
     def __init__(
         self, rule: ClearSlicedRule, me: bytes, index: DeltaIndex, committed: Anchor
     ) -> None:
-        self.clear_rule, self._whole = rule, ExactTally(rule, index, committed)
+        self._clear, self._whole = rule, ExactTally(rule, index, committed)
         # Those whose update the last round has waited for in vain, even if they have added a slice.
         self._late = frozenset[bytes]()
-        super().__init__(rule.summing, me, index, committed)
+        super().__init__(rule.summing, rule.summing, me, index, committed)
 
     def sender(self, member: Masker, made: int, weight: Callable[[], Weight]) -> ClearSlicedSender:
-        return ClearSlicedSender(self, member, made, weight)
+        return ClearSlicedSender(self, member, made, weight, self.rule.bits)
+
+    @property
+    def are_few(self) -> bool:
+        """Whether the members at the index's height always send whole updates."""
+        return self._clear.are_few(self.index.settled.recent_terms[-1])
 
     def _move_to(self, committed: Anchor, earlier: Earlier | None) -> None:
         if earlier is None:
-            self.is_whole = self.clear_rule.are_few(self.index.settled.recent_terms[-1])
+            self.is_whole = self.are_few
         super()._move_to(committed, earlier)
 
     def _rounds(self, earlier: Earlier) -> tuple[list[Round], list[Round]]:
@@ -177,11 +182,11 @@ class ClearSlicedTally(SlicedTally):
     def _needs_whole(self, last: list[Round], begun: list[Round]) -> bool:
         settled = self.index.settled
         height, terms = settled.height, settled.recent_terms[-1]
-        if (are_few := self.clear_rule.are_few(terms)) or terms.restored.height == height:
-            return are_few
+        if self.are_few or terms.restored.height == height:
+            return self.are_few
         if self.was_cancelled:
             # Other units may be enough.
-            cancelled = self.rule.sliced(last, terms)
+            cancelled = self._slicing.sliced(last, terms)
             return cancelled is None or not cancelled.may_be_cancelled
         is_stuck = _has_no_round(settled, height) and not any(each.begins for each in begun)
         return is_stuck or rounds_added(settled, height) < 0

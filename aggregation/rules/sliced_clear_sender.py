@@ -1,11 +1,11 @@
 """A member's part in rounds that may be whole or sliced (sliced_clear.py)."""
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from shoal.aggregation.rules.exact_senders import ExactSender, Sent
 from shoal.aggregation.rules.rule import Closed, Draft
-from shoal.aggregation.rules.sliced_sender import SlicedSender
+from shoal.aggregation.rules.sliced_sender import SlicedRounds, SlicedSender
 from shoal.aggregation.sliced.round import SlicedRound
 from shoal.aggregation.sliced.words import Words
 from shoal.aggregation.sums.member import Masker
@@ -15,23 +15,27 @@ from shoal.compression.vectors import Array
 from shoal.gossip.delta import Delta
 from shoal.gossip.terms import DeltaTerms
 
-if TYPE_CHECKING:
-    from shoal.aggregation.rules.sliced_clear import ClearSlicedTally
+
+class MixedRounds(SlicedRounds, Protocol):
+    """What a ClearSlicedSender reads of its tally."""
+
+    is_whole: bool
+
+    @property
+    def are_few(self) -> bool: ...
 
 
 class ClearSlicedSender(SlicedSender):
     """Acts as an ExactSender at the heights of whole updates, with the same residual."""
 
-    _tally: ClearSlicedTally
+    _tally: MixedRounds
 
     def __init__(
-        self, tally: ClearSlicedTally, member: Masker, made: int, weight: Callable[[], Weight]
+        self, tally: MixedRounds, member: Masker, made: int, weight: Callable[[], Weight], bits: int
     ) -> None:
         super().__init__(tally, member, made, weight)
-        self._sent_whole, terms = True, tally.terms
-        self.keys_made = (
-            0 if tally.clear_rule.are_few(terms) else max(0, made - (terms.rounds or 0))
-        )
+        self._bits, self._sent_whole = bits, True
+        self.keys_made = 0 if tally.are_few else max(0, made - (tally.terms.rounds or 0))
 
     def can_send(self, terms: DeltaTerms) -> bool:
         return (ExactSender if self._tally.is_whole else SlicedSender).can_send(self, terms)

@@ -1,17 +1,18 @@
 """A member's part in sliced rounds: its update, the sum of its slice, and its answers."""
 
-from collections.abc import Callable
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Callable, Mapping
+from typing import NamedTuple, Protocol
 
 import numpy as np
 
-from shoal.aggregation.rules.exact_senders import ExactMaskedSender
+from shoal.aggregation.rules.exact_senders import ExactMaskedSender, SecureRounds
 from shoal.aggregation.rules.rule import KEYS_TOKENS, Change, Closed, Draft
+from shoal.aggregation.rules.sliced_progress import Progress, Step
 from shoal.aggregation.sliced.blur import level_of
 from shoal.aggregation.sliced.bounds import encode_squares
-from shoal.aggregation.sliced.check import ANSWERS, Stage
+from shoal.aggregation.sliced.check import ANSWERS, Check, Stage
 from shoal.aggregation.sliced.messages import Head, Lost, Message, Repair, SliceSum, Whole
-from shoal.aggregation.sliced.round import SlicedRound, Step, Summand
+from shoal.aggregation.sliced.round import SlicedRound, Summand
 from shoal.aggregation.sliced.scale import FULL, Ask, Scale
 from shoal.aggregation.sliced.sketch import Signed
 from shoal.aggregation.sliced.words import Words, largest_changes
@@ -19,12 +20,10 @@ from shoal.aggregation.sums.member import Masker
 from shoal.aggregation.sums.recovery import Round
 from shoal.aggregation.sums.sum import Mask
 from shoal.aggregation.weighting.basis import Weight
+from shoal.compression.blob import Blob
 from shoal.compression.dense import WEIGHT_MAX
 from shoal.compression.vectors import Array
 from shoal.gossip.terms import DeltaTerms
-
-if TYPE_CHECKING:
-    from shoal.aggregation.rules.sliced_tally import SlicedTally
 
 # After a sum that has failed, a member asks for wide words in this many rounds.
 WIDE_ROUNDS = 8
@@ -53,13 +52,24 @@ class _Own(NamedTuple):
     mask_key: bytes
 
 
+class SlicedRounds(SecureRounds, Protocol):
+    """What a SlicedSender reads of its tally (sliced_tally.py). It sets only `offered`."""
+
+    progress: Progress
+    collecting: SlicedRound | None
+    check: Check | None
+    was_cancelled: bool
+    fetched: dict[bytes, Blob | memoryview]
+    offered: Mapping[bytes, memoryview]
+
+
 class SlicedSender(ExactMaskedSender):
     """Sends what the tally's progress asks of this member, through `keys`."""
 
-    _tally: SlicedTally
+    _tally: SlicedRounds
 
     def __init__(
-        self, tally: SlicedTally, member: Masker, made: int, weight: Callable[[], Weight]
+        self, tally: SlicedRounds, member: Masker, made: int, weight: Callable[[], Weight]
     ) -> None:
         super().__init__(tally, member, made, weight)
         self._own: _Own | None = None

@@ -1,15 +1,16 @@
 """Tracks the steps of a sliced round at one member. sliced.py has its rule."""
 
 from collections.abc import Callable, Iterable, Mapping
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, Protocol
 
-from shoal.aggregation.rules.exact_masked import STARTS_AGAIN, ExactMaskedTally
+from shoal.aggregation.rules.exact_masked import STARTS_AGAIN, ExactMaskedRule, ExactMaskedTally
 from shoal.aggregation.rules.mesh_parameters import MeshParameters
 from shoal.aggregation.rules.rule import Change, Cut, Deltas, Earlier, Outcome, RollCall, Slice
+from shoal.aggregation.rules.sliced_progress import Progress, Step
 from shoal.aggregation.rules.sliced_sender import SlicedSender
-from shoal.aggregation.sliced.check import ANSWERS, Check, Committed, Stage, Verdict
+from shoal.aggregation.sliced.check import ANSWERS, Check, Committed, Stage
 from shoal.aggregation.sliced.messages import Head, Lost, Said, SliceSum, Whole
-from shoal.aggregation.sliced.round import SlicedRound, Step
+from shoal.aggregation.sliced.round import SlicedRound
 from shoal.aggregation.sliced.scale import Ask
 from shoal.aggregation.sums.member import Masker
 from shoal.aggregation.sums.messages import Keys
@@ -19,41 +20,38 @@ from shoal.compression.blob import Blob
 from shoal.gossip.anchor import Anchor
 from shoal.gossip.delta import DeltaHeader
 from shoal.gossip.relay.delta_index import DeltaIndex
-
-if TYPE_CHECKING:
-    from shoal.aggregation.rules.sliced import SlicedRule
+from shoal.gossip.terms import DeltaTerms
 
 
-class Progress(NamedTuple):
-    """The state of the open round. It is replaced as a whole, so that any thread can read it.
+class Slicing(Protocol):
+    """What the tally needs of its rule."""
 
-    cut: what the next checkpoint should hold. wanted: the slices to fetch. to_add: the heads whose
-    slices this member holds, once it is time to add them. verdict: of the sum that is being opened.
-    """
+    def sliced(self, groups: list[Round], terms: DeltaTerms) -> SlicedRound | None: ...
 
-    roll: RollCall
-    said: Said
-    cut: Iterable[DeltaHeader]
-    wanted: tuple[Slice, ...] = ()
-    to_add: Mapping[bytes, Head] = {}
-    verdict: Verdict | None = None
+    def committed(self, base: DeltaIndex, earlier: Earlier) -> Committed | None: ...
 
 
 class SlicedTally(ExactMaskedTally):
     """Collects keys, or the updates of the round `collecting`, or the check of the last one."""
 
-    rule: SlicedRule
     progress: Progress
 
-    def __init__(self, rule: SlicedRule, me: bytes, index: DeltaIndex, committed: Anchor) -> None:
-        self._me = me
+    def __init__(
+        self,
+        rule: ExactMaskedRule,
+        slicing: Slicing,
+        me: bytes,
+        index: DeltaIndex,
+        committed: Anchor,
+    ) -> None:
+        self._slicing, self._me = slicing, me
         super().__init__(rule, index, committed)
 
     def sender(self, member: Masker, made: int, weight: Callable[[], Weight]) -> SlicedSender:
         return SlicedSender(self, member, made, weight)
 
     def _move_to(self, committed: Anchor, earlier: Earlier | None) -> None:
-        self._committed = None if earlier is None else self.rule.committed(self.index, earlier)
+        self._committed = None if earlier is None else self._slicing.committed(self.index, earlier)
         self.check: Check | None = None
         # Whether the newest checkpoint has cancelled a round that an update did not fit.
         self.was_cancelled = False
@@ -64,7 +62,7 @@ class SlicedTally(ExactMaskedTally):
         self._closed: frozenset[bytes] | None = None
         self._gave_up = False
         super()._move_to(committed, earlier)
-        self.collecting = self.rule.sliced([*self.begun], self.terms)
+        self.collecting = self._slicing.sliced([*self.begun], self.terms)
         self._refresh()
 
     def _rounds(self, earlier: Earlier) -> tuple[list[Round], list[Round]]:

@@ -11,7 +11,6 @@ fixes the senders before any mask is removed. check.py then verifies the result.
 import hashlib
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from enum import IntEnum
 from functools import cached_property
 from itertools import pairwise
 from typing import NamedTuple
@@ -29,15 +28,6 @@ from shoal.aggregation.sums.ring import pack, unpack
 from shoal.aggregation.sums.sum import Mask, added, masked
 from shoal.compression.blob import PIECE_BYTES, Blob
 from shoal.gossip.terms import DeltaTerms
-
-
-class Step(IntEnum):
-    """What a round that has begun is waiting for."""
-
-    HEADS = 0
-    SUMS = 1
-    WHOLES = 2
-    NOTHING = 3
 
 
 @dataclass(frozen=True, eq=False)

@@ -44,7 +44,7 @@ class NotOpened(GossipError):
     def __init__(self, reason: str, detail: str, member: bytes = b"") -> None:
         """member: the one whose secret cannot be recovered."""
         super().__init__(reason, detail)
-        self.member = member
+        self.detail, self.member = detail, member
 
 
 @dataclass(frozen=True, slots=True)

@@ -30,8 +30,7 @@ class LostUpdates:
     def closed(self, problems: Iterable[str], basis: int) -> None:
         """An exact round has had these problems. `basis` is that of this node's weight."""
         outranking = [text for other, text in MIXED.items() if 0 < basis < other]
-        # A round with too few masked updates is only repeated.
-        for text in (each for each in problems if not each.startswith("too-few:")):
+        for text in problems:
             self.warn(text, is_fatal=text in outranking)
 
     def refused(self, why: str) -> None:

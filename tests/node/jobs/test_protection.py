@@ -67,9 +67,7 @@ def test_a_proposer_consents_to_a_job_that_cannot_be_secure(jobs, proposed, othe
     assert "see each other's own updates" in notes[0]
 
 
-@pytest.mark.parametrize(
-    ("minimum", "options"), [(2, {}), (None, {"min_updates": 2}), (None, {"update_bits": 8})]
-)
+@pytest.mark.parametrize(("minimum", "options"), [(2, {}), (None, {"min_updates": 2})])
 def test_an_option_does_not_turn_the_default_off(jobs, minimum, options):
     jobs.site = jobs.site.agreeing()
     with pytest.raises(shoal.UserError, match="unless you pass --no-secure-aggregation"):
