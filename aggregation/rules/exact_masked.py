@@ -271,7 +271,8 @@ class ExactMaskedTally(ExactTally):
         is_enough = len(sent) >= least
         unable = sent - {member for member, is_update in current if is_update}
         if self._starts_again(current):
-            return RollCall(terms.height, unable, unable, self._missed, least, True, STARTS_AGAIN)
+            keys = frozenset(member for member, is_update in current if not is_update)
+            return RollCall(terms.height, keys, keys, self._missed, least, True, STARTS_AGAIN)
         if self.begun and len(self._plans().keys() - unable) < least:
             # Too few can still send an update, so the round starts again at once.
             is_enough, expected = True, sent
