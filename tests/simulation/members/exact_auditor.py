@@ -5,6 +5,7 @@ from collections import defaultdict
 
 import numpy as np
 
+from shoal.aggregation.rules.exact_masked import STARTS_AGAIN
 from shoal.aggregation.sums.messages import is_update
 from shoal.compression.dense import DenseFrame, is_dense
 from shoal.consensus.ledger.records import parse_record
@@ -46,6 +47,11 @@ class ExactAuditor(Auditor):
             self._carried.setdefault(key, held)
             if held:
                 self._first_held_at.setdefault(key, process.loop.time())
+            # A round that was due starts again at once if a member has restarted.
+            if process.closing._due_step == STARTS_AGAIN and not any(each for _, each in held):
+                self._held_when_due[key] = {
+                    it for it in self._held_when_due.get(key, held) if not it[1]
+                }
             if process.closing._has_closed(key[1] + 1):
                 self._held_when_due.setdefault(key, held)
             else:
