@@ -4,6 +4,7 @@
     python -m benchmarks.public run --rows banking77-label --methods shoal --seeds 0 1 2
     python -m benchmarks.public run --rows ncbi --methods shoal --set mesh.learning_rate=1e-3
     python -m benchmarks.public table [--update]      # the Markdown for RESULTS.md
+    python -m benchmarks.public secure-table          # the rows NAME-secure beside the rows NAME
 
 The datasets are downloaded from GitHub and checked against their hashes. With --data
 FOLDER, those in FOLDER/banking77 and so on are read from there instead (see federated/sources.py).
@@ -32,7 +33,7 @@ from benchmarks.federated.processes import ROOT, exit_on_signals
 from benchmarks.federated.results import METHODS, RECIPES, Results, key_of, origin
 from benchmarks.federated.rows import ROWS, Row
 from benchmarks.federated.sources import fetch
-from benchmarks.federated.table import table, write_tables
+from benchmarks.federated.table import SECURE, secure_table, table, write_tables
 
 MARKER = "<!-- generated tables -->"
 
@@ -63,7 +64,7 @@ def parser() -> argparse.ArgumentParser:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     add = parser.add_argument
-    add("command", choices=("run", "table"))
+    add("command", choices=("run", "table", "secure-table"))
     add("--rows", nargs="+", choices=ROWS, default=[*ROWS], metavar="ROW", help=", ".join(ROWS))
     add("--methods", nargs="+", choices=METHODS, default=METHODS)
     add("--seeds", nargs="+", type=int, default=[0], help="of the split and of the training")
@@ -94,8 +95,12 @@ def main() -> None:
     """See the top of this file."""
     arguments = parser().parse_args()
     rows, work = [ROWS[name] for name in arguments.rows], arguments.work.resolve()
+    clear = [each for each in rows if not each.name.endswith(SECURE)]
+    if arguments.command == "secure-table":
+        print(secure_table(clear, Results(arguments.results)))
+        return
     if arguments.command == "table":
-        print(text := table(rows, Results(arguments.results)))
+        print(text := table(clear, Results(arguments.results)))
         if arguments.update:
             write_tables(MARKER, text)
         return

@@ -193,6 +193,10 @@ class ExactMaskedTally(ExactTally):
         self.begun = [each for each in begun if each.begins and not self.opening]
         if self.begun and earlier and self._lacks_keys(earlier):
             self.begun = []
+        members = self.index.settled.recent_terms[-1].members
+        plans = {it.group[place]: it.keys_at(place).plan for it in self.begun for place in it.able}
+        # The intents of the members that can take part in the round that has begun.
+        self._plans = {member: plan for member, plan in plans.items() if member in members}
         super()._move_to(committed, earlier)
 
     def _lacks_keys(self, earlier: Earlier) -> bool:
@@ -242,15 +246,10 @@ class ExactMaskedTally(ExactTally):
     def is_applied(self) -> bool:
         return super().is_applied() and not self.opening
 
-    def _plans(self) -> dict[bytes, RoundIntent]:
-        """The intents of the members that can take part in the round that has begun."""
-        plans = {it.group[place]: it.keys_at(place).plan for it in self.begun for place in it.able}
-        return {member: plan for member, plan in plans.items() if member in self.terms.members}
-
     def _expected(self) -> frozenset[bytes]:
         if not self.begun:
             return self.terms.members
-        return frozenset(each for each, plan in self._plans().items() if plan != RoundIntent.FOLLOW)
+        return frozenset(each for each, plan in self._plans.items() if plan != RoundIntent.FOLLOW)
 
     def _due_updates(self, base: DeltaIndex) -> frozenset[bytes]:
         keys = (pair for each in self.opening for pair in each.keys.items())
@@ -273,7 +272,7 @@ class ExactMaskedTally(ExactTally):
         if self._starts_again(current):
             keys = frozenset(member for member, is_update in current if not is_update)
             return RollCall(terms.height, keys, keys, self._missed, least, True, STARTS_AGAIN)
-        if self.begun and len(self._plans().keys() - unable) < least:
+        if self.begun and len(self._plans.keys() - unable) < least:
             # Too few can still send an update, so the round starts again at once.
             is_enough, expected = True, sent
         return RollCall(terms.height, sent, expected, self._missed, least, is_enough)

@@ -67,6 +67,7 @@ class SlicedRound:
         self._groups = [each for each in groups if each.begins]
         keys = {it.group[place]: it.keys_at(place) for it in self._groups for place in it.able}
         self.able = sorted(keys.keys() & terms.members)
+        self._is_able = frozenset(self.able)
         training = [each for each in self.able if keys[each].plan != RoundIntent.FOLLOW]
         self.owners = training or self.able
         self.is_stored = all(each.is_stored for each in self._groups)
@@ -180,10 +181,8 @@ class SlicedRound:
         return 0 < self.scale.bits < WIDE
 
     def _fitting[T: (Head, Whole)](self, said: Said, kind: type[T]) -> Iterator[tuple[bytes, T]]:
-        found = zip(self.able, map(said.of(kind).get, self.able), strict=True)
-        return (
-            (member, it) for member, it in found if it and len(it.squares) == self.squares_bytes
-        )
+        found = sorted(item for item in said.of(kind).items() if item[0] in self._is_able)
+        return ((member, it) for member, it in found if len(it.squares) == self.squares_bytes)
 
     def heads(self, said: Said) -> dict[bytes, Head]:
         """The heads that fit this round."""
@@ -197,13 +196,14 @@ class SlicedRound:
 
     def sums(self, said: Said) -> dict[bytes, SliceSum]:
         """The owners' sums, in the order of their slices."""
-        return {each: said.of(SliceSum)[each] for each in self.owners if each in said.of(SliceSum)}
+        found = said.of(SliceSum)
+        return {each: found[each] for each in self.owners if each in found}
 
     def summed(self, said: Said) -> dict[bytes, Head]:
         """Return the heads whose slices all owners have added, or {} if there are no such sums."""
-        sums, heads = self.sums(said), self.heads(said)
-        if not sums or len(sums) < len(self.owners):
+        if not self.owners or len(sums := self.sums(said)) < len(self.owners):
             return {}
+        heads = self.heads(said)
         listed = zip(self.able, sums[self.owners[0]].is_sender, strict=False)
         heads = {each: heads[each] for each, is_sender in listed if is_sender and each in heads}
         for (owner, found), part in zip(sums.items(), self.slices, strict=True):

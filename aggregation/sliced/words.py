@@ -17,6 +17,9 @@ from shoal.compression.select import NonFiniteError
 from shoal.compression.vectors import Array
 from shoal.gossip.anchor import Anchor
 
+# About this many words of each tensor show how large its words are.
+SAMPLED = 1 << 12
+
 
 class Rounded(NamedTuple):
     """An update's words, and the blur that hides them (blur.py).
@@ -110,11 +113,11 @@ class Mean:
         self.factors = np.repeat(self._of_tensors, np.diff(layout.tensor_chunks))
 
     def unit(self) -> float:
-        """Return the length of the mean divided by that of the words."""
+        """Return the length of the mean divided by that of the words, from a sample of them."""
         squares = np.zeros(len(self._of_tensors))
-        for tensor, place in _parts(self._layout):
-            words = self._words[place].astype(np.float64)
-            squares[tensor] += words @ words
+        for tensor, (start, end) in enumerate(pairwise(self._layout.offsets.tolist())):
+            sample = self._words[start : end : (end - start) // SAMPLED | 1]
+            squares[tensor] = (end - start) * np.square(sample, dtype=np.float64).mean()
         # A unit of 0 would blind the screening.
         shares = squares if squares.any() else self._layout.sizes
         return math.sqrt(np.average(self._of_tensors**2, weights=shares))

@@ -12,6 +12,8 @@ if TYPE_CHECKING:
 
 NAMES = {"pooled": "Pooled", "fedavg": "FedAvg", "plain": "Plain", "shoal": "Default"}
 MISSING = "not run"
+# The end of the name of a row with secure aggregation.
+SECURE = "-secure"
 
 
 def table(rows: Sequence[Row], results: Results) -> str:
@@ -26,11 +28,10 @@ def table(rows: Sequence[Row], results: Results) -> str:
         runs = {method: _latest(each) for method, each in found.items()}
         timed = [_latest(run for run in each if "cpu_s" in run) for each in found.values()]
         used += (every := [run for each in runs.values() for run in each])
-        is_share = metric in ("accuracy", "F1")
-        number = (lambda value: f"{100 * value:.1f}") if is_share else "{:.3f}".format
+        title, number = _metric(metric)
         error = _mean(runs["shoal"] or every, "standard_error", number)
         values = (_mean(each, "value", number) for each in runs.values())
-        quality.append([name, f"{metric}, %" if is_share else metric, error, *values])
+        quality.append([name, title, error, *values])
         cost.append([name, *map(_cost, timed)])
     commits, cpus = (
         ", ".join(dict.fromkeys(run[field] for run in used)) or "none"
@@ -44,6 +45,35 @@ def table(rows: Sequence[Row], results: Results) -> str:
             f"Commit: {commits}. CPU: {cpus}.",
         ]
     )
+
+
+def secure_table(rows: Sequence[Row], results: Results) -> str:
+    """Return a table of the rows that have results with and without secure aggregation."""
+    lines = []
+    for row in rows:
+        clear, secure = (
+            _latest(results.find(**key_of(row, "shoal") | {"row": name}))
+            for name in (row.name, row.name + SECURE)
+        )
+        if not (clear and secure):
+            continue
+        title, number = _metric(row.workload.learner.metric)
+        scores = [_mean(clear, "standard_error", number)]
+        scores += [_mean(each, "value", number) for each in (clear, secure)]
+        ratios = [
+            f"{fmean(it[cost] for it in secure) / fmean(it[cost] for it in clear):.2f}"
+            for cost in ("cpu_s", "bytes")
+        ]
+        lines.append([f"`{row.name}`", title, *scores, _cost(clear), _cost(secure), *ratios])
+    costs = "Clear, CPU s (MB)", "Secure, CPU s (MB)", "CPU ratio", "Byte ratio"
+    return markdown(["Row", "Metric", "Standard error", "Clear", "Secure", *costs], lines)
+
+
+def _metric(metric: str) -> tuple[str, Callable[[float], str]]:
+    """Return a metric's title, and how to write its values."""
+    if metric in ("accuracy", "F1"):
+        return f"{metric}, %", lambda value: f"{100 * value:.1f}"
+    return metric, "{:.3f}".format
 
 
 def _latest(runs: Iterable[Result]) -> list[Result]:
