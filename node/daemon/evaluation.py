@@ -67,6 +67,8 @@ class Evaluation:
         self._next: Callable[[], None] | None = None
         self._rest_until = self._spent_s = self.last_s = 0.0
         self._last_height = self._due_height = self._last_part = 0
+        # A program that connects after its node has started has missed the initial model.
+        self._owes_initial = False
 
     @property
     def is_idle(self) -> bool:
@@ -117,7 +119,12 @@ class Evaluation:
 
     async def _work(self, trainer: TrainerProcess, height: int, place: Path | None) -> None:
         with suppress(TrainingFailed):
+            if height and self._owes_initial and not trainer.awaits_program:
+                self._owes_initial = False
+                await self._evaluate(trainer, 0, None)
             await self._evaluate(trainer, height, place)
+            if not height:
+                self._owes_initial = 0 not in self._facts.evaluations and trainer.awaits_program
 
     async def _evaluate(self, trainer: TrainerProcess, height: int, place: Path | None) -> None:
         # The trainer reads the weights from disk, so no copy waits in memory until its step ends.

@@ -80,6 +80,8 @@ class ProgramSession:
         self._dataset_size = 0
         # The last warning that came while no program was connected.
         self._missed_warning = ""
+        # The weights that were to be evaluated while no program was connected.
+        self._unmeasured: Array | None = None
 
     @property
     def step_tokens(self) -> int:
@@ -203,10 +205,12 @@ class ProgramSession:
     def evaluate_file(self, path: Path | None, *, full: bool = False) -> Score:
         """Have the program evaluate a checkpoint, or the current weights if `path` is None.
 
-        The score is empty if the program does not evaluate or is not connected. Raises
-        FileNotFoundError.
+        The score is empty if the program does not evaluate or is not connected. The next call
+        without a path then makes up for it. Raises FileNotFoundError.
         """
         del full  # The program chooses its own validation data.
+        if path is None and self._unmeasured is None and self._server.program() is None:
+            self._unmeasured = self._weights.copy()
         return self._measure(path, np.empty(0, np.float32))
 
     def measure(self, meanwhile: Callable[[], None]) -> Score:
@@ -236,7 +240,8 @@ class ProgramSession:
         if (program := self._server.program()) is None:
             return Score()
         if path is None:
-            self._shared[:] = self._weights
+            self._shared[:] = self._weights if self._unmeasured is None else self._unmeasured
+            self._unmeasured = None
         else:
             read_checkpoint(path, self._shared)
         self._shared[: len(step)] += step
