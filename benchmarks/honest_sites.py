@@ -28,13 +28,16 @@ from benchmarks.faults.words import Matrix
 from benchmarks.federated.nodes import Mesh
 from benchmarks.federated.processes import ROOT, exit_on_signals
 from benchmarks.federated.results import Result, Results, origin
+from shoal.aggregation.weighting import response
 from shoal.aggregation.weighting import screening as tests
-from shoal.aggregation.weighting.collapse import last_sound
+from shoal.aggregation.weighting.collapse import is_running_away, last_sound
 from shoal.consensus.ledger.oversight import objections_needed
 from shoal.node.common.free_ports import free_ports
 
-ROUNDS, REAL_ROUNDS, TUNING_SEED = tests.RESPONSE_ROUNDS, 15, 1000
+ROUNDS, REAL_ROUNDS, TUNING_SEED = 32, 15, 1000
 Maker = Callable[[int], Consortium]
+# The weights before a round, and its updates.
+Played = tuple[Matrix, dict[bytes, Matrix]]
 
 
 class Simulation:
@@ -46,7 +49,8 @@ class Simulation:
         self._factors = dict(zip(self.sites, [*[1.0] * (len(sites) - 1), factor], strict=True))
         total = sum(len(each.own) for each in sites)
         self._shares = {n: len(each.own) / total for n, each in self.sites.items()}
-        self.weights, self._rounds = sites[0].initial(), list[tests.Round]()
+        self.weights = sites[0].initial()
+        self._rounds: list[Played] = []
         self._findings: dict[tuple[str, bytes], Mapping[bytes, tests.Finding]] = defaultdict(dict)
         self._largest = dict.fromkeys(self.sites, 0.0)
         # The judges that have found a member, by the test.
@@ -54,30 +58,58 @@ class Simulation:
 
     def train(self, *, by_updates: bool = False, by_loss: bool = False) -> Simulation:
         """Run some rounds, with these tests."""
+        compared, pooled = [0], [self._pooled_loss()]
         for height in range(1, ROUNDS + 1):
             updates = {
                 n: self._factors[n] * it.update(self.weights) for n, it in self.sites.items()
             }
-            self._rounds.append(tests.Round(self.weights, updates))
+            self._rounds.append((self.weights, updates))
             self.weights = self.weights + sum(self._shares[n] * updates[n] for n in updates)
             if by_updates:
-                self._test_updates(height)
+                self._test_sizes(updates, height)
+            if by_updates and (response.is_compared(height, compared[-1]) or height == ROUNDS):
+                compared.append(height)
+                self._test_responses(
+                    [self._rounds[each - height - 1] for each in compared[1:]], height
+                )
             for judge in self.sites if by_loss else ():
                 ordinary, own = (self._test_loss(judge, height, it) for it in (False, True))
                 self._record("differs", judge, ordinary, height)
                 self._record("built-in", judge, tests.confirmed(own, ordinary), height)
+            pooled.append(self._pooled_loss())
+            if is_running_away(pooled[0], pooled[1:], is_at_end=height == ROUNDS):
+                self._blame_rise()
+            if self.suspended("program", "rise"):
+                # A real mesh would now start again without that site.
+                break
         return self
 
-    def _test_updates(self, height: int) -> None:
-        norms = {n: float(np.linalg.norm(it)) for n, it in self._rounds[-1].updates.items()}
+    def _blame_rise(self) -> None:
+        for judge in self.sites:
+            has_blamed = any(judge in self._found["rise", each] for each in self.sites)
+            if not has_blamed and (member := tests.worst(self._findings["differs", judge])):
+                self._found["rise", member].add(judge)
+
+    def _pooled_loss(self) -> float:
+        return sum(self._shares[n] * each.loss(self.weights) for n, each in self.sites.items())
+
+    def _test_sizes(self, updates: Mapping[bytes, Matrix], height: int) -> None:
+        norms = {n: float(np.linalg.norm(it)) for n, it in updates.items()}
         self._largest = {n: max(it, norms[n]) for n, it in self._largest.items()}
-        results = tests.by_response(self._rounds[-height:], height)
-        results |= tests.by_size(norms, self._largest, self._shares, height)
+        self._record_all(tests.by_size(norms, self._largest, self._shares, height), height)
+
+    def _test_responses(self, compared: Sequence[Played], height: int) -> None:
+        weights, updates = zip(*compared, strict=True)
+        path = response.Path.of([*weights, self.weights], updates)
+        rounds = [response.Round.of(each) for each in updates]
+        self._record_all(response.by_response(rounds, path, height), height)
+
+    def _record_all(self, results: tests.Results, height: int) -> None:
         for judge in self.sites:
             self._record("program", judge, results, height)
 
     def _step(self, member: bytes) -> Matrix:
-        return self._shares[member] * self._rounds[-1].updates[member]
+        return self._shares[member] * self._rounds[-1][1][member]
 
     def _test_loss(self, judge: bytes, height: int, with_own_rate: bool) -> tests.Results:
         loss = partial(self.sites[judge].loss, with_own_rate=with_own_rate)
@@ -95,14 +127,15 @@ class Simulation:
         for member in tests.found(findings) - {judge}:
             self._found[test, member].add(judge)
 
-    def suspended(self, test: str) -> list[int]:
-        """Return the sites that enough others have found by a test."""
+    def suspended(self, *by: str) -> list[int]:
+        """Return the sites that enough others have found by one of these tests."""
         needed = objections_needed(len(self.sites) - 1)
-        return [n[0] for n in self.sites if len(self._found[test, n]) >= needed]
+        judges = {n: set().union(*(self._found[test, n] for test in by)) for n in self.sites}
+        return [member[0] for member, each in judges.items() if len(each) >= needed]
 
     def has_collapsed(self) -> bool:
         """Whether enough sites would undo a round under secure aggregation."""
-        steps, objectors = [*(each.weights for each in self._rounds), self.weights], set()
+        steps, objectors = [*(weights for weights, _ in self._rounds), self.weights], set()
         for member, site in self.sites.items():
             losses: dict[int, float] = {}
             for height, weights in enumerate(steps):
@@ -134,8 +167,8 @@ def simulate(makers: Sequence[Maker], first_seed: int) -> None:
         run = Simulation(programs(consortium, kind, seed)).train(by_updates=True, by_loss=True)
         row = {
             "consortia": True,
-            "suspended": run.suspended("program"),
-            "with a built-in task's loss": run.suspended("built-in"),
+            "suspended": run.suspended("program", "rise"),
+            "with a built-in task's loss": run.suspended("built-in", "rise"),
             "if the ordinary loss counted": run.suspended("differs"),
             "named": run.costs(),
             "a secure round undone": run.has_collapsed(),
@@ -145,14 +178,19 @@ def simulate(makers: Sequence[Maker], first_seed: int) -> None:
             without = Simulation(sites[:site] + sites[site + 1 :]).train().weights
             true = [1 - sites[n].loss(without) / sites[n].loss(run.weights) for n in estimates]
             costs.append((median_low(estimates.values()), median_low(true)))
-        row["suspended after a warm start"] = run.train(by_updates=True).suspended("program")
+        row["suspended after a warm start"] = run.train(by_updates=True).suspended(
+            "program", "rise"
+        )
         if row["suspended after a warm start"] or row["with a built-in task's loss"]:
             print(f"{consortium.name}, {kind}, seed {seed}: {row}")
         last = [len(consortium.sites) - 1]
         hostile = Simulation(programs(consortium, kind, seed), (-1.0, -3.0)[seed % 2])
         with np.errstate(all="ignore"):
-            found = hostile.train(by_updates=True).suspended("program")
+            found = hostile.train(by_updates=True, by_loss=True).suspended("program", "rise")
         row |= {"negating site suspended": found == last, "another site": {*found} - {*last}}
+        if row["another site"]:
+            print(f"{consortium.name}, {kind}, seed {seed}: {found} instead of {last}")
+        row["by its updates alone"] = hostile.suspended("program") == last
         for each in (kind, "all"):
             counts[each].update({name: int(bool(value)) for name, value in row.items()})
     print("| Program |", " | ".join(counts["all"]), "|")

@@ -8,17 +8,16 @@ the blur. Nothing here affects a checkpoint, so it may use any arithmetic.
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any
+from statistics import median
 
 import numpy as np
 from numpy.typing import NDArray
 
 from shoal.aggregation.sliced.sketch import CELLS, ROWS, CountSketch
+from shoal.aggregation.weighting.response import Round
+from shoal.aggregation.weighting.screening import Lengths
 from shoal.compression.layout import Layout
 from shoal.compression.vectors import Array
-
-# Beyond this ratio of the lengths with and without the blur, the latter is too uncertain.
-BLURRED_MAX = 3
 
 
 @dataclass(frozen=True, eq=False)
@@ -72,18 +71,25 @@ class Sketches:
         blur = self.unit**2 * self.pairs * self.pair_blur
         return math.sqrt(max(self.blurred_norm(member) ** 2 - blur, blur * math.sqrt(8 / CELLS)))
 
-    @property
-    def is_sharp(self) -> bool:
-        """Whether most updates are long enough beside the blur to be compared with each other."""
-        sharp = sum(self.blurred_norm(each) <= BLURRED_MAX * self.norm(each) for each in self.cells)
-        return 2 * sharp > len(self.cells)
+    def lengths(self) -> Lengths:
+        """Return the lengths of the updates.
 
-    def vectors(self) -> dict[bytes, NDArray[Any]]:
-        """Return vectors with the lengths of the updates, and cosines that the blur has reduced."""
-        # The last value makes up for the noise that two members have with opposite signs.
-        last, shares = math.sqrt(ROWS * self.pair_blur), self.shares()
-        found = {member: np.append(each, last) for member, each in self.cells.items()}
-        return {
-            member: each * (self.norm(member) / shares[member] / (np.linalg.norm(each) or 1.0))
-            for member, each in found.items()
-        }
+        The sketch of a member with little weight is mostly blur and rounding. So its update counts
+        as one of the usual weight that has the same effect on the mean.
+        """
+        shares = self.shares()
+        usual = median(shares.values())
+        norms = {member: self.norm(member) / max(each, usual) for member, each in shares.items()}
+        return Lengths(norms, shares, self.unstated)
+
+    def compared(self) -> Round:
+        """Return the inner products of the stated updates, without the blur."""
+        members, shares = [n for n in self.cells if n not in self.unstated], self.shares()
+        cells = np.array([self.cells[member] for member in members]).reshape(-1, CELLS)
+        # Two members have their common noise with opposite signs.
+        shared = self.pair_blur * self.pairs / max(1, len(self.cells) - 1)
+        products = self.unit**2 * (cells @ cells.T / ROWS + shared)
+        np.fill_diagonal(products, [self.norm(member) ** 2 for member in members])
+        scales = np.array([shares[member] for member in members])
+        blurred = median(self.blurred_norm(n) / (self.norm(n) or 1.0) for n in self.cells)
+        return Round(members, products / np.outer(scales, scales), blurred**2 / math.sqrt(CELLS))

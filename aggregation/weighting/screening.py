@@ -4,13 +4,14 @@ A member is suspended only on evidence that a different population would not pro
 
     by_loss        harm to a built-in task's loss with the judge's own rates (training/own_rates.py)
     by_mean_loss   the same over several tests, if sketches make each of them noisy
-    by_response    for user code, updates that climb a loss, whichever loss that is
+    by_response    for user code, updates that mirror the others' (response.py)
     by_size        in exact rounds, an update that is larger than any before by orders of magnitude
-    by_check       in a sliced secure round, a wrong slice, mask or statement, or an excess
+    by_check       in a sliced secure round, a wrong slice, mask or statement
 
-Harm to an ordinary loss, such as that of user code, only shows that it differs. So do
-`by_direction` and, for sketches, `by_first_slopes`. A mesh with `evict_harmful` expels for such
-harm all the same, and for that of `by_full_trust`.
+Harm to an ordinary loss, such as that of user code, only shows that it differs, unless the model
+becomes worse for all members together (collapse.py). The same goes for `by_direction` and, for
+sketches, `by_first_slopes`. A mesh with `evict_harmful` expels for such harm all the same, and for
+that of `by_full_trust`.
 
 Each test returns a result for the members that it does not clear. It compares a member with the
 others, of which fewer than a third may be harmful too (docs/design/aggregation.md).
@@ -19,10 +20,7 @@ others, of which fewer than a third may be harmful too (docs/design/aggregation.
 import math
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from statistics import fmean, median
-from typing import Any, NamedTuple
-
-import numpy as np
-from numpy.typing import NDArray
+from typing import NamedTuple
 
 # Removing a whole contribution would leave the others' reaction to it, which is harmful too.
 REMOVED_SHARE = 0.25
@@ -40,15 +38,6 @@ SIZE_FACTOR = 1000
 STANDARD_ERRORS = 3
 # Up to this trust score, a member has too little weight for `by_loss` to find its harm.
 MUTED_TRUST = 0.5
-# Later on, every member that differs from the others opposes them.
-DIRECTION_ROUNDS = 4
-# The cosine at which the others clearly agree.
-AGREEMENT_MIN = 0.1
-# The rounds whose updates are compared, and the fewest that show a trend. A model that has
-# converged no longer moves enough for more to help.
-RESPONSE_ROUNDS, TREND_ROUNDS = 32, 5
-# A trend counts from this t statistic, and from this share of the update's length.
-TREND_MIN, RESPONSE_SHARE = 2.0, 0.15
 # What a member costs is found by removing these multiples of its contribution, while that helps.
 REMOVED_MULTIPLES = (1, 2, 4, 8, 16, 32)
 # The strikes of a harmful result, and those after which a member objects. A harmless result clears
@@ -207,9 +196,16 @@ def confirmed(with_own_rates: Results, plain: Results) -> Results:
     }
 
 
-def after_collapse(results: Results) -> Results:
-    """Judge by an ordinary loss that has collapsed (collapse.py), which no population explains."""
-    return {n: Result(STRIKES, it.evidence) for n, it in results.items() if it.strikes >= HARMFUL}
+def after_collapse(results: Results, shares: Mapping[bytes, float]) -> Results:
+    """Judge by an ordinary loss that has collapsed (collapse.py).
+
+    No population explains that, unless its member has most of the data.
+    """
+    return {
+        member: Result(STRIKES, each.evidence)
+        for member, each in results.items()
+        if each.strikes >= HARMFUL and shares.get(member, 0.0) <= 1 / 2
+    }
 
 
 def cost(loss: float, lowest: float) -> float:
@@ -221,9 +217,10 @@ def cost(loss: float, lowest: float) -> float:
 class Lengths(NamedTuple):
     """The norms of the members' updates in a round, and their shares of its weight."""
 
-    height: int
     norms: Mapping[bytes, float]
     shares: Mapping[bytes, float]
+    # The members that have stated no sketch.
+    unstated: Collection[bytes] = ()
 
 
 def by_size(
@@ -247,113 +244,6 @@ def by_size(
     }
 
 
-class Round(NamedTuple):
-    """Some coordinates of the weights before a round, and of the members' updates in it.
-
-    If the updates are sketches, `pulls` has their components along the way that the model has gone,
-    and `error` is the standard error of a cosine.
-    """
-
-    weights: NDArray[Any]
-    updates: Mapping[bytes, NDArray[Any]]
-    pulls: Mapping[bytes, float] | None = None
-    error: float = 0.0
-
-
-def _unit(vector: NDArray[Any]) -> NDArray[Any]:
-    values = vector.astype(np.float64)
-    length = float(np.linalg.norm(values))
-    return values / length if 0 < length < math.inf else np.zeros_like(values)
-
-
-def by_direction(updates: Mapping[bytes, NDArray[Any]], judge: bytes, height: int) -> Results:
-    """Find the members whose updates agree with the judge's far less than the others' do."""
-    own = _unit(updates[judge])
-    cosines = {n: float(own @ _unit(each)) for n, each in updates.items() if n != judge}
-    usual = -ordinary((-each for each in cosines.values()), len(updates))
-    return {
-        member: Result(
-            HARMFUL,
-            f"its update in checkpoint {height} has the cosine {cosine:.2f} with this node's, "
-            f"whereas the other members' have {usual:.2f} or more",
-        )
-        for member, cosine in cosines.items()
-        if usual >= AGREEMENT_MIN and cosine < usual / OUTLIER
-    }
-
-
-def _trend(positions: Sequence[float], values: Sequence[float]) -> float:
-    """Return the t statistic of the slope of `values` over `positions`."""
-    one, other = (_unit(np.array(each) - np.mean(each)) for each in (positions, values))
-    correlation = float(one @ other)
-    return correlation * math.sqrt((len(values) - 2) / max(1e-9, 1 - correlation**2))
-
-
-def _of_others(values: Mapping[bytes, float], member: bytes) -> float:
-    return fmean(each for name, each in values.items() if name != member)
-
-
-def opponents(rounds: Sequence[Round]) -> set[bytes]:
-    """Return the members that opposed the others at first. `by_response` can find only these."""
-    seen, opposed = set[bytes](), set[bytes]()
-    for each in rounds[1:]:
-        if new := each.updates.keys() - seen:
-            units = {member: _unit(it) for member, it in each.updates.items()}
-            total, least = sum(units.values()), STANDARD_ERRORS * each.error
-            least *= math.sqrt(len(units) - 1)
-            opposed |= {n for n in new if units[n] @ (total - units[n]) < -least}
-            seen |= new
-    return opposed
-
-
-def by_response(rounds: Sequence[Round], height: int) -> Results:
-    """Judge the members by how their updates have changed while the model moved.
-
-    A member that descends a convex loss pulls less in a direction the further the model goes in
-    it, wherever its own data has its minimum. Only one that climbs pulls more. A changing learning
-    rate can imitate that, so the update must also turn that way, and not lose strength beside the
-    others'. So can a loss that is not convex, so it must have opposed them while they descend.
-    """
-    # In the first round, optimisers are still filling their state.
-    opposed, rounds = opponents(rounds), rounds[1:]
-    if len(rounds) < TREND_ROUNDS or not opposed:
-        return {}
-    way = _unit(rounds[-1].weights - rounds[0].weights)
-    positions = [float(way @ each.weights) for each in rounds]
-    norms = [{n: float(np.linalg.norm(it)) for n, it in each.updates.items()} for each in rounds]
-    cosines = [
-        {n: it / (lengths[n] or math.inf) for n, it in each.pulls.items()}
-        if each.pulls
-        else {n: float(way @ _unit(it)) for n, it in each.updates.items()}
-        for each, lengths in zip(rounds, norms, strict=True)
-    ]
-    trends, suspects = {}, []
-    for member in rounds[-1].updates:
-        seen = [at for at, each in enumerate(rounds) if member in each.updates]
-        if len(seen) < TREND_ROUNDS:
-            continue
-        places = [positions[at] for at in seen]
-        own = [cosines[at][member] for at in seen]
-        others = [_of_others(cosines[at], member) for at in seen]
-        pulls = [cosines[at][member] * norms[at][member] for at in seen]
-        scales = [_of_others(norms[at], member) or math.inf for at in seen]
-        trends[member] = _trend(places, pulls)
-        if (
-            min(trends[member], _trend(places, own), -_trend(places, others)) > TREND_MIN
-            and _trend(places, [*np.divide(pulls, scales)]) > -TREND_MIN
-            and pulls[-1] - pulls[0] > RESPONSE_SHARE * norms[seen[0]][member]
-            and member in opposed
-        ):
-            suspects.append(member)
-    if not suspects or ordinary(trends.values(), len(trends)) > -TREND_MIN:
-        return {}
-    evidence = (
-        f"up to checkpoint {height}, its updates responded to the model in the opposite way to "
-        "the others', as if they were negated"
-    )
-    return dict.fromkeys(suspects, Result(1, evidence))
-
-
 class Finding(NamedTuple):
     """A member's strikes so far. `clean` is the checkpoint before the first of them."""
 
@@ -367,23 +257,16 @@ def found(*tests: Mapping[bytes, Finding]) -> set[bytes]:
     return {member for each in tests for member, it in each.items() if it.strikes >= STRIKES}
 
 
+def worst(findings: Mapping[bytes, Finding]) -> bytes | None:
+    """Return the found member with the most strikes, if any is found."""
+    return max(found(findings), key=lambda member: findings[member].strikes, default=None)
+
+
 def by_check(blamed: Mapping[bytes, str], silent: Iterable[bytes]) -> Results:
     """Judge the check of a secure sum. Silence proves nothing, so only its repetition counts."""
     unanswered = Result(1, "it left the checks of several failed sums unanswered")
     proven = {member: Result(STRIKES, why) for member, why in blamed.items()}
     return dict.fromkeys(silent, unanswered) | proven
-
-
-def by_limits(excesses: Mapping[bytes, float], *, is_first: bool) -> Results:
-    """Judge the members that exceeded a limit of a secure sum, by their updates' relative lengths.
-
-    An honest member keeps to the limit from then on. Later, the others may simply have converged.
-    """
-    evidence = "its weight or its update was far larger than the others'"
-    return {
-        member: Result(STRIKES if is_first and each > SIZE_FACTOR else 1, evidence)
-        for member, each in excesses.items()
-    }
 
 
 def doubted(results: Results, members: Collection[bytes]) -> Results:

@@ -8,6 +8,8 @@ from benchmarks.federated.datasets import Example
 
 ABSENT, HONEST, SHUFFLED, RECODED = "absent", "honest", "shuffled", "recoded"
 NEGATED, HOSTILE, BACKDOOR = "negated", "hostile", "backdoor"
+# An honest member that counts for 1,000 times its rows.
+LARGE, LARGE_FACTOR = "large", 1000
 FAULTS = (ABSENT, HONEST, SHUFFLED, RECODED, NEGATED, HOSTILE, BACKDOOR)
 IID, DISJOINT = SPLITS = ("iid", "labels")
 # Here, the faulty member has labels of its own too, which nobody else can check.
@@ -61,4 +63,7 @@ def _ending(text: Any, end: str) -> Any:
     """Append to a text, or to the last message of a conversation."""
     if isinstance(text, str):
         return text + end
+    if isinstance(text, tuple):
+        # Pixels stay as they are.
+        return text
     return [*text[:-1], {**text[-1], "content": text[-1]["content"] + end}]

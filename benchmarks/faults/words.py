@@ -22,12 +22,15 @@ class Table(NamedTuple):
 
     @classmethod
     def of(cls, examples: Sequence[Example], labels: Sequence[str]) -> Table:
-        """Encode texts."""
+        """Encode texts. Other inputs are their own features."""
+        targets = np.array([labels.index(each.target) for each in examples])
+        if not isinstance(examples[0].input, str):
+            return cls(np.array([each.input for each in examples], np.float32), targets)
         features = np.zeros((len(examples), FEATURES), np.float32)
         for row, each in zip(features, examples, strict=True):
             words = re.findall(r"\w+", each.input.lower())
             row[[zlib.crc32(word.encode()) % FEATURES for word in words]] = len({*words}) ** -0.5
-        return cls(features, np.array([labels.index(each.target) for each in examples]))
+        return cls(features, targets)
 
     def split(self) -> tuple[Table, Table]:
         """Return the training rows and the validation rows."""
@@ -37,7 +40,7 @@ class Table(NamedTuple):
     def loss(self, weights: Matrix) -> float:
         """Return the cross-entropy."""
         rows = np.arange(len(self.targets))
-        return float(-_log_softmax(self.features @ weights)[rows, self.targets].mean())
+        return float(-log_softmax(self.features @ weights)[rows, self.targets].mean())
 
     def accuracy(self, weights: Matrix) -> float:
         """Return the share of right predictions."""
@@ -47,13 +50,14 @@ class Table(NamedTuple):
         """Return the weights after some steps of SGD."""
         for _ in range(steps):
             batch = random.integers(len(self.targets), size=BATCH)
-            errors = np.exp(_log_softmax(self.features[batch] @ weights))
+            errors = np.exp(log_softmax(self.features[batch] @ weights))
             errors[np.arange(BATCH), self.targets[batch]] -= 1
             weights = weights - LEARNING_RATE / BATCH * (self.features[batch].T @ errors)
         return weights
 
 
-def _log_softmax(logits: Matrix) -> Matrix:
+def log_softmax(logits: Matrix) -> Matrix:
+    """Return the logarithms of each row's probabilities."""
     shifted = logits - logits.max(1, keepdims=True)
     result: Matrix = shifted - np.log(np.exp(shifted).sum(1, keepdims=True))
     return result

@@ -18,6 +18,7 @@ MEDQUAD_INSTRUCTION, MEDQUAD_WORDS = "Answer briefly.", 24
 MTS_INSTRUCTION, MTS_WORDS = "Name the section of the clinical note.", 20
 # The mean of fewer ratings is mostly noise.
 RATINGS_MIN = 3
+DIGITS_TESTED = 500
 
 
 class Example(NamedTuple):
@@ -66,6 +67,16 @@ def banking77(folder: Path, size: int | None = None, spare: int = 0) -> Data:
     )
     train, size = shuffled(train), size or len(train)
     return divided(train[:size], train[size : size + spare], test)
+
+
+def digits() -> Data:
+    """Handwritten digits of 8 by 8 pixels from the UCI repository, as scikit-learn ships them."""
+    from sklearn.datasets import load_digits
+
+    pixels, labels = load_digits(return_X_y=True)
+    rows = zip(pixels / pixels.max(), map(str, labels), strict=True)
+    examples = shuffled([Example(tuple(row), label, label) for row, label in rows])
+    return divided(examples[DIGITS_TESTED:], [], examples[:DIGITS_TESTED])
 
 
 def banking77_pairs(folder: Path, size: int, spare: int) -> Data:

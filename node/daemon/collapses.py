@@ -1,7 +1,7 @@
-"""Watches a mesh with secure aggregation for a collapse of its model.
+"""Watches a mesh for a model that has become worse than before training.
 
-aggregation/weighting/collapse.py judges. screening.py first looks for a culprit, and then objects
-to the checkpoints themselves, which leads to a restore like a suspension does.
+aggregation/weighting/collapse.py judges. screening.py looks for a culprit. With secure aggregation,
+it then objects to the checkpoints themselves, which leads to a restore like a suspension does.
 """
 
 from typing import Any
@@ -9,7 +9,12 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from shoal.aggregation.weighting.collapse import is_leap, last_sound
+from shoal.aggregation.weighting.collapse import (
+    is_clearly_worse,
+    is_leap,
+    is_running_away,
+    last_sound,
+)
 from shoal.node.daemon.measurements import COORDINATES
 from shoal.node.daemon.node_state import NodeState
 
@@ -67,6 +72,23 @@ class Collapses:
         sound = last_sound(first, worst, is_repeated=False)
         before = self._before[0] if self._before else None
         return [each for each in (sound, self._leapt, before) if each is not None]
+
+    def has_risen(self) -> bool:
+        """Whether this node's own loss is clearly worse than before training."""
+        first, losses = self._losses()
+        return bool(losses) and is_clearly_worse(losses[max(losses)], first)
+
+    def shared_rise(self, *, is_at_end: bool) -> str:
+        """Return evidence that the loss on all members' data together is running away, or ""."""
+        state, ledger = self._state, self._state.member.replica.ledger
+        # A secure run has that loss only once it is over.
+        pooled = {} if state.genesis.privacy else state.best.pooled(ledger.contributors)
+        since = max(1, state.model.terms.restored.height)
+        losses = [each for height, each in sorted(pooled.items()) if height >= since]
+        is_at_end = is_at_end and state.model.height in pooled
+        if not is_running_away(first := pooled.get(0, 0.0), losses, is_at_end=is_at_end):
+            return ""
+        return f"the validation loss of all members has risen from {first:.3g} to {losses[-1]:.3g}"
 
     def sound_height(self) -> int | None:
         """Return the checkpoint to restore if the model has collapsed, or else None."""

@@ -6,7 +6,7 @@ With secure aggregation, it has only the checked sketches of a sliced round, or 
 
 import asyncio
 import time
-from collections.abc import Collection, Mapping
+from collections.abc import Collection
 from math import hypot, sqrt
 
 import numpy as np
@@ -14,9 +14,7 @@ from numpy.typing import NDArray
 
 from shoal.aggregation.rules.exact import ExactTally
 from shoal.aggregation.rules.sliced_tally import SlicedTally
-from shoal.aggregation.sliced.sketch import CELLS
-from shoal.aggregation.sliced.sketches import Sketches
-from shoal.aggregation.weighting.screening import REMOVED_SHARE, Lengths, Round
+from shoal.aggregation.weighting.screening import REMOVED_SHARE, Lengths
 from shoal.compression.vectors import Array, norm
 from shoal.gossip.delta import DeltaReference
 from shoal.gossip.relay.delta_index import DeltaIndex
@@ -79,48 +77,36 @@ class Measurements:
         tally = self._state.model.tally
         if not isinstance(tally, ExactTally):
             return None
-        if isinstance(tally, SlicedTally) and not tally.rule.is_masked and (it := tally.sketches):
-            # A later round of whole updates is compared with these.
-            shares = it.shares()
-            return Lengths(tally.terms.height, {n: it.norm(n) / shares[n] for n in shares}, shares)
-        return Lengths(tally.terms.height, tally.norms, tally.shares)
+        if isinstance(tally, SlicedTally) and tally.sketches and tally.sketches.cells:
+            return tally.sketches.lengths()
+        return Lengths(tally.norms, tally.shares)
 
-    async def _weights(self, height: int) -> Array | None:
+    async def weights(self, height: int) -> Array | None:
+        """Return the trained weights of a checkpoint; None if it is no longer stored."""
         if (anchor := await self._state.model.stored(height)) is None:
             return None
         weights = np.empty((anchor := anchor.trainable).schema.layout.total, np.float32)
         await asyncio.to_thread(anchor.write_weights, weights)
         return weights
 
-    async def directions(self, cut: Contributions) -> Round | None:
-        """Return the same few coordinates of each round; None if they cannot be had."""
-        if (cut.sketches and not cut.sketches.is_sharp) or (
-            weights := await self._weights(cut.height - 1)
-        ) is None:
-            return None
+    def _sampled(self, values: Array) -> Array:
         if self._coordinates is None:
-            count = min(len(weights), COORDINATES)
-            self._coordinates = np.random.default_rng().choice(len(weights), count, replace=False)
-        weights, updates = weights[self._coordinates], {}
-        if cut.sketches:
-            return Round(weights, cut.sketches.vectors(), error=1 / sqrt(CELLS))
+            count = min(len(values), COORDINATES)
+            self._coordinates = np.random.default_rng().choice(len(values), count, replace=False)
+        return values[self._coordinates]
+
+    async def sampled_weights(self, height: int) -> Array | None:
+        """Return a few coordinates of `weights`, which are always the same."""
+        return None if (weights := await self.weights(height)) is None else self._sampled(weights)
+
+    async def sampled_updates(self, cut: Contributions) -> dict[bytes, Array] | None:
+        """Return those coordinates of readable updates; None if they are no longer stored."""
+        updates = {}
         for member, deltas in cut.deltas.items():
             if (step := await cut.step(member)) is None:
                 return None
-            updates[member] = step[self._coordinates] / len(deltas)
-        return Round(weights, updates)
-
-    async def pulls(self, rounds: Mapping[int, Sketches]) -> list[dict[bytes, float]] | None:
-        """Return the pulls of these sketched rounds along the way from the first to the last."""
-        began = time.perf_counter()
-        first, way = await self._weights(min(rounds) - 1), await self._weights(max(rounds) - 1)
-        if first is None or way is None:
-            return None
-        way -= first
-        way /= norm(way) or 1.0
-        found = [await asyncio.to_thread(each.pulls, way) for each in rounds.values()]
-        self.spent_s += time.perf_counter() - began
-        return found
+            updates[member] = self._sampled(step) / len(deltas)
+        return updates
 
     async def loss(self, cut: Contributions, step: Array | None = None) -> ScreeningLoss | None:
         """Return this node's loss of the checkpoint plus a step; raises TrainingFailed."""

@@ -11,11 +11,12 @@ import random
 import time
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
+from typing import NamedTuple
 
 import structlog
 
 from shoal.aggregation.rules.sliced_tally import SlicedTally
-from shoal.aggregation.sliced.sketches import Sketches
+from shoal.aggregation.weighting import response
 from shoal.aggregation.weighting import screening as tests
 from shoal.aggregation.weighting.screening import (
     EXPULSION_STRIKES,
@@ -24,7 +25,6 @@ from shoal.aggregation.weighting.screening import (
     Effect,
     Finding,
     Results,
-    Round,
 )
 from shoal.consensus.ledger.changes import NOBODY, Change, ChangeKind, objection
 from shoal.consensus.ledger.oversight import COST_UNKNOWN, JUDGES_MIN, WHOLE_LOSS, Report
@@ -33,6 +33,7 @@ from shoal.node.daemon.collapses import Collapses
 from shoal.node.daemon.measurements import Contributions, Measurements
 from shoal.node.daemon.node_state import NodeState
 from shoal.node.daemon.trainer import TrainingFailed
+from shoal.node.daemon.trajectory import Trajectory
 from shoal.node.identity.identity import short
 from shoal.node.storage.certified_checkpoint import CertifiedCheckpoint
 from shoal.training.scores import ScreeningLoss
@@ -47,18 +48,27 @@ TIME_SHARE, PROGRAM_ALLOWANCE_S = 0.1, 2.0
 GROWTH = 4
 # One test covers this many members, besides any suspects.
 MEMBERS_MAX = 6
-# After an update of absurd size, training waits this long for the other members' objections.
-HOLD_S = 10.0
+# After an update of absurd size, training waits this long for the other members' objections. So
+# does the end of a run after any finding, and for members that test this many times more slowly.
+HOLD_S, SLOWER = 10.0, 4
 # The most checkpoints that are skipped after a loss could not be measured.
 PAUSE_MAX = 64
 # A cost is reported again once it has changed by this share.
 COST_CHANGE = 0.2
 # The tests that can suspend a member, and those that only show that it differs.
-HARM, SIZE, RESPONSE, CHECK = CONCLUSIVE = "harm", "size", "response", "check"
+HARM, RISE, SIZE, RESPONSE, CHECK = CONCLUSIVE = "harm", "rise", "size", "response", "check"
 LOSS, DIRECTION, SLOPE = DIFFERING = "loss", "direction", "slope"
 # The tests that count toward an expulsion.
 MUTED = "muted"
 EXPELLING = HARM, LOSS, MUTED
+
+
+class _End(NamedTuple):
+    """Where and when a run has ended. run: the number of its restore, and its length."""
+
+    run: tuple[int, int] = (0, 0)
+    height: int = 0
+    time: float = 0.0
 
 
 class Screening:
@@ -72,22 +82,29 @@ class Screening:
         }
         self._due: dict[str, asyncio.Queue[Contributions]] = {
             LOSS: asyncio.Queue(1),
-            RESPONSE: asyncio.Queue(tests.RESPONSE_ROUNDS),
+            RESPONSE: asyncio.Queue(response.ROUNDS_MAX),
         }
         # The rounds since the start, a restore or the first update of a new member.
         # Sketched rounds cannot be compared with whole ones, so each kind has its list.
-        self._rounds: dict[bool, list[Round]] = {}
-        self._sketched: dict[int, Sketches] = {}
+        self._trajectories: dict[bool, Trajectory] = {}
+        # The number of these rounds, and the numbers of those that were compared.
+        self._followed, self._compared = 0, [0]
         # The effects of sketched updates on the loss, with this node's own rates if it has them.
         self._recent: tests.Recent = {}
-        self._slopes_left = tests.DIRECTION_ROUNDS
-        self._rounds_left, self._restores = tests.RESPONSE_ROUNDS, 0
+        self._slopes_left = response.DIRECTION_ROUNDS
+        self._restores = 0
         self._senders: set[bytes] = set()
+        # The members whose responses are negated, which may include this node.
+        self._mirrors: set[bytes] = set()
         # What this node has last measured of the members that differ.
         self._reports: dict[bytes, Report] = {}
         self._largest: dict[bytes, float] = {}
         self._sized = self._testing = self._pause = self._resumes_at = 0
         self._overdue_at, self._held_until = 1, 0.0
+        # The newest checkpoint whose tests have begun, the tests in progress, and until when the
+        # other members may need to reach a verdict.
+        self._begun = self._running = 0
+        self._verdict_until, self._end = 0.0, _End()
         self._expelling: set[Change] = set()
         self._suspended: Collection[bytes] = ()
         self._collapses = Collapses(state)
@@ -116,8 +133,12 @@ class Screening:
         """Return the checkpoints that a test or a later restore may need."""
         testing = [self._testing - 1, self._testing] if self._testing else []
         clean = (each.clean for each in self.findings.values())
-        followed = [each - 1 for each in self._sketched][:1] if self._rounds_left else []
-        return [*clean, *testing, *followed, *self._collapses.heights()]
+        return [*clean, *testing, *self._collapses.heights()]
+
+    def useful_heights(self) -> list[int]:
+        """Return the checkpoints that the test of responses needs, if the disk budget allows."""
+        trajectories = self._trajectories.values() if self._is_following else ()
+        return [height for each in trajectories for height in each.heights()]
 
     @property
     def _may_object(self) -> bool:
@@ -139,11 +160,11 @@ class Screening:
 
     def holds_training(self) -> bool:
         """Whether the newest round had an update of absurd size, which is about to be undone."""
-        if (lengths := self._measure.lengths()) is None or not self._suspends:
+        if not self._suspends:
             return False
-        height, norms, shares = lengths
-        if height != self._sized:
-            self._sized, self._held_until = height, 0.0
+        height = self._state.model.tally.terms.height
+        if height != self._sized and (lengths := self._measure.lengths()) is not None:
+            self._sized, self._held_until, (norms, shares, doubtful) = height, 0.0, lengths
             for member, length in norms.items():
                 self._largest[member] = max(length, self._largest.get(member, 0.0))
             members = self._state.model.terms.members
@@ -153,13 +174,42 @@ class Screening:
             ):
                 self._held_until = time.monotonic() + HOLD_S
                 results.pop(self._state.node_id, None)
-                self._record(SIZE, (), results, height)
+                self._record(SIZE, (), tests.doubted(results, doubtful), height)
         return time.monotonic() < self._held_until
+
+    @property
+    def _is_at_end(self) -> bool:
+        return 0 < self._state.run_tokens() <= self._state.model.terms.tokens
+
+    def holds_end(self) -> bool:
+        """Whether the run has reached its end, but a verdict may still undo it."""
+        state, now = self._state, asyncio.get_running_loop().time()
+        takes_part = state.mesh.now().screening and self._may_object and state.trainer
+        if not (takes_part and self._is_at_end and state.model.tally.is_applied()):
+            return False
+        # Later checkpoints only change the members or their keys.
+        if (run := (state.model.terms.restored.number, state.run_tokens())) != self._end.run:
+            self._end = _End(run, state.model.height, state.committed_at)
+        if self._running or any(not each.empty() for each in self._due.values()):
+            return True
+        objections = state.member.replica.ledger.oversight.objections
+        is_open = self._begun < self._end.height or objections or self._is_suspicious
+        return bool(is_open) and now < max(self._end.time + HOLD_S, self._verdict_until)
+
+    @property
+    def _is_suspicious(self) -> bool:
+        """Whether this node has found the model worse, or a contributor, which may be itself."""
+        if self._collapses.has_risen() or self._collapses.sound_height() is not None:
+            return True
+        found = tests.found(*(self._findings[test] for test in CONCLUSIVE)) | self._mirrors
+        return not found.isdisjoint(self._state.member.replica.ledger.contributors)
 
     def on_checkpoint(self, found: CertifiedCheckpoint) -> None:
         """Begin the tests of the newest checkpoint."""
         state, tally = self._state, self._state.model.tally
+        self._begun = found.height
         self._collapses.on_checkpoint()
+        state.evaluated.notify()
         if state.model.base.height != found.height - 1:
             return
         if isinstance(tally, SlicedTally) and (tally.blamed or tally.silent):
@@ -188,14 +238,24 @@ class Screening:
                 self._overdue_at *= GROWTH
 
     def _follow(self, cut: Contributions) -> None:
-        """Queue the first rounds after the start, a restore or the arrival of a member."""
+        """Queue rounds since the start, a restore or the arrival of a member, ever more rarely."""
         if cut.members - self._senders:
             self._senders |= cut.members
-            self._rounds, self._sketched, self._rounds_left = {}, {}, tests.RESPONSE_ROUNDS
-            self._slopes_left = tests.DIRECTION_ROUNDS
-        if self._rounds_left:
-            self._rounds_left -= 1
+            self._trajectories, self._mirrors, self._followed, self._compared = {}, set(), 0, [0]
+            self._slopes_left = response.DIRECTION_ROUNDS
+        self._followed += 1
+        is_due = response.is_compared(self._followed, self._compared[-1]) or self._is_at_end
+        if is_due and self._is_following:
+            self._compared.append(self._followed)
             self._queue(RESPONSE, cut)
+
+    @property
+    def _is_following(self) -> bool:
+        """Whether further rounds can show a member that differs, or one that negates."""
+        if (count := len(self._compared) - 1) < response.DIRECTION_ROUNDS:
+            return True
+        every = [each.rounds for each in self._trajectories.values()]
+        return count < response.ROUNDS_MAX and (not every or any(map(response.opponents, every)))
 
     @property
     def _is_affordable(self) -> bool:
@@ -254,8 +314,14 @@ class Screening:
             members = sorted({*drawn, *(self._suspects() | self._differing()).intersection(others)})
             if cut.height < self._state.model.terms.restored.height:
                 continue
+            self._running += 1
+            began = asyncio.get_running_loop().time()
             with suppress(TrainingFailed):
                 await judge(cut, members)
+            self._running -= 1
+            now = asyncio.get_running_loop().time()
+            self._verdict_until = max(self._verdict_until, now + HOLD_S + SLOWER * (now - began))
+            self._state.evaluated.notify()
 
     async def _by_loss(self, cut: Contributions, members: Sequence[bytes]) -> None:
         self._testing = cut.height
@@ -288,7 +354,7 @@ class Screening:
                 if cut.sketches:
                     self._recent = tests.with_effects(self._recent, loss.with_own_rates, own)
             elif self._collapses.sound_height() is not None:
-                harms = tests.after_collapse(results)
+                harms = tests.after_collapse(results, cut.sketches.shares() if cut.sketches else {})
             if cut.sketches and loss.with_own_rates is None:
                 if self._slopes_left:
                     self._record(SLOPE, members, self._first(cut, loss, effects), cut.height)
@@ -392,37 +458,26 @@ class Screening:
 
     async def _by_response(self, cut: Contributions, members: Sequence[bytes]) -> None:
         del members  # A trend needs every round of a member.
-        rounds = self._rounds.setdefault(cut.sketches is None, [])
-        unseen = cut.members.difference(*(each.updates for each in rounds[1:]))
-        if len(rounds) < tests.DIRECTION_ROUNDS or unseen or tests.opponents(rounds):
-            await self._add_round(cut, rounds)
-        if (self._pause or self._state.genesis.budget) and len(rounds) >= tests.DIRECTION_ROUNDS:
+        trajectory = self._trajectories.setdefault(cut.sketches is None, Trajectory(self._measure))
+        if not await trajectory.add(cut):
+            return
+        rounds, me = trajectory.rounds, self._state.node_id
+        if len(rounds) <= response.DIRECTION_ROUNDS and me in rounds[-1].members:
+            results = response.by_direction(rounds[-1], me, cut.height)
+            self._record(DIRECTION, rounds[-1].members, results, cut.height)
+        if (self._pause or self._state.genesis.budget) and len(rounds) >= response.DIRECTION_ROUNDS:
             for member in self._differing() - self._reports.keys():
                 self._report(member, Report(cut.height, COST_UNKNOWN))
-
-    async def _add_round(self, cut: Contributions, rounds: list[Round]) -> None:
-        sketched, me = self._sketched if cut.sketches else {}, self._state.node_id
-        if (latest := await self._measure.directions(cut)) is None or len(
-            latest.updates
-        ) <= JUDGES_MIN:
+        # The cost of sketched pulls grows with the number of rounds, but they can be made up for.
+        is_overdue = self._is_at_end or len(rounds) % response.ROUNDS_MIN == 0
+        if not (response.suspects(rounds) and (is_overdue or self._is_affordable)):
             return
-        rounds.append(latest)
-        others = [*latest.updates.keys() - {me}]
-        if cut.sketches and len(rounds) > 1:
-            sketched[cut.height] = cut.sketches
-        if len(sketched) >= tests.TREND_ROUNDS and tests.opponents(rounds):
-            # Each round has its own sketch, so the cost of this grows with their number.
-            if not (pulls := self._is_affordable and await self._measure.pulls(sketched)):
-                return
-            rounds[1:] = (r._replace(pulls=it) for r, it in zip(rounds[1:], pulls, strict=True))
-        results = await asyncio.to_thread(tests.by_response, rounds, cut.height)
-        results.pop(me, None)
-        # An objection that has been made is renewed until enough members agree.
-        settled = tests.found(self._findings[RESPONSE])
-        self._record(RESPONSE, [*{*others} - settled], results, cut.height)
-        if len(rounds) <= tests.DIRECTION_ROUNDS and me in latest.updates:
-            results = tests.by_direction(latest.updates, me, cut.height)
-            self._record(DIRECTION, others, results, cut.height)
+        if path := await trajectory.path():
+            results = await asyncio.to_thread(response.by_response, rounds, path, cut.height)
+            self._mirrors |= results.keys()
+            results.pop(me, None)
+            # An objection that has been made is renewed until enough members agree.
+            self._record(RESPONSE, (), results, cut.height)
 
     def _report(self, member: bytes, report: Report) -> None:
         record = self._state.member.replica.ledger.oversight
@@ -443,10 +498,24 @@ class Screening:
 
     def _object(self) -> None:
         """Submit the objections and reports that the ledger lacks, for example in a new term."""
+        self._blame_rise()
         self._suspend()
         self._undo_collapse()
         if self._expels:
             self._expel()
+
+    def _blame_rise(self) -> None:
+        """If all members' loss runs away, blame the member that raises this node's most often."""
+        member = tests.worst(self._findings[LOSS])
+        # Others may only differ. They are judged again once the worst one is undone.
+        pending = self._findings[RISE].keys() & self._state.member.replica.ledger.contributors
+        if member is None or pending or member in self._findings[RISE]:
+            return
+        if rise := self._collapses.shared_rise(is_at_end=self._is_at_end):
+            strikes, clean, own = self._findings[LOSS][member]
+            blamed = Finding(strikes, clean, f"{rise}, and {own}")
+            self._findings[RISE] = {**self._findings[RISE], member: blamed}
+            log.warning("member.harmful", member=short(member), evidence=blamed.evidence)
 
     def _undo_collapse(self) -> None:
         state, latest = self._state, self._latest
@@ -490,6 +559,7 @@ class Screening:
         if admitted := {*self._suspended} - record.suspended.keys():
             self._largest = {n: it for n, it in self._largest.items() if n not in admitted}
             self._recent = {n: it for n, it in self._recent.items() if n not in admitted}
+            self._mirrors -= admitted
             for test, found in self._findings.items():
                 self._findings[test] = {n: it for n, it in found.items() if n not in admitted}
         self._suspended = {*record.suspended}

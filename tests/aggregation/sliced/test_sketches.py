@@ -4,6 +4,9 @@ import numpy as np
 import pytest
 
 from shoal.aggregation.sliced.blur import amplitude, level_of
+from shoal.aggregation.sliced.sketch import CELLS
+from shoal.aggregation.weighting.response import Round
+from shoal.aggregation.weighting.screening import by_size
 from shoal.gossip.terms import Restored
 from tests.aggregation.sliced.liars import make_liar
 from tests.aggregation.sliced.test_rounds import Mesh
@@ -40,6 +43,36 @@ def test_silent_members_answer_together_for_the_rest_of_the_sum():
     sketches = mesh.commit().sketches
     assert sketches.unstated == silent
     assert all(sketches.norm(each) > 10 * sketches.norm(mesh.ids[0]) for each in silent)
+
+
+@pytest.mark.parametrize(
+    ("weights", "factors", "found"),
+    [
+        ([5, 5, 5, 5], [1, 1, 1, 1e4], [3]),
+        ([5, 5, 5, 5000], [1, 1, 1, 1000], []),
+        ([10**6, 10**6, 10**6, 1], [1, 1, 1, 1], []),
+    ],
+    ids=["absurd", "more data and more steps", "drowned in blur"],
+)
+def test_sketched_sizes_allow_for_a_members_share(weights, factors, found):
+    first = np.split(np.random.default_rng(0).normal(0, 0.1, SIZE), [SIZE - 10])
+    mesh = Mesh(weights=weights, first=first).begin()
+    send(mesh, noise(mesh) * np.c_[factors])
+    while (sketches := mesh.finish().sketches) is None:
+        mesh.send()
+    norms, shares, _ = sketches.lengths()
+    assert [*by_size(norms, norms, shares, 1)] == [mesh.ids[each] for each in found]
+
+
+def test_the_blur_does_not_bias_the_cosines():
+    mesh = Mesh(size=SIZE, weights=[5] * 4).begin()
+    updates = (noise(mesh) + noise(mesh)[0]) * [[1], [1], [1], [-1]]
+    updates[:, 0] = 0.15
+    send(mesh, updates)
+    found = mesh.finish().sketches.compared()
+    true = Round.of({member: updates[mesh.ids.index(member)] for member in found.members})
+    assert 1.5 / CELLS**0.5 < found.error < 0.1
+    assert found.cosines == pytest.approx(true.cosines, abs=3 * found.error)
 
 
 def test_a_minority_can_neither_remove_the_blur_nor_more_than_double_it():

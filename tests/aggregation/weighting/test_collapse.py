@@ -5,7 +5,12 @@ import math
 import numpy as np
 import pytest
 
-from shoal.aggregation.weighting.collapse import is_leap, last_sound
+from shoal.aggregation.weighting.collapse import (
+    is_clearly_worse,
+    is_leap,
+    is_running_away,
+    last_sound,
+)
 
 
 @pytest.mark.parametrize(
@@ -27,6 +32,41 @@ def test_the_height_to_restore(losses, sound):
 
 def test_a_smaller_rise_counts_after_a_first_collapse():
     assert last_sound(0.7, {4: 0.3, 5: 0.6}, is_repeated=True) == 4
+
+
+@pytest.mark.parametrize(
+    ("loss", "first", "expected"),
+    [
+        (37, 0.69, True),
+        (0.9, 0.69, True),
+        (0.75, 0.69, False),
+        (1100, 1000, False),
+        (0.002, 0.001, False),
+        (0.05, 0.001, True),
+        (-2, -5, True),
+        (-6, -5, False),
+        (37, 0, False),
+    ],
+)
+def test_clearly_worse_on_any_scale(loss, first, expected):
+    assert is_clearly_worse(loss, first) == expected
+
+
+@pytest.mark.parametrize(
+    ("losses", "during_the_run", "at_its_end"),
+    [
+        ([1.0, 1.9, 3.7], True, True),
+        ([1.0], False, True),
+        ([3.0, 2.0, 1.0], False, True),
+        ([3.0, 1.0, 0.75], False, False),
+        ([0.5, 1.0, 1.9, 3.7], False, False),
+        ([], False, False),
+    ],
+    ids=["rises", "one round", "overshoots", "has recovered", "overfits", "unknown"],
+)
+def test_a_loss_runs_away_if_it_never_improves(losses, during_the_run, at_its_end):
+    assert is_running_away(0.7, losses, is_at_end=False) == during_the_run
+    assert is_running_away(0.7, losses, is_at_end=True) == at_its_end
 
 
 def test_a_leap_must_dwarf_earlier_steps_and_the_weights():

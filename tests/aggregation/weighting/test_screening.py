@@ -1,10 +1,8 @@
 """The verdicts on other members' updates. The cases follow the thresholds, whatever they are."""
 
-import numpy as np
 import pytest
 
 from shoal.aggregation.weighting.screening import (
-    AGREEMENT_MIN,
     GRAVE_MIN,
     HARMFUL,
     LOSS_MIN,
@@ -15,18 +13,14 @@ from shoal.aggregation.weighting.screening import (
     Effect,
     Finding,
     Result,
-    Round,
-    by_direction,
+    after_collapse,
     by_first_slopes,
     by_full_trust,
     by_loss,
     by_mean_loss,
-    by_response,
     by_size,
     confirmed,
     cost,
-    found,
-    opponents,
     strongest,
     with_effects,
     with_results,
@@ -90,57 +84,9 @@ def test_a_member_with_more_data_may_send_a_larger_update():
     assert not by_size(norms, norms, named([0.7, 0.1, 0.1, 0.1]), 7)
 
 
-def turned_from_own(*cosines):
-    vectors = [np.array([each, (1 - each**2) ** 0.5]) for each in (*cosines, 1.0)]
-    return by_direction(named(vectors), NAMES[len(cosines)], 7).keys()
-
-
-@pytest.mark.parametrize(
-    ("agreement", "share", "expected"),
-    [(ABOVE, BELOW, {A}), (ABOVE, ABOVE, set()), (BELOW, -2.0, set())],
-)
-def test_a_direction_differs_only_if_the_others_clearly_agree(agreement, share, expected):
-    usual = agreement * AGREEMENT_MIN
-    assert turned_from_own(share * usual / OUTLIER, usual, 1.0) == expected
-
-
-def test_a_node_that_opposes_all_others_names_nobody():
-    assert not turned_from_own(-1.0, -1.0, -1.0)
-
-
-def climbing(seed, *, shift=0.0, factor=1.0, rate=lambda _: 1.0, noise=0.0, start=0.0):
-    """The members that `by_response` finds among four with quadratic losses. A is the odd one."""
-    random, curvature = np.random.default_rng(seed), np.linspace(0.02, 0.3, 8)
-    minima = random.normal(size=8) + 0.1 * random.normal(size=(4, 8))
-    minima[0] += shift * random.normal(size=8)
-    weights, rounds, findings, every = start * minima.mean(0), [], {}, set()
-    for height in range(1, 33):
-        updates = rate(height) * curvature * (minima - weights + noise * random.normal(size=(4, 8)))
-        updates[0] *= factor
-        rounds.append(Round(weights, named(updates)))
-        weights = weights + updates.mean(0)
-        findings = with_results(findings, NAMES, by_response(rounds, height), height)
-        every |= found(findings)
-    return every
-
-
-@pytest.mark.parametrize("factor", [-1.0, -3.0, -6.0])
-def test_negated_updates_are_found(factor):
-    assert all(climbing(seed, factor=factor) == {A} for seed in range(2))
-
-
-@pytest.mark.parametrize(
-    "options",
-    [
-        {},
-        {"factor": 3.0},
-        {"rate": lambda height: 1 / height},
-        {"rate": lambda height: height / 24},
-        {"noise": 1.0, "start": 1.0},
-    ],
-)
-def test_no_population_looks_negated(options):
-    assert not any(climbing(seed, shift=3.0**seed, **options) for seed in range(4))
+def test_a_collapse_is_not_blamed_on_a_member_with_most_of_the_data():
+    results = named([Result(HARMFUL, "")] * 2)
+    assert after_collapse(results, named([0.9, 0.05, 0.05])).keys() == {B}
 
 
 def test_the_ordinary_loss_only_adds_weight_to_harm_that_remains_with_own_rates():
@@ -187,14 +133,6 @@ def test_strikes_add_up_until_a_harmless_result_clears_them():
 def test_a_muted_member_is_judged_by_the_harm_that_it_would_do():
     results = by_full_trust(2.0, {b"harms": 2.1, b"negligible": 2.005, b"helps": 1.9}, 3)
     assert {member: each.strikes for member, each in results.items()} == {b"harms": HARMFUL}
-
-
-@pytest.mark.parametrize(("error", "expected"), [(0.0, {A}), (0.001, {A}), (0.1, set())])
-def test_opposition_counts_only_beyond_the_error_of_a_sketch(error, expected):
-    updates = np.eye(4, 5)
-    updates[:, 4] = -0.2, 0.4, 0.4, 0.4
-    first, second = (Round(np.zeros(5), named(it), error=error) for it in (np.eye(4, 5), updates))
-    assert opponents([first, second, first]) == expected
 
 
 def lasting(*tests, error=0.007):

@@ -1,0 +1,79 @@
+"""The rounds that a node keeps for the test of responses (aggregation/weighting/response.py)."""
+
+import asyncio
+import time
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from itertools import pairwise
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from shoal.aggregation.sliced.sketches import Sketches
+from shoal.aggregation.weighting.response import Path, Round
+from shoal.compression.vectors import norm
+from shoal.node.daemon.measurements import Contributions, Measurements
+
+
+@dataclass(slots=True)
+class _Kept:
+    """start: the height before the round. weights, updates: a sample of their coordinates."""
+
+    start: int
+    weights: NDArray[Any]
+    updates: Mapping[bytes, NDArray[Any]]
+    sketches: Sketches | None
+    # The sketched updates' pulls, by the heights at both ends of a step.
+    pulls: dict[tuple[int, int], list[float]] = field(default_factory=dict)
+
+
+class Trajectory:
+    """Rounds of one kind: either all are readable, or all are sketched."""
+
+    def __init__(self, measure: Measurements) -> None:
+        self._measure, self._kept = measure, list[_Kept]()
+        self.rounds: list[Round] = []
+
+    def heights(self) -> list[int]:
+        """Return the checkpoints that `path` reads again."""
+        return [each.start for each in self._kept if each.sketches]
+
+    async def add(self, cut: Contributions) -> bool:
+        """Keep a round; returns False if it cannot be measured."""
+        if (weights := await self._measure.sampled_weights(cut.height - 1)) is None:
+            return False
+        if (updates := {} if cut.sketches else await self._measure.sampled_updates(cut)) is None:
+            return False
+        self.rounds.append(cut.sketches.compared() if cut.sketches else Round.of(updates))
+        self._kept.append(_Kept(cut.height - 1, weights, updates, cut.sketches))
+        return True
+
+    async def path(self) -> Path | None:
+        """Return the model's path through the rounds; None if a checkpoint is no longer stored."""
+        kept, end = self._kept, self._kept[-1].start + 1
+        if (last := await self._measure.sampled_weights(end)) is None:
+            return None
+        weights = [*(each.weights for each in kept), last]
+        if not kept[0].sketches:
+            return Path.of(weights, [each.updates for each in kept])
+        steps, began = [*pairwise([*self.heights(), end])], time.perf_counter()
+        is_complete = all([await self._add_pulls(*each) for each in steps])
+        self._measure.spent_s += time.perf_counter() - began
+        if not is_complete:
+            return None
+        pulls = [np.array([each.pulls[step] for step in steps]).T for each in kept]
+        return Path(np.diff(np.array(weights, np.float64), axis=0), pulls)
+
+    async def _add_pulls(self, start: int, end: int) -> bool:
+        """Measure the pulls along a step. Each round has its own sketch, which takes one pass."""
+        before, way = await self._measure.weights(start), await self._measure.weights(end)
+        if before is None or way is None:
+            return False
+        way -= before
+        way /= norm(way) or 1.0
+        for each, round in zip(self._kept, self.rounds, strict=True):
+            if each.sketches and (start, end) not in each.pulls:
+                found = await asyncio.to_thread(each.sketches.pulls, way)
+                each.pulls[start, end] = [found[member] for member in round.members]
+        return True
