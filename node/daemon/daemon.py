@@ -40,7 +40,6 @@ from shoal.node.common.threads import aside
 from shoal.node.creation.machine import workload_values
 from shoal.node.daemon import until_done as run_end
 from shoal.node.daemon.node import Node, Stored
-from shoal.node.daemon.node_state import NodeState
 from shoal.node.daemon.recorder import recording
 from shoal.node.daemon.round_facts import RoundFacts
 from shoal.node.daemon.rounds.privacy_spent import SPENT
@@ -70,6 +69,7 @@ from shoal.node.storage.frame_files import FILE_BYTES_MIN, FrameFiles
 from shoal.node.storage.genesis import Genesis, load_genesis
 from shoal.node.stored.older_archive import migrate_archive
 from shoal.node.stored.older_data import with_migrated_data
+from shoal.node.telemetry.learning_state import RUINED, ruin
 from shoal.node.telemetry.prometheus import MetricsServer, serve_metrics
 from shoal.node.telemetry.run_events import Tracker
 from shoal.node.telemetry.status_client import as_plain
@@ -260,7 +260,7 @@ async def run_node(
                 configuration = {**configuration, "account": _account(node, trainer)}
         ends = [partial(_reach_end, node, epochs, program, until_done=until_done)]
         if program is not None:
-            ends.append(partial(_watch, program, state))
+            ends.append(partial(_watch, program, node))
         async with recording(state, database.boots, trackers or {}) as recorder:
             node.rows.readers.append(recorder.tell)
             await _serve(node, trainer, configuration, ends)
@@ -457,9 +457,11 @@ async def _reach_end(
         problems=node.state.facts.problems,
     )
     if is_job:
-        keep_outcome(directory, [*lines], as_plain(reply.validation))
-    else:
-        print("\n".join(lines), flush=True)
+        keep_outcome(directory, [*lines], as_plain(reply.validation), ruin(reply))
+        return
+    print("\n".join(lines), flush=True)
+    if ruin(reply):
+        raise UserError(f"training failed, since {RUINED}")
 
 
 class ProgramEnded(UserError):
@@ -471,9 +473,11 @@ class ProgramEnded(UserError):
         )
 
 
-async def _watch(program: Popen[bytes], state: NodeState) -> None:
+async def _watch(program: Popen[bytes], node: Node) -> None:
     """Raise ProgramEnded if that happens. Never returns."""
-    if await aside(program.wait, None) in (0, INTERRUPTED):
+    code, state = await aside(program.wait, None), node.state
+    # A program gets an error at the end of a failed run, but the others may still need this node.
+    if code in (0, INTERRUPTED) or (state.genesis.job and ruin(node.status())):
         # The operator of a mesh can start another program, but nobody attends to a job.
         if not state.genesis.job:
             await asyncio.Event().wait()

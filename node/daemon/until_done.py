@@ -10,10 +10,17 @@ from shoal.node.common.terminal import printable
 from shoal.node.daemon.node_state import NodeState
 from shoal.node.storage.checkpoint_dirs import BEST, CARD
 from shoal.node.telemetry.harm_text import harm_lines
-from shoal.node.telemetry.learning_state import loss_warning, no_gain, skipped_text
+from shoal.node.telemetry.learning_state import (
+    final_losses,
+    loss_warning,
+    no_gain,
+    ruin,
+    skipped_text,
+)
 from shoal.node.telemetry.run_context import VALIDATION
 from shoal.node.telemetry.status_client import StatusReply
 from shoal.node.telemetry.validation_text import (
+    COLLECTED,
     COLLECTING,
     EXCHANGED,
     PENDING,
@@ -95,6 +102,22 @@ async def until_needed(state: NodeState) -> None:
         checks = checks + 1 if is_owed and not (is_complete or has_done_its_share) else 0
 
 
+async def await_failure(state: NodeState, status: Callable[[], StatusReply]) -> str:
+    """Return why a run that has ended has failed, or "".
+
+    That takes the other members' losses. A node waits for them only if its own has risen.
+    """
+    losses, loop = state.best.own | state.facts.evaluations, asyncio.get_running_loop()
+    if 0 not in losses or losses[max(losses)] <= losses[0]:
+        return ""
+    deadline = loop.time() + COLLECT_S
+    while (reply := status()).run.done and loop.time() < deadline:
+        if all(final_losses(reply)) or reply.validation.stage in (COLLECTED, EXCHANGED):
+            break
+        await asyncio.sleep(CHECK_S)
+    return (why := ruin(reply)) and f"training failed, since {why}"
+
+
 def has_ended(reply: StatusReply) -> bool:
     """Whether the run has reached its length, or the members have spent their privacy budgets."""
     return reply.run.done or reply.privacy.done
@@ -139,6 +162,10 @@ def run_summary(
 ) -> Iterator[str]:
     """Yield the lines to print at the end. `generates_text` is as in workloads.py."""
     best = f" The best checkpoint is {reply.best_height}." if reply.best_height else ""
+    if why := ruin(reply):
+        yield f"Training failed, since {why}."
+        yield from map(printable, harm_lines(reply, directory))
+        return
     failure = no_gain(reply)
     yield f"Training finished, but {failure}." if failure else f"Training finished.{best}"
     yield from map(printable, harm_lines(reply, directory))

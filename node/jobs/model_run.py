@@ -19,18 +19,26 @@ from shoal.node.common.threads import aside
 from shoal.node.jobs.activity import Condition, condition_of, position_of
 from shoal.node.jobs.board import Board
 from shoal.node.jobs.budgets import policy_for
-from shoal.node.jobs.consent import OF_MACHINE
+from shoal.node.jobs.consent import OF_MACHINE, Unacceptable
 from shoal.node.jobs.draft import job_address, job_genesis
 from shoal.node.jobs.files import fetch_weights
 from shoal.node.jobs.gateway import gateway
 from shoal.node.jobs.job import Job
 from shoal.node.jobs.processes import exit_text, first_of, running
-from shoal.node.jobs.site import FAILURE_FILE, OUTCOME_FILE, DataCheck, Site, read_attendance
+from shoal.node.jobs.site import (
+    FAILURE_FILE,
+    OUTCOME_FILE,
+    DataCheck,
+    Site,
+    read_attendance,
+    read_outcome,
+)
 from shoal.node.membership.governance import offer
 from shoal.node.membership.membership import approval
 from shoal.node.settings.node_settings import OFF, PORTS_PER_JOB, port_range, write_settings
 from shoal.node.settings.presets import flatten
 from shoal.node.storage.checkpoint_heights import checkpoint_directories
+from shoal.node.telemetry.learning_state import RUINED
 from shoal.node.telemetry.status_client import fetch_status
 
 # A process is started again at most this often in a row after an error, and after a signal.
@@ -103,7 +111,8 @@ class ModelRun:
             began, earlier = loop.time(), why
             code, why = await self._run_process(trains=True)
             if (self._place / OUTCOME_FILE).exists():
-                return self._explain_dropout(earlier)
+                self._explain_dropout(earlier)
+                break
             if code == NO_SPACE:
                 full = f"the disk of {self._place} is full or read-only; free some space"
                 board.report(self._job, Condition.DISK, last_refusal(self._place) or full)
@@ -116,6 +125,8 @@ class ModelRun:
                 raise UserError(why)
             board.report(self._job, Condition.RESTARTING, why)
             await asyncio.sleep(RESTART_S)
+        if failure := read_outcome(self._place).get("failure"):
+            raise Unacceptable(failure, RUINED)
 
     def _explain_dropout(self, why: str) -> None:
         """Keep the error over which this site missed the last rounds. With no update, it failed."""

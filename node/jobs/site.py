@@ -163,9 +163,13 @@ def keep_data_check(place: Path, checked: DataCheck) -> None:
         write_durably(place / DATA_CHECK_FILE, json.dumps(content, indent=1).encode(), private=True)
 
 
-def keep_outcome(place: Path, summary: Sequence[str], validation: Mapping[str, Any]) -> None:
-    """Mark a job's training as finished."""
+def keep_outcome(
+    place: Path, summary: Sequence[str], validation: Mapping[str, Any], failure: str = ""
+) -> None:
+    """Mark a job's training as ended. `failure` says why its model is no result."""
     content = {"summary": summary, "validation": validation}
+    if failure:
+        content["failure"] = failure
     write_durably(place / OUTCOME_FILE, json.dumps(content, indent=1).encode())
 
 

@@ -4,6 +4,7 @@ import math
 from collections.abc import Mapping
 from typing import NamedTuple
 
+from shoal.aggregation.weighting.collapse import is_clearly_worse
 from shoal.node.telemetry.status_client import CheckpointReply, StatusReply
 from shoal.node.telemetry.validation_text import (
     LABEL_F1,
@@ -18,6 +19,7 @@ WORSE = 0.1
 # A checkpoint has collapsed if its loss is this many times an earlier one's, and higher by this.
 COLLAPSE_FACTOR, COLLAPSE_RISE = 2.0, 0.5
 DIVERGING = "training is diverging, from a harmful member or too high a learning rate"
+RUINED = "the model is clearly worse than the initial one"
 # A training loss that changes by less than this share counts as steady.
 STEADY = 0.01
 # The prefix of validation metrics in a status.
@@ -56,7 +58,7 @@ def learning_state(reply: StatusReply) -> str:
     if not run.length:
         return training.waiting_for and f"waiting for {training.waiting_for}"
     if run.done:
-        return "training finished"
+        return "training failed" if ruin(reply) else "training finished"
     if training.state != "training":
         return f"{run.tokens / run.length:.0%} of the run is complete"
     parts = [f"round {training.round + 1} of about {max(run.rounds, training.round + 1)}"]
@@ -134,6 +136,36 @@ def no_gain(reply: StatusReply) -> str:
     )
 
 
+def final_losses(reply: StatusReply) -> tuple[float, float]:
+    """Return the loss of the initial model and of the last one, on all members' data; 0 if unknown.
+
+    One member's loss may rise by any factor while that of all members falls.
+    """
+    roots = {each.height: each.root for each in reply.checkpoints}
+    # A later checkpoint may only have changed the members.
+    last = [each for each in reply.checkpoints if each.root == roots[max(roots)]]
+    if reply.consensus.members > 1:
+        pooled = [each.mesh_loss for each in last if each.mesh_loss]
+        return reply.run.mesh_loss_before, pooled[-1] if pooled else 0.0
+    own = [each.held_out_loss for each in last if each.held_out_loss]
+    return reply.run.loss_before, own[-1] if own else 0.0
+
+
+def ruin(reply: StatusReply) -> str:
+    """Return why a run that has ended clearly worse than it began has failed, or ""."""
+    before, loss = final_losses(reply)
+    if not (reply.run.done and is_clearly_worse(loss, before)):
+        return ""
+    # A program gets the last weights. Otherwise the result is the best checkpoint.
+    best = _losses(reply).by_height.get(reply.best_height, math.inf)
+    if best < before and not reply.training.by_program:
+        return ""
+    return (
+        f"{RUINED}: the validation loss rose from {before:.3g} to {loss:.3g}. Likely causes are a "
+        "harmful member or too high a learning rate"
+    )
+
+
 def loss_warning(reply: StatusReply) -> str:
     """Return a warning if the model has become worse, or ""."""
     found, tokens = _losses(reply), {each.height: each.tokens for each in reply.checkpoints}
@@ -170,7 +202,8 @@ def overfitting(reply: StatusReply) -> str:
     if (ends_warmup or 0 < tokens[best] <= run.stage_start) and not run.done:
         return ""
     # A model that overfits is still good on its training data.
-    if reply.training.loss > losses[best] or any(not each.is_undone for each in reply.harms):
+    fits = reply.training.loss <= losses[best] and all(each.is_undone for each in reply.harms)
+    if not fits or is_clearly_worse(losses[newest], found.before):
         return _rise(DIVERGING, found, best, newest)
     return _rise("the model is overfitting", found, best, newest)
 

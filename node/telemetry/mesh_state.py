@@ -18,6 +18,7 @@ from shoal.node.telemetry.learning_state import (
     learning_state,
     loss_state,
     no_gain,
+    ruin,
 )
 from shoal.node.telemetry.status_client import CheckpointReply, PeerReply, StatusReply, as_plain
 from shoal.node.telemetry.voters import voters
@@ -68,6 +69,8 @@ def _progress(reply: StatusReply, names: Mapping[str, str] | None) -> MeshState:
         return MeshState(False, training.state, "plain")
     learning, best = learning_state(reply), best_state(reply)
     if reply.run.done and not reply.gossip.pending_deltas:
+        if why := ruin(reply):
+            return MeshState(True, _joined(learning, why), "bad")
         failure = no_gain(reply)
         return MeshState(True, _joined(learning, failure or best), "warn" if failure else "good")
     committed = consensus.commit_seconds >= 0

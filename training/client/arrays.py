@@ -64,7 +64,7 @@ def supersede(client: object, directory: str | Path) -> Any:
 
 
 class Diverged(ValueError):
-    """The node rejected the weights, for example because they are not finite."""
+    """The node rejected the weights, for example as not finite, or the run has failed."""
 
 
 class ArrayTraining(AbstractContextManager["ArrayTraining"]):
@@ -147,7 +147,8 @@ class ArrayTraining(AbstractContextManager["ArrayTraining"]):
     def receive(self) -> dict[str, NDArray[np.float32]]:
         """Return the weights to train next, which include the other members' updates.
 
-        Raises Diverged if the node rejected the weights from the last `send`.
+        Raises Diverged if the node rejected the weights from the last `send`, or if the run has
+        ended with a clearly worse model than it began with.
         """
         self.await_weights()
         return {name: values.copy() for name, values in self.shared.items()}

@@ -3,7 +3,7 @@
 from pathlib import Path
 
 from shoal.node.daemon.until_done import run_summary
-from shoal.node.telemetry.learning_state import collapsed, loss_warning
+from shoal.node.telemetry.learning_state import collapsed, loss_warning, ruin
 from shoal.node.telemetry.mesh_state import mesh_state
 from shoal.node.telemetry.status_client import StatusReply
 
@@ -12,7 +12,7 @@ def finished(losses, *, best, training_loss, before=4.0):
     reply = StatusReply(best_height=best, run={"done": True, "length": 9, "loss_before": before})
     reply.training.loss = training_loss
     for height, loss in enumerate(losses, 1):
-        reply.checkpoints.add(height=height, held_out_loss=loss, tokens=height)
+        reply.checkpoints.add(height=height, held_out_loss=loss, tokens=height, root=f"{height}")
     return reply
 
 
@@ -25,6 +25,31 @@ def test_a_model_that_has_not_improved_is_no_success():
     reply = finished([4.2, 4.3], best=1, training_loss=4.0)
     assert "no better than the initial one" in next(run_summary(reply, Path("node")))
     assert mesh_state(reply).tone == "warn"
+
+
+def test_a_ruined_model_is_a_failure_and_no_overfitting():
+    reply = finished([0.98, 37.0], best=1, training_loss=0.0, before=0.69)
+    summary = "\n".join(run_summary(reply, Path("node")))
+    assert summary.startswith("Training failed") and "from 0.69 to 37" in summary
+    assert "The model is in" not in summary and "overfitting" not in loss_warning(reply)
+    assert mesh_state(reply).tone == "bad" and "training failed" in str(mesh_state(reply))
+
+
+def test_a_good_earlier_checkpoint_is_a_result_unless_a_program_has_the_last_one():
+    reply = finished([0.5, 37.0], best=1, training_loss=0.0, before=0.69)
+    assert not ruin(reply)
+    reply.training.by_program = True
+    assert ruin(reply)
+
+
+def test_only_the_loss_of_all_members_makes_a_run_fail():
+    reply = finished([37.0], best=1, training_loss=0.0, before=0.69)
+    reply.consensus.members = 4
+    assert not ruin(reply)
+    reply.run.mesh_loss_before, reply.checkpoints[0].mesh_loss = 0.69, 0.5
+    assert not ruin(reply)
+    reply.checkpoints[0].mesh_loss = 9.0
+    assert ruin(reply)
 
 
 def test_a_collapse_is_reported_even_if_the_newest_checkpoint_is_used():
