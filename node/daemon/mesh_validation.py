@@ -196,20 +196,36 @@ class MeshValidation:
         self.news()
 
     async def score_program(self, trainer: TrainerProcess) -> None:
-        """Have a user program score the run's last checkpoint, before it exits."""
+        """Keep a user program until the last checkpoint is tested, and have it score that."""
         state, model = self._state, self._state.model
-        # With delta-log, the checkpoint may take a while, which only a program that scores needs.
-        if not (state.settings.train.program and (model.rule.is_exact or state.facts.evaluations)):
+        if not state.settings.train.program:
             return
-        written = Watch(state.checkpoint_written)
+        news, restored = Watch(state.checkpoint_written, state.evaluated), model.terms.restored
+
+        def is_undone() -> bool:
+            return state.awaits_restore() or model.terms.restored != restored
+
+        async def verdict() -> None:
+            # The tests may need the program, and so does a repetition of the run.
+            while state.awaits_verdict() and not is_undone():
+                await news.wait(TICK_S)
+
+        await verdict()
+        # With delta-log, the checkpoint may take a while, which only a program that scores needs.
+        if not (model.rule.is_exact or state.facts.evaluations):
+            return
         with suppress(TimeoutError):
             async with asyncio.timeout(PROGRAM_WAIT_S + PROGRAM_SLOWER * self.evaluation.last_s):
                 while not self.has_last():
-                    await written.wait(TICK_S)
+                    if is_undone():
+                        return
+                    await news.wait(TICK_S)
                 height = model.height
                 await self.evaluation.now(trainer, height, self._directory(height))
                 if own := self.scores.own(ScoreKey(height, False)):
                     await self._keep_full(height, own)
+        # That score may show a collapse.
+        await verdict()
 
     def has_last(self) -> bool:
         """Whether the run has ended, and its last checkpoint is on disk."""
@@ -308,7 +324,7 @@ class MeshValidation:
 
     def _is_over(self) -> bool:
         state = self._state
-        if state.awaits_restore():
+        if state.awaits_restore() or state.awaits_verdict():
             return False
         if 0 < (length := state.run_tokens()) <= state.model.terms.tokens:
             # With secure aggregation, one more checkpoint unmasks the last sum.
@@ -403,6 +419,7 @@ class MeshValidation:
     async def _ask_peers(self, peers: list[bytes]) -> None:
         state, version = self._state, self.scores.version
         await state.best.add_reported(await self.replies(peers), state.model.height)
+        state.evaluated.notify()
         if self.scores.version != version and self._last_height():
             await self._remember(STORED, self.scores.to_bytes())
 

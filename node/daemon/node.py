@@ -59,6 +59,7 @@ from shoal.node.daemon.shared_text import share_text
 from shoal.node.daemon.state_log import log_state
 from shoal.node.daemon.status import status_reply
 from shoal.node.daemon.trainer import TrainerProcess, TrainingFailed
+from shoal.node.daemon.until_done import await_failure
 from shoal.node.daemon.worker import NodeWorker
 from shoal.node.identity.admitted_peers import AdmittedPeers
 from shoal.node.identity.identity import Identity
@@ -153,6 +154,7 @@ class Node:
         self._restores = Restores(self.state, self._vote, self._worker.fetch_earlier)
         self.state.findings = self._screening.shown_findings
         self.state.strikes = self._screening.strikes
+        self.state.awaits_verdict = self._screening.holds_end
         self.state.awaits_restore = lambda: (
             self._screening.holds_training() or self._restores.is_awaited()
         )
@@ -162,7 +164,11 @@ class Node:
         self.holdings = open_holdings(settings, anchor_bytes=size, meters=self.meters)
         self.holdings.restorable = lambda: (
             [*self._restores.heights(), *self._screening.heights()],
-            [*self._validation.secure.heights(), *self._restores.useful_heights()],
+            [
+                *self._validation.secure.heights(),
+                *self._restores.useful_heights(),
+                *self._screening.useful_heights(),
+            ],
         )
         self._tokenizer = stored.tokenizer
         self.genesis = ServedGenesis(genesis, stored.tokenizer, anchor=first, meters=self.meters)
@@ -466,6 +472,7 @@ class Node:
             remember=self._database.put_meta,
             begun=partial(self._evaluate_initial_model, trainer),
             ending=partial(self._validation.score_program, trainer),
+            failure=partial(await_failure, self.state, self.status),
         )
         rounds = loop_of(self._genesis)(self.state, self.publisher, trainer, hooks)
         async with asyncio.TaskGroup() as group:

@@ -75,6 +75,8 @@ class NodeState:
     findings: Callable[[], dict[bytes, Finding]] = dict
     strikes: Callable[[], dict[bytes, int]] = dict
     awaits_restore: Callable[[], bool] = bool
+    # Whether the tests of a run's last rounds may still lead to one.
+    awaits_verdict: Callable[[], bool] = bool
     facts: RoundFacts = field(default_factory=RoundFacts)
     # Kept up to date by mesh_validation.py.
     validation: inspect_pb2.Validation = field(default_factory=inspect_pb2.Validation)

@@ -253,7 +253,7 @@ def _run(state: NodeState, mesh_loss_before: float) -> inspect_pb2.Run | None:
     return inspect_pb2.Run(
         tokens=min(tokens, length),
         length=length,
-        done=model.has_committed(length) and not state.awaits_restore(),
+        done=model.has_committed(length) and not (state.awaits_restore() or state.awaits_verdict()),
         rounds=rounds,
         seconds_left=left_s,
         checkpoint_seconds=soon_s,

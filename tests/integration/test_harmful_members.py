@@ -2,6 +2,7 @@
 
 import re
 import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
@@ -14,6 +15,7 @@ from shoal.node.storage.audit import audit_all
 from shoal.node.telemetry.harm_text import harm_lines
 from shoal.node.verify.verify import verify_checkpoint
 from tests.integration.test_exact_rounds import add, lab  # noqa: F401 - a fixture
+from tests.support.consortium import Consortium
 from tests.support.processes import command, wait_until
 
 # ruff: noqa: F811
@@ -44,10 +46,51 @@ def loss(weights):
     return float(np.square(weights["w"] - TARGET).mean())
 
 
+CLIMBS = """
+import pathlib, sys
+import shoal
+
+try:
+    with shoal.join_training(sys.argv[1], measure=lambda it: 1 + it["w"][0]) as mesh:
+        while not mesh.done:
+            mesh.send({"w": mesh.receive()["w"] + 1}, examples=10)
+except ValueError as error:
+    pathlib.Path(sys.argv[1], "told").write_text(str(error))
+    raise
+"""
 FAULTS = {
     "opposes": lambda _, step: -step,
     "explodes later": lambda number, step: step * (1e9 if number == 6 else 1),
 }
+
+
+def test_a_verdict_after_the_last_round_still_undoes_the_run(lab):
+    lab.create(4, rounds=2)
+    lab.start()
+    # A program that connects late still measures the initial model.
+    for index in range(4):
+        lab.until(lambda it: "program" in it.training.state, index)
+    changes = [*[lambda _, step: step] * 3, lambda _, step: -20 * step]
+    with ThreadPoolExecutor(4) as pool:
+        *honest, told = pool.map(descend, lab.nodes, changes, [loss] * 4)
+    assert all(np.allclose(each, TARGET * (1 - (1 - RATES) ** 2), atol=1e-4) for each in honest)
+    assert "this node is suspended" in told
+
+
+def test_a_job_that_ends_worse_than_it_began_has_failed(tmp_path):
+    (program := tmp_path / "climbs.py").write_text(CLIMBS)
+    with Consortium.create(tmp_path, 3, "--set", "policy.accept_jobs=program") as sites:
+        for each in sites.jobs:
+            each.add_dataset("any", program, command=[sys.executable, str(program), "{node}"])
+        sites.jobs[0].propose_program("up", {"w": np.zeros(2, np.float32)}, dataset="any", rounds=2)
+        wait_until(
+            lambda: all(it.list()[0]["state"] == "failed" for it in sites.jobs if it.list()),
+            [*sites.running.values()],
+        )
+        for each in sites.jobs:
+            assert "clearly worse than the initial one" in each.list()[0]["detail"]
+    told = [(each / "jobs/up/told").read_text() for each in sites.directories]
+    assert all("training failed" in each and "from 1 to 3" in each for each in told)
 
 
 def test_a_different_program_stays_in_until_the_validators_set_it_aside(lab):

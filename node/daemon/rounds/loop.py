@@ -60,6 +60,8 @@ class Hooks(NamedTuple):
     begun: Callable[[], Awaitable[None]]
     # After the run's last round, before a user program learns of the end.
     ending: Callable[[], Awaitable[None]]
+    # Once training has finished: returns why the run has failed, or "".
+    failure: Callable[[], Awaitable[str]]
 
 
 class RoundLoop(ABC):
@@ -321,7 +323,11 @@ class RoundLoop(ABC):
 
     async def _idle(self) -> None:
         """Idle until the run is extended, then resume from the mesh's current weights."""
+        restored = self._model.terms.restored
         await self._hooks.ending()
+        if restored != self._model.terms.restored or self._state.awaits_restore():
+            # The tests of the last rounds have led to a restore.
+            return
         await self._finish()
         while self._run_is_complete:
             await self._publisher.wait_for_change()
@@ -339,6 +345,8 @@ class RoundLoop(ABC):
         await self._weights.local.flush()
         self.facts.state, self.facts.awaited = "finished", ()
         self.facts.ended_at = self._loop.time()
+        if self._is_program and (why := await self._hooks.failure()):
+            self._trainer.warn(why, is_fatal=True)
         self._trainer.rest()
         log.info("training.finished", rounds=self.facts.sequence)
 
