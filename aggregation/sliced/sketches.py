@@ -57,10 +57,16 @@ class Sketches:
         total = sum(2 ** self.weight_bits[member] for member in self.cells)
         return {member: 2 ** self.weight_bits[member] / total for member in self.cells}
 
-    def pulls(self, way: Array) -> dict[bytes, float]:
-        """Return the inner product of a vector with each member's update."""
-        cells, shares = self.sketch.of(self._scaled(way.copy())), self.shares()
-        return {n: -float(cells @ each) / ROWS / shares[n] for n, each in self.cells.items()}
+    def _stated(self) -> tuple[list[bytes], NDArray[np.float64]]:
+        """Return the members with a statement, and their cells for a weight of 1."""
+        members, shares = [n for n in self.cells if n not in self.unstated], self.shares()
+        return members, np.array([self.cells[n] / shares[n] for n in members]).reshape(-1, CELLS)
+
+    def pulls(self, way: Array) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
+        """Return a column of the pulls and of the echoes of a `Path`, for a unit vector."""
+        (members, cells), probe = self._stated(), self.sketch.of(self._scaled(way.copy())) / ROWS
+        others = (cells.sum(axis=0) - cells) / max(1, len(members) - 1)
+        return -cells @ probe, (cells * others).sum(axis=1) * float(probe @ probe) / CELLS
 
     def blurred_norm(self, member: bytes) -> float:
         """Return the length of a member's part of the mean, with the blur."""
@@ -84,12 +90,11 @@ class Sketches:
 
     def compared(self) -> Round:
         """Return the inner products of the stated updates, without the blur."""
-        members, shares = [n for n in self.cells if n not in self.unstated], self.shares()
-        cells = np.array([self.cells[member] for member in members]).reshape(-1, CELLS)
+        (members, cells), shares = self._stated(), self.shares()
+        scales = np.array([shares[member] for member in members])
         # Two members have their common noise with opposite signs.
         shared = self.pair_blur * self.pairs / max(1, len(self.cells) - 1)
-        products = self.unit**2 * (cells @ cells.T / ROWS + shared)
-        np.fill_diagonal(products, [self.norm(member) ** 2 for member in members])
-        scales = np.array([shares[member] for member in members])
+        products = self.unit**2 * (cells @ cells.T / ROWS + shared / np.outer(scales, scales))
+        np.fill_diagonal(products, [(self.norm(each) / shares[each]) ** 2 for each in members])
         blurred = median(self.blurred_norm(n) / (self.norm(n) or 1.0) for n in self.cells)
-        return Round(members, products / np.outer(scales, scales), blurred**2 / math.sqrt(CELLS))
+        return Round(members, products, blurred**2 / math.sqrt(CELLS))

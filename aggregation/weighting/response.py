@@ -48,6 +48,9 @@ SIGNIFICANT = 4.0
 # The same for an almost perfect mirror, with the square root of that number. Less suffices if the
 # negated update's distance from the others is within EXACT of their own.
 PERFECT, PERFECT_IF_EXACT, EXACT = 4.5, 2.5, 0.05
+# The errors of sketches mirror each other too: the blur cancels in the sum, and opposite updates
+# have opposite errors. This many times their expected part is left out of a correlation.
+ECHO_FACTOR = 2
 # In units of the others' updates, this much of the correlation must remain.
 MIRROR_MIN = 0.2
 # The cosine between the updates and the model's positions from which a pull has changed.
@@ -83,10 +86,12 @@ class Path(NamedTuple):
     steps: these moves, or some of their coordinates.
     pulls: for each round, the components of each member's update along the steps. That along the
         round's own step is not used, since the update's own noise is a part of that step.
+    echoes: for sketched pulls, the covariance of each one's error with that of the others' mean.
     """
 
     steps: Floats
     pulls: Sequence[Floats]
+    echoes: Sequence[Floats]
 
     @classmethod
     def of(
@@ -95,7 +100,8 @@ class Path(NamedTuple):
         """Follow readable updates, given the weights before each round and after the last."""
         steps = np.diff(np.array(weights, np.float64), axis=0)
         directions = _ratio(steps, np.linalg.norm(steps, axis=1, keepdims=True))
-        return cls(steps, [np.array([*each.values()]) @ directions.T for each in updates])
+        pulls = [np.array([*each.values()]) @ directions.T for each in updates]
+        return cls(steps, pulls, [np.zeros_like(each) for each in pulls])
 
 
 class _Beside(NamedTuple):
@@ -206,8 +212,9 @@ def _is_mirror(member: bytes, rounds: Sequence[Round], path: Path) -> bool:
     others = np.array([np.delete(pulls, row, axis=0).mean(axis=0) for pulls, row in rows])
     # For each round and step: 1 if the round follows the step, and -1 if it precedes it.
     order = np.sign(np.subtract.outer(places, np.arange(len(path.steps))))
-    plain = _opposition(own, others, order)
-    steady = _opposition(_ratio(own, usual[:, None]), _ratio(others, usual[:, None]), order)
+    echoes = np.array([path.echoes[at][rounds[at].members.index(member)] for at in places])
+    plain, units = _opposition(own, others, echoes, order), usual[:, None]
+    steady = _opposition(_ratio(own, units), _ratio(others, units), _ratio(echoes, units**2), order)
     # A model that has converged no longer moves enough for more rounds to add evidence.
     freedom = min(len(places), DENSE_ROUNDS) - 2
     if steady > math.tanh(PERFECT / math.sqrt(freedom)):
@@ -226,11 +233,12 @@ def _is_mirror(member: bytes, rounds: Sequence[Round], path: Path) -> bool:
     return harder > RESPONSE_MIN and theirs < -RESPONSE_MIN
 
 
-def _opposition(own: Floats, others: Floats, order: NDArray[np.int64]) -> float:
+def _opposition(own: Floats, others: Floats, echoes: Floats, order: NDArray[np.int64]) -> float:
     """Return the negated correlation between the changes of two series of pulls."""
     used = order != 0
     one, other = (used * (it - np.average(it, axis=0, weights=used)) for it in (own, others))
-    return -float(_ratio(np.vdot(one, other), np.linalg.norm(one) * np.linalg.norm(other)))
+    covariance = np.vdot(one, other) - ECHO_FACTOR * min(0.0, echoes[used].sum())
+    return -float(_ratio(covariance, np.linalg.norm(one) * np.linalg.norm(other)))
 
 
 def _response(pulls: Floats, lengths: Floats, order: NDArray[np.int64], steps: Floats) -> float:

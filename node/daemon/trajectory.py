@@ -11,7 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from shoal.aggregation.sliced.sketches import Sketches
-from shoal.aggregation.weighting.response import Path, Round
+from shoal.aggregation.weighting.response import Floats, Path, Round
 from shoal.compression.vectors import norm
 from shoal.node.daemon.measurements import Contributions, Measurements
 
@@ -24,8 +24,8 @@ class _Kept:
     weights: NDArray[Any]
     updates: Mapping[bytes, NDArray[Any]]
     sketches: Sketches | None
-    # The sketched updates' pulls, by the heights at both ends of a step.
-    pulls: dict[tuple[int, int], list[float]] = field(default_factory=dict)
+    # The sketched updates' pulls and echoes, by the heights at both ends of a step.
+    pulls: dict[tuple[int, int], tuple[Floats, Floats]] = field(default_factory=dict)
 
 
 class Trajectory:
@@ -62,8 +62,9 @@ class Trajectory:
         self._measure.spent_s += time.perf_counter() - began
         if not is_complete:
             return None
-        pulls = [np.array([each.pulls[step] for step in steps]).T for each in kept]
-        return Path(np.diff(np.array(weights, np.float64), axis=0), pulls)
+        columns = (np.stack([each.pulls[step] for step in steps], axis=-1) for each in kept)
+        pulls, echoes = zip(*columns, strict=True)
+        return Path(np.diff(np.array(weights, np.float64), axis=0), pulls, echoes)
 
     async def _add_pulls(self, start: int, end: int) -> bool:
         """Measure the pulls along a step. Each round has its own sketch, which takes one pass."""
@@ -72,8 +73,7 @@ class Trajectory:
             return False
         way -= before
         way /= norm(way) or 1.0
-        for each, round in zip(self._kept, self.rounds, strict=True):
+        for each in self._kept:
             if each.sketches and (start, end) not in each.pulls:
-                found = await asyncio.to_thread(each.sketches.pulls, way)
-                each.pulls[start, end] = [found[member] for member in round.members]
+                each.pulls[start, end] = await asyncio.to_thread(each.sketches.pulls, way)
         return True

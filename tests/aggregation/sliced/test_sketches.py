@@ -5,7 +5,7 @@ import pytest
 
 from shoal.aggregation.sliced.blur import amplitude, level_of
 from shoal.aggregation.sliced.sketch import CELLS
-from shoal.aggregation.weighting.response import Round
+from shoal.aggregation.weighting.response import Path, Round, by_response, suspects
 from shoal.aggregation.weighting.screening import by_size
 from shoal.gossip.terms import Restored
 from tests.aggregation.sliced.liars import make_liar
@@ -73,6 +73,24 @@ def test_the_blur_does_not_bias_the_cosines():
     true = Round.of({member: updates[mesh.ids.index(member)] for member in found.members})
     assert 1.5 / CELLS**0.5 < found.error < 0.1
     assert found.cosines == pytest.approx(true.cosines, abs=3 * found.error)
+
+
+def test_the_errors_of_sketches_do_not_make_a_constant_opponent_look_negated():
+    mesh = Mesh(size=SIZE, weights=[5] * 4).begin()
+    updates = (noise(mesh) + noise(mesh)[0]) * [[1], [1], [1], [-1]]
+    sketched = []
+    for _ in range(8):
+        send(mesh, updates)
+        sketched.append(mesh.finish().sketches)
+    step, rounds = -updates.mean(axis=0), [each.compared() for each in sketched]
+    way = np.float32(step / np.linalg.norm(step))
+    pulls, echoes = zip(*(np.stack([it.pulls(way)] * 8, axis=-1) for it in sketched), strict=True)
+    assert suspects(rounds) == {mesh.ids[3]}
+    assert not by_response(rounds, Path(np.tile(step, (8, 1)), pulls, echoes), 8)
+    own = rounds[0].members.index(mesh.ids[3])
+    errors = np.array([each[:, 0] for each in pulls])
+    measured = np.cov(errors[:, own], np.delete(errors, own, axis=1).mean(axis=1))[0, 1]
+    assert 0.2 < measured / np.mean([each[own, 0] for each in echoes]) < 3
 
 
 def test_a_minority_can_neither_remove_the_blur_nor_more_than_double_it():
