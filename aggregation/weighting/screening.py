@@ -258,8 +258,9 @@ def found(*tests: Mapping[bytes, Finding]) -> set[bytes]:
 
 
 def worst(findings: Mapping[bytes, Finding]) -> bytes | None:
-    """Return the found member with the most strikes, if any is found."""
-    return max(found(findings), key=lambda member: findings[member].strikes, default=None)
+    """Return the member with the most strikes, if any has had a harmful result."""
+    harmful = (member for member, each in findings.items() if each.strikes >= HARMFUL)
+    return max(harmful, key=lambda member: findings[member].strikes, default=None)
 
 
 def by_check(blamed: Mapping[bytes, str], silent: Iterable[bytes]) -> Results:

@@ -512,8 +512,8 @@ class Screening:
         if member is None or pending or member in self._findings[RISE]:
             return
         if rise := self._collapses.shared_rise(is_at_end=self._is_at_end):
-            strikes, clean, own = self._findings[LOSS][member]
-            blamed = Finding(strikes, clean, f"{rise}, and {own}")
+            _, clean, own = self._findings[LOSS][member]
+            blamed = Finding(STRIKES, clean, f"{rise}, and {own}")
             self._findings[RISE] = {**self._findings[RISE], member: blamed}
             log.warning("member.harmful", member=short(member), evidence=blamed.evidence)
 
