@@ -151,7 +151,7 @@ def test_checkpoints_are_measured_by_the_program(session: ProgramSession, tmp_pa
 
     def member():
         session.run_round(order(1, 1), np.zeros(8, np.float32), lambda: None)
-        measured.append(session.evaluate_file(None))
+        measured.extend(session.evaluate_file(None) for _ in range(2))
         session.run_round(order(2, 1), np.zeros(8, np.float32), lambda: None)
         session.rest()
 
@@ -165,7 +165,7 @@ def test_checkpoints_are_measured_by_the_program(session: ProgramSession, tmp_pa
         assert module.training and module.bias.tolist() == [3, 3]
         mesh.step()
     thread.join(20)
-    assert measured == [{"loss": 6.0}]
+    assert measured == [{"loss": 13.0}, {"loss": 6.0}], "the weights that it missed come first"
 
 
 def test_names_are_those_of_the_files() -> None:
