@@ -72,14 +72,14 @@ class Measurements:
         self._state, self.spent_s = state, 0.0
         self._coordinates: NDArray[np.int64] | None = None
 
-    def lengths(self) -> Lengths | None:
-        """Return the lengths of the updates in the newest exact round; None under other rules."""
+    def lengths(self) -> tuple[int, Lengths] | None:
+        """Return the newest exact round's height and update lengths; None under other rules."""
         tally = self._state.model.tally
         if not isinstance(tally, ExactTally):
             return None
         if isinstance(tally, SlicedTally) and tally.sketches and tally.sketches.cells:
-            return tally.sketches.lengths()
-        return Lengths(tally.norms, tally.shares)
+            return tally.terms.height, tally.sketches.lengths()
+        return tally.terms.height, Lengths(tally.norms, tally.shares)
 
     async def weights(self, height: int) -> Array | None:
         """Return the trained weights of a checkpoint; None if it is no longer stored."""

@@ -160,11 +160,11 @@ class Screening:
 
     def holds_training(self) -> bool:
         """Whether the newest round had an update of absurd size, which is about to be undone."""
-        if not self._suspends:
+        if not self._suspends or (newest := self._measure.lengths()) is None:
             return False
-        height = self._state.model.tally.terms.height
-        if height != self._sized and (lengths := self._measure.lengths()) is not None:
-            self._sized, self._held_until, (norms, shares, doubtful) = height, 0.0, lengths
+        height, (norms, shares, doubtful) = newest
+        if height != self._sized:
+            self._sized, self._held_until = height, 0.0
             for member, length in norms.items():
                 self._largest[member] = max(length, self._largest.get(member, 0.0))
             members = self._state.model.terms.members
