@@ -249,7 +249,7 @@ class ExactTally(Tally):
         return [Closed(None)]
 
     def _move_to(self, committed: Anchor, earlier: Earlier | None) -> None:
-        self.live, self._earlier = committed, earlier
+        self.live, self._earlier, self.closed_height = committed, earlier, self.index.height
         # Last, since other threads take this as the sign that the rest belongs to its height.
         self.settled = self.index.settled
 

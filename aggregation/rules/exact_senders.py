@@ -27,8 +27,9 @@ from shoal.gossip.relay.settled import SettledState
 from shoal.gossip.terms import DeltaTerms, Restored
 
 STEPS_MAX = (1 << 32) - 1
-# The smallest share of its update that a member sends in a repeated secure round.
-REPEATED_SHARE_MIN = 1 / 8
+# In a repeated secure round, an update's secret factor differs from 1 by up to this. It is 1 on
+# average, so the round loses no progress, and below 2, so the model does not overshoot further.
+REPEATED_SPREAD = 7 / 8
 
 
 class Sent(NamedTuple):
@@ -208,7 +209,7 @@ class ExactMaskedSender(ExactSender):
 
     After a restore or a discarded sum, members train from the same weights again, and may get the
     same updates. Two sums would then differ by exactly the update of a member that is missing. With
-    `varies_repeats`, each member therefore sends a secret random share of that one update.
+    `varies_repeats`, each member therefore multiplies that one update by a secret factor.
     """
 
     _tally: SecureRounds
@@ -239,8 +240,8 @@ class ExactMaskedSender(ExactSender):
     def _varied(self, values: Array) -> Array:
         if not (self._repeats and self.varies_repeats):
             return values
-        share = REPEATED_SHARE_MIN + (1 - REPEATED_SHARE_MIN) * self._member.secret_fraction()
-        return values * np.float32(share)
+        factor = 1 + REPEATED_SPREAD * (2 * self._member.secret_fraction() - 1)
+        return values * np.float32(factor)
 
     def _open_round(self) -> Round | None:
         return next(filter(self._member.is_able, self._tally.begun), None)

@@ -314,8 +314,9 @@ class Tally(ABC):
 
     live: Anchor
 
-    # What the last exact round has shown. The members' shares of it, and those with data that it
-    # has gone on without:
+    # What the last exact round has shown, as of this height, which lags during a commit. The
+    # members' shares of it, and those with data that it has gone on without:
+    closed_height = 0
     shares: Mapping[bytes, float] = {}
     left_out = frozenset[bytes]()
     # Whether the newest cut has readable updates, and the norms of those that this node held.

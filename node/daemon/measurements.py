@@ -12,8 +12,6 @@ from math import hypot, sqrt
 import numpy as np
 from numpy.typing import NDArray
 
-from shoal.aggregation.rules.exact import ExactTally
-from shoal.aggregation.rules.sliced_tally import SlicedTally
 from shoal.aggregation.weighting.screening import REMOVED_SHARE, Lengths
 from shoal.compression.vectors import Array, norm
 from shoal.gossip.delta import DeltaReference
@@ -45,11 +43,9 @@ class Contributions:
         for each in found.cut:
             self.deltas.setdefault(each.member, []).append(each)
         tally = state.model.tally
-        self.shares = tally.shares if isinstance(tally, ExactTally) else {}
-        self.sketches = tally.sketches if isinstance(tally, SlicedTally) else None
+        self.shares, self.sketches = tally.shares, tally.sketches
         self.unstated = self.sketches.unstated if self.sketches else frozenset[bytes]()
-        is_sliced = isinstance(tally, SlicedTally) and not tally.has_readable_updates
-        self.members = set[bytes]() if state.model.rule.is_masked or is_sliced else {*self.deltas}
+        self.members = {*self.deltas} if tally.has_readable_updates else set()
         if self.sketches and any(self.shares.values()):
             self.members, self.is_first = {*self.sketches.cells}, found.terms.rounds == 1
         # The checkpoint at which the slopes of sketches are measured.
@@ -74,12 +70,14 @@ class Measurements:
 
     def lengths(self) -> tuple[int, Lengths] | None:
         """Return the newest exact round's height and update lengths; None under other rules."""
-        tally = self._state.model.tally
-        if not isinstance(tally, ExactTally):
+        model = self._state.model
+        if not model.rule.is_exact:
             return None
-        if isinstance(tally, SlicedTally) and tally.sketches and tally.sketches.cells:
-            return tally.terms.height, tally.sketches.lengths()
-        return tally.terms.height, Lengths(tally.norms, tally.shares)
+        tally = model.tally
+        height = tally.closed_height
+        if tally.sketches and tally.sketches.cells:
+            return height, tally.sketches.lengths()
+        return height, Lengths(tally.norms, tally.shares)
 
     async def weights(self, height: int) -> Array | None:
         """Return the trained weights of a checkpoint; None if it is no longer stored."""

@@ -15,7 +15,6 @@ from typing import NamedTuple
 
 import structlog
 
-from shoal.aggregation.rules.sliced_tally import SlicedTally
 from shoal.aggregation.weighting import response
 from shoal.aggregation.weighting import screening as tests
 from shoal.aggregation.weighting.screening import (
@@ -212,7 +211,7 @@ class Screening:
         state.evaluated.notify()
         if state.model.base.height != found.height - 1:
             return
-        if isinstance(tally, SlicedTally) and (tally.blamed or tally.silent):
+        if tally.blamed or tally.silent:
             self._record(CHECK, (), tests.by_check(tally.blamed, tally.silent), found.height)
         if state.trainer is None or not (self._suspends or self._expels):
             return

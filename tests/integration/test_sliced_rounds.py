@@ -166,8 +166,8 @@ def test_a_member_that_adds_wrongly_is_named_and_the_run_goes_on_without_it(lab)
     rounds, *_ = np.linalg.lstsq(np.float64(CHANGES[:4].T), honest[0] - FIRST, rcond=None)
     assert np.abs(FIRST + rounds @ CHANGES[:4] - honest[0]).max() < 1e-5
     rounds *= sum(EXAMPLES[:4]) / np.array(EXAMPLES[:4])
-    # In the round after the restore, each member has sent only a share of its update.
-    assert abs(rounds[3]) < 1e-3 and all(5 < each < 6.11 for each in rounds[:3]), rounds
+    # In the round after the restore, each member has scaled its update by a secret factor.
+    assert abs(rounds[3]) < 1e-3 and all(5 < each < 7 for each in rounds[:3]), rounds
 
 
 def test_a_member_that_cancels_the_others_progress_is_named_and_can_be_set_aside(lab):  # noqa: F811
@@ -199,5 +199,5 @@ def test_a_member_that_cancels_the_others_progress_is_named_and_can_be_set_aside
     for index in range(4):
         lab.until(lambda it: it.restore.height and "your program" in it.training.state, index)
     with ThreadPoolExecutor(4) as pool:
-        # In the round after the restore, each member sends only a share of its update.
-        assert all(4 * 0.98**17 < it < 4 * 0.98**14 for it in pool.map(descend, lab.nodes, [1] * 4))
+        # In the round after the restore, each member scales its update by a secret factor.
+        assert all(4 * 0.98**18 < it < 4 * 0.98**14 for it in pool.map(descend, lab.nodes, [1] * 4))

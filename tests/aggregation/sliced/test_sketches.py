@@ -133,5 +133,5 @@ def test_a_repeated_round_does_not_reveal_the_update_of_a_missing_member(cause):
     send(mesh, updates[:3])
     mesh.finish()
     shares, *_ = np.linalg.lstsq(updates[:3].T, 3 * (before - mesh.values), rcond=None)
-    assert 0.12 < shares.min() < shares.max() - 0.05 < 0.95
+    assert 0.12 < shares.min() < shares.max() - 0.05 < 1.83
     mesh.right_round()
