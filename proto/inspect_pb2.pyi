@@ -1025,6 +1025,7 @@ class Training(_message.Message):
     STRATEGY_FIELD_NUMBER: _builtins.int
     MESH_ROUNDS_FIELD_NUMBER: _builtins.int
     SUM_AWAITS_FIELD_NUMBER: _builtins.int
+    UPDATES_MIN_FIELD_NUMBER: _builtins.int
     state: _builtins.str
     """starting, training, finished, disabled, failed: MESSAGE; other"""
     device: _builtins.str
@@ -1069,6 +1070,8 @@ class Training(_message.Message):
     """the exact rounds that the mesh has completed"""
     sum_awaits: _builtins.str
     """the online members whose updates a secure sum still lacks"""
+    updates_min: _builtins.int
+    """the fewest updates with which an exact round closes"""
     @_builtins.property
     def metrics(self) -> _containers.RepeatedCompositeFieldContainer[Global___Metric]:
         """this node's newest metrics other than the loss; at most 16"""
@@ -1111,10 +1114,11 @@ class Training(_message.Message):
         strategy: _builtins.str = ...,
         mesh_rounds: _builtins.int = ...,
         sum_awaits: _builtins.str = ...,
+        updates_min: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_metrics_height", b"_metrics_height", "metrics_height", b"metrics_height", "trend", b"trend"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_metrics_height", b"_metrics_height", "by_program", b"by_program", "computing_share", b"computing_share", "continued_without", b"continued_without", "device", b"device", "dominant_label", b"dominant_label", "fallbacks", b"fallbacks", "local_steps", b"local_steps", "loss", b"loss", "max_rounds", b"max_rounds", "mesh_rounds", b"mesh_rounds", "metrics", b"metrics", "metrics_height", b"metrics_height", "parameters", b"parameters", "residual_norm", b"residual_norm", "round", b"round", "round_steps", b"round_steps", "rounds_per_checkpoint", b"rounds_per_checkpoint", "shard_tokens", b"shard_tokens", "state", b"state", "steps", b"steps", "strategy", b"strategy", "sum_awaits", b"sum_awaits", "tokens", b"tokens", "tokens_per_second", b"tokens_per_second", "trend", b"trend", "unit", b"unit", "waiting_for", b"waiting_for"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_metrics_height", b"_metrics_height", "by_program", b"by_program", "computing_share", b"computing_share", "continued_without", b"continued_without", "device", b"device", "dominant_label", b"dominant_label", "fallbacks", b"fallbacks", "local_steps", b"local_steps", "loss", b"loss", "max_rounds", b"max_rounds", "mesh_rounds", b"mesh_rounds", "metrics", b"metrics", "metrics_height", b"metrics_height", "parameters", b"parameters", "residual_norm", b"residual_norm", "round", b"round", "round_steps", b"round_steps", "rounds_per_checkpoint", b"rounds_per_checkpoint", "shard_tokens", b"shard_tokens", "state", b"state", "steps", b"steps", "strategy", b"strategy", "sum_awaits", b"sum_awaits", "tokens", b"tokens", "tokens_per_second", b"tokens_per_second", "trend", b"trend", "unit", b"unit", "updates_min", b"updates_min", "waiting_for", b"waiting_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__metrics_height: _TypeAlias = _typing.Literal["metrics_height"]  # noqa: Y015
     _WhichOneofArgType__metrics_height: _TypeAlias = _typing.Literal["_metrics_height", b"_metrics_height"]  # noqa: Y015
@@ -1189,6 +1193,8 @@ class Gossip(_message.Message):
     LATE_DELTAS_FIELD_NUMBER: _builtins.int
     FETCHES_FIELD_NUMBER: _builtins.int
     TOKENS_FIELD_NUMBER: _builtins.int
+    DOWNLOADED_BYTES_FIELD_NUMBER: _builtins.int
+    DOWNLOAD_SHARE_FIELD_NUMBER: _builtins.int
     pending_deltas: _builtins.int
     """held, not yet in a committed cut"""
     missing_deltas: _builtins.int
@@ -1208,6 +1214,10 @@ class Gossip(_message.Message):
     """deltas that are being pulled now"""
     tokens: _builtins.int
     """trained on by all members, including pending deltas"""
+    downloaded_bytes: _builtins.int
+    """of updates and checkpoints, counted as they arrive"""
+    download_share: _builtins.float
+    """how much of the current downloads is here; 0 unless they are slow"""
     def __init__(
         self,
         *,
@@ -1222,10 +1232,12 @@ class Gossip(_message.Message):
         late_deltas: _builtins.int = ...,
         fetches: _builtins.int = ...,
         tokens: _builtins.int = ...,
+        downloaded_bytes: _builtins.int = ...,
+        download_share: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["alpha", b"alpha", "applied_deltas", b"applied_deltas", "bits_per_kept_value", b"bits_per_kept_value", "compression_vs_fp32", b"compression_vs_fp32", "fetches", b"fetches", "kept_per_chunk", b"kept_per_chunk", "late_deltas", b"late_deltas", "missing_deltas", b"missing_deltas", "pending_deltas", b"pending_deltas", "tokens", b"tokens", "weight", b"weight"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["alpha", b"alpha", "applied_deltas", b"applied_deltas", "bits_per_kept_value", b"bits_per_kept_value", "compression_vs_fp32", b"compression_vs_fp32", "download_share", b"download_share", "downloaded_bytes", b"downloaded_bytes", "fetches", b"fetches", "kept_per_chunk", b"kept_per_chunk", "late_deltas", b"late_deltas", "missing_deltas", b"missing_deltas", "pending_deltas", b"pending_deltas", "tokens", b"tokens", "weight", b"weight"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

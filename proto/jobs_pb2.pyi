@@ -202,6 +202,8 @@ class JobReport(_message.Message):
     TURN_FIELD_NUMBER: _builtins.int
     REPEAT_FIELD_NUMBER: _builtins.int
     CAUSE_FIELD_NUMBER: _builtins.int
+    DOWNLOAD_FIELD_NUMBER: _builtins.int
+    UPDATES_MIN_FIELD_NUMBER: _builtins.int
     job: _builtins.str
     """hex of the proposal's hash"""
     site: _builtins.str
@@ -224,6 +226,10 @@ class JobReport(_message.Message):
     repeat: _builtins.int
     cause: _builtins.str
     """only for the node's own key"""
+    download: _builtins.float
+    """the share of a slow download that has arrived, or 0"""
+    updates_min: _builtins.int
+    """the fewest sites with which a round closes; 0 if that is unknown"""
     def __init__(
         self,
         *,
@@ -239,10 +245,12 @@ class JobReport(_message.Message):
         turn: _builtins.int = ...,
         repeat: _builtins.int = ...,
         cause: _builtins.str = ...,
+        download: _builtins.float = ...,
+        updates_min: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "condition", b"condition", "done", b"done", "is_moving", b"is_moving", "is_overdue", b"is_overdue", "job", b"job", "moved_s", b"moved_s", "repeat", b"repeat", "share", b"share", "site", b"site", "total", b"total", "turn", b"turn"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "condition", b"condition", "done", b"done", "download", b"download", "is_moving", b"is_moving", "is_overdue", b"is_overdue", "job", b"job", "moved_s", b"moved_s", "repeat", b"repeat", "share", b"share", "site", b"site", "total", b"total", "turn", b"turn", "updates_min", b"updates_min"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

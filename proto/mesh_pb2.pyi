@@ -37,6 +37,7 @@ class LinkFrame(_message.Message):
     LIVENESS_FIELD_NUMBER: _builtins.int
     WANTED_FIELD_NUMBER: _builtins.int
     SENT_FIELD_NUMBER: _builtins.int
+    RECEIVING_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def consensus(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
     @_builtins.property
@@ -61,6 +62,10 @@ class LinkFrame(_message.Message):
     def wanted(self) -> Global___DeltasWanted: ...
     @_builtins.property
     def sent(self) -> Global___DeltasSent: ...
+    @_builtins.property
+    def receiving(self) -> Global___Nothing:
+        """the sender's downloads are slow, but advance"""
+
     def __init__(
         self,
         *,
@@ -75,12 +80,13 @@ class LinkFrame(_message.Message):
         liveness: Global___Liveness | None = ...,
         wanted: Global___DeltasWanted | None = ...,
         sent: Global___DeltasSent | None = ...,
+        receiving: Global___Nothing | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["announce", b"announce", "hello", b"hello", "kind", b"kind", "liveness", b"liveness", "ping", b"ping", "pong", b"pong", "proof", b"proof", "sent", b"sent", "summary", b"summary", "wanted", b"wanted"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["announce", b"announce", "hello", b"hello", "kind", b"kind", "liveness", b"liveness", "ping", b"ping", "pong", b"pong", "proof", b"proof", "receiving", b"receiving", "sent", b"sent", "summary", b"summary", "wanted", b"wanted"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["announce", b"announce", "batch", b"batch", "consensus", b"consensus", "hello", b"hello", "kind", b"kind", "liveness", b"liveness", "ping", b"ping", "pong", b"pong", "proof", b"proof", "sent", b"sent", "summary", b"summary", "wanted", b"wanted"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["announce", b"announce", "batch", b"batch", "consensus", b"consensus", "hello", b"hello", "kind", b"kind", "liveness", b"liveness", "ping", b"ping", "pong", b"pong", "proof", b"proof", "receiving", b"receiving", "sent", b"sent", "summary", b"summary", "wanted", b"wanted"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["hello", "proof", "announce", "summary", "ping", "pong", "liveness", "wanted", "sent"]  # noqa: Y015
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["hello", "proof", "announce", "summary", "ping", "pong", "liveness", "wanted", "sent", "receiving"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
@@ -469,6 +475,8 @@ class FetchRequest(_message.Message):
     CONTACTS_FIELD_NUMBER: _builtins.int
     EPOCHS_FIELD_NUMBER: _builtins.int
     JOB_FILE_FIELD_NUMBER: _builtins.int
+    PIECE_BYTES_FIELD_NUMBER: _builtins.int
+    OFFSET_FIELD_NUMBER: _builtins.int
     mesh_id: _builtins.bytes
     """empty only when asking for the genesis"""
     describe: _builtins.int
@@ -477,6 +485,10 @@ class FetchRequest(_message.Message):
     """height"""
     holdings: _builtins.int
     """height: which of its chunks are held; 0 for the genesis"""
+    piece_bytes: _builtins.int
+    """the data in the first message (node/network/pace.py); 0 for 1 MiB"""
+    offset: _builtins.int
+    """this much data is left out, because the caller has it already"""
     @_builtins.property
     def delta(self) -> Global___DeltaReference: ...
     @_builtins.property
@@ -510,10 +522,12 @@ class FetchRequest(_message.Message):
         contacts: Global___Nothing | None = ...,
         epochs: Global___Nothing | None = ...,
         job_file: Global___JobFile | None = ...,
+        piece_bytes: _builtins.int = ...,
+        offset: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["chunk", b"chunk", "contacts", b"contacts", "delta", b"delta", "delta_log", b"delta_log", "describe", b"describe", "epochs", b"epochs", "genesis", b"genesis", "holdings", b"holdings", "job_file", b"job_file", "what", b"what"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunk", b"chunk", "contacts", b"contacts", "delta", b"delta", "delta_log", b"delta_log", "describe", b"describe", "epochs", b"epochs", "genesis", b"genesis", "holdings", b"holdings", "job_file", b"job_file", "mesh_id", b"mesh_id", "what", b"what"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunk", b"chunk", "contacts", b"contacts", "delta", b"delta", "delta_log", b"delta_log", "describe", b"describe", "epochs", b"epochs", "genesis", b"genesis", "holdings", b"holdings", "job_file", b"job_file", "mesh_id", b"mesh_id", "offset", b"offset", "piece_bytes", b"piece_bytes", "what", b"what"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_what: _TypeAlias = _typing.Literal["delta", "genesis", "describe", "chunk", "delta_log", "holdings", "contacts", "epochs", "job_file"]  # noqa: Y015
     _WhichOneofArgType_what: _TypeAlias = _typing.Literal["what", b"what"]  # noqa: Y015
@@ -601,8 +615,11 @@ class Chunk(_message.Message):
     CHECKPOINT_FIELD_NUMBER: _builtins.int
     HOLDINGS_FIELD_NUMBER: _builtins.int
     CONTACTS_FIELD_NUMBER: _builtins.int
+    LEFT_FIELD_NUMBER: _builtins.int
     data: _builtins.bytes
     """at most 1 MiB"""
+    left: _builtins.int
+    """at least this much data follows"""
     @_builtins.property
     def genesis(self) -> Global___GenesisHeader: ...
     @_builtins.property
@@ -619,10 +636,11 @@ class Chunk(_message.Message):
         checkpoint: Global___CheckpointHeader | None = ...,
         holdings: Global___Holdings | None = ...,
         contacts: Global___Contacts | None = ...,
+        left: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["checkpoint", b"checkpoint", "contacts", b"contacts", "genesis", b"genesis", "holdings", b"holdings"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["checkpoint", b"checkpoint", "contacts", b"contacts", "data", b"data", "genesis", b"genesis", "holdings", b"holdings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checkpoint", b"checkpoint", "contacts", b"contacts", "data", b"data", "genesis", b"genesis", "holdings", b"holdings", "left", b"left"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

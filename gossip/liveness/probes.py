@@ -19,6 +19,9 @@ from shoal.gossip.liveness.suspicion import MemberState, Probe
 
 # A node of a small mesh probes this often, and so each member is probed as often on average.
 PROBES_PER_S = 3
+# A long round trip shows a congested link, of which probes would take several percent. A node then
+# pauses for this many of them, up to a limit.
+PAUSE_ROUND_TRIPS, CONGESTED_PAUSE_S = 10, 4.0
 # The members that are asked for an indirect probe.
 RELAYS = 3
 # A member that has never answered gets this long to start before its silence counts.
@@ -120,6 +123,9 @@ class Probes:
         pause_s = SWEEP_S if state.is_large else 1 / PROBES_PER_S
         # A slow node, or one with slow peers, probes less often.
         pause_s = max(pause_s * state.health.factor, state.round_trips.latest_s)
+        if not state.is_large:
+            longest_s = max((it.round_trips.latest_s for it in state.cases.values()), default=0.0)
+            pause_s = max(pause_s, min(PAUSE_ROUND_TRIPS * longest_s, CONGESTED_PAUSE_S))
         # Jitter, so that nodes that start together do not keep probing in step.
         self._next_at = state.awake + pause_s * state.rng.uniform(0.8, 1.2)
         # Two members take turns, because each message interrupts a core that is training. Both

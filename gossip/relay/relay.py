@@ -46,8 +46,10 @@ from shoal.gossip.relay.relay_events import (
     Unwanted,
 )
 
-# A pull may take longer than its timeout while it is at least this fast.
-SLOW_BYTES_PER_S = 32 * 1024
+# The slowest uplink that is supported, 128 kbit/s. Anything slower may be a holder's ill will.
+SLOW_BYTES_PER_S = 16_000
+# A pull that has brought data times out after at most this many timeouts without any.
+STALLS = 3
 # Names stored per peer, names that cuts may need, names stored as refused.
 OFFERS_MAX = 4096
 NEEDED_MAX = 8192
@@ -95,8 +97,8 @@ class _Peer:
 class _Flight:
     peer: bytes
     delta_id: bytes
-    began: float
     deadline: float
+    received: int = 0
 
 
 @dataclass(slots=True)
@@ -181,10 +183,7 @@ class Relay:
             case Held(header):
                 return self._held(now, header)
             case Arriving(peer, key, received):
-                flight = self._flights.get(key)
-                if flight is not None and flight.peer == peer:
-                    earned = received / SLOW_BYTES_PER_S
-                    flight.deadline = flight.began + self._settings.fetch_timeout_s + earned
+                self._arriving(now, peer, key, received)
                 return []
             case FetchFailed(peer, key):
                 return self._fetch_failed(now, peer, key)
@@ -243,6 +242,17 @@ class Relay:
         for key in self._index.missing(summary):
             self._offer(peer, key, b"")
         return self._fill(now, name)
+
+    def _arriving(self, now: float, name: bytes, key: DeltaKey, received: int) -> None:
+        """Give a pull the time that its new bytes take if all neighbours pull from its holder."""
+        flight = self._flights.get(key)
+        if flight is None or flight.peer != name:
+            return
+        sharing = max(1, len(self.neighbours)) * self._peers[name].fetching
+        earned_s = (received - flight.received) * sharing / SLOW_BYTES_PER_S
+        # A holder that stops must not live on the time that it has earned before.
+        latest = now + STALLS * self._settings.fetch_timeout_s
+        flight.received, flight.deadline = received, min(flight.deadline + earned_s, latest)
 
     def _held(self, now: float, header: DeltaHeader) -> list[Effect]:
         key = header.key
@@ -430,7 +440,7 @@ class Relay:
             need = self._needed.get(key)
             delta_id = need.delta_id if need is not None else peer.offers.get(key, b"")
             deadline = now + self._settings.fetch_timeout_s
-            self._flights[key] = _Flight(name, delta_id, now, deadline)
+            self._flights[key] = _Flight(name, delta_id, deadline)
             peer.fetching += 1
             self._timeout_at = min(self._timeout_at, deadline)
             items.append(DeltaReference(*key, delta_id))

@@ -5,6 +5,8 @@ import time
 from collections import Counter, deque
 from dataclasses import dataclass, field
 
+from shoal.node.common.downloads import Downloads
+
 
 @dataclass(slots=True)
 class Meters:
@@ -16,6 +18,7 @@ class Meters:
     rejected: Counter[str] = field(default_factory=Counter)
     # Chunks and delta logs of checkpoints: served, fetched, repaired; checkpoints dropped.
     pieces: Counter[str] = field(default_factory=Counter)
+    downloads: Downloads = field(default_factory=Downloads)
 
     def uptime_seconds(self) -> float:
         """Return how long this node has been running."""

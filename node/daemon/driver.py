@@ -39,6 +39,7 @@ from shoal.node.member.events import (
     InOrder,
     Notice,
     OfConsensus,
+    Receiving,
     Recorded,
     SendMessage,
     SendVote,
@@ -49,6 +50,7 @@ from shoal.node.network.link_messages import (
     Announced,
     ConsensusMessages,
     LinkMessage,
+    StillReceiving,
     SummaryMessage,
 )
 from shoal.node.network.links import Links
@@ -102,6 +104,7 @@ class Driver:
         self._calls: set[asyncio.Task[None]] = set()
         self._error: Exception | None = None
         self._has_ended = False
+        meters.downloads.on_slow = lambda: self.feed(Receiving(is_own=True))
 
     # --- events ---------------------------------------------------------------------------------
 
@@ -142,6 +145,9 @@ class Driver:
                 self.feed(ProbeReceived(peer, message))
             case Announced(deltas):
                 self.feed(relay.Announced(peer, tuple(DeltaReference(*each) for each in deltas)))
+            case StillReceiving():
+                self._links.record(peer).receiving_at = self._loop.time()
+                self.feed(Receiving(is_own=False))
             case SummaryMessage(height, members):
                 self._links.record(peer).committed_height = height
                 self.feed(relay.SummaryReceived(peer, members, height))

@@ -57,6 +57,8 @@ TICK_S = 0.5
 ASK_S, ASK_FOR_S = 5.0, 120.0
 # For a peer that does not evaluate, the interval at least doubles, up to this.
 ASK_MAX_S = 900.0
+# During a member's slow download, a reply serves this long, to leave the links to the data.
+SLOW_LINK_S = 60.0
 # No signal tells that this node's own training has ended.
 IDLE_S = 10.0
 # A peer that still trains may cause another checkpoint, so the full evaluation waits this long.
@@ -172,6 +174,8 @@ class MeshValidation:
         self._news = Signal()
         # For each peer that does not evaluate: the current pause between requests, and its end.
         self._pauses: dict[bytes, tuple[float, float]] = {}
+        # Each peer's last reply, and when it was asked for.
+        self._replies: dict[bytes, tuple[StatusReply, float]] = {}
         self._summarised: tuple[object, ...] = ()
 
     def news(self) -> None:
@@ -429,13 +433,19 @@ class MeshValidation:
         return {peer: each for peer, each in zip(peers, replies, strict=True) if each}
 
     async def _ask(self, peer: bytes) -> StatusReply | None:
-        state = self._state
+        state, now = self._state, asyncio.get_running_loop().time()
+        last = self._replies.get(peer)
+        is_slow = (each.is_receiving(now) for each in state.links.peers.values())
+        if last and now < last[1] + SLOW_LINK_S and any(is_slow):
+            return last[0]
         try:
             reply = await ask_status(state.links.channel(peer), peer.hex(), brief=True)
         except UnreachableError, asyncio.CancelledError:
             # Expelling a member closes its channel, which cancels the call but not this task.
             raise_if_cancelled()
             return None
+        if state.model.rule.is_exact:
+            self._replies[peer] = reply, now
         state.names[peer] = clean(reply.node)
         state.has_stopped[peer], state.is_done[peer] = has_stopped(reply), is_done(reply)
         if not self._shares:

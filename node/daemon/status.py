@@ -177,6 +177,7 @@ def _training(state: NodeState) -> inspect_pb2.Training:
         sum_awaits=named(unsent, state.names),
         strategy=state.genesis.recipe.strategy,
         mesh_rounds=state.model.terms.rounds or 0,
+        updates_min=roll_call(state.model).minimum if state.model.rule.is_exact else 1,
         continued_without=named(facts.skipped, state.names),
         dominant_label=state.dominant_labels.get(state.node_id, ""),
     )
@@ -294,6 +295,8 @@ def _gossip(state: NodeState) -> inspect_pb2.Gossip:
         late_deltas=state.model.late,
         tokens=min(state.model.tokens, COUNTER_MAX),
         fetches=state.member.exchange.fetching,
+        downloaded_bytes=state.meters.downloads.received_bytes,
+        download_share=state.meters.downloads.share,
         bits_per_kept_value=8 * facts.frame_bytes / max(1, facts.values_kept),
         compression_vs_fp32=4 * facts.values_dense / max(1, facts.frame_bytes),
         alpha=terms.alpha,

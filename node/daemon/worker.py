@@ -158,21 +158,29 @@ class NodeWorker:
             BLOB_OVERHEAD_BYTES + self._model.frame_bytes_max,
             self._model.deltas.files,
         )
-        fetch = partial(
-            transfers.fetch_delta,
-            self._links.stub(peer),
-            self._model.mesh_id,
-            item,
-            limit_bytes=limit_bytes,
-            on_data=lambda received: feed(Arriving(peer, item.key, received)),
-        )
         blob: Blob
-        if files is None:
-            blob = await fetch()
-        else:
-            download = files.download()
-            small = await fetch(write=download.write, kept_bytes=OWN_FILE_BYTES_MIN)
-            blob = small or download.blob()
+        with self._state.meters.downloads.one() as count:
+
+            def on_data(received: int, left: int) -> None:
+                count(received, left)
+                if left:
+                    feed(Arriving(peer, item.key, received))
+
+            fetch = partial(
+                transfers.fetch_delta,
+                self._links.stub(peer, is_bulk=True),
+                self._model.mesh_id,
+                item,
+                limit_bytes=limit_bytes,
+                pace=self._links.record(peer).pace,
+                on_data=on_data,
+            )
+            if files is None:
+                blob = await fetch()
+            else:
+                download = files.download()
+                small = await fetch(write=download.write, kept_bytes=OWN_FILE_BYTES_MIN)
+                blob = small or download.blob()
         self._links.record(peer).received_bytes += len(blob)
         self._state.meters.received_bytes["bulk"] += len(blob)
         return await _hashing(self._model.parse, blob)
@@ -184,9 +192,15 @@ class NodeWorker:
         reference, link = slice_reference(peer, wanted.sha256), self._links.small_deltas(peer)
         if not (words := link.pushed(reference) if link else None):
             async with self._links.reach(peer, known.address) as stub:
-                words = await transfers.fetch_delta(
-                    stub, self._model.mesh_id, reference, limit_bytes=wanted.size
-                )
+                with self._state.meters.downloads.one(wanted.size) as count:
+                    words = await transfers.fetch_delta(
+                        stub,
+                        self._model.mesh_id,
+                        reference,
+                        limit_bytes=wanted.size,
+                        pace=self._links.record(peer).pace,
+                        on_data=count,
+                    )
             self._links.record(peer).received_bytes += len(words)
             self._state.meters.received_bytes["bulk"] += len(words)
         if not await _hashing(wanted.matches, words):
@@ -208,7 +222,7 @@ class NodeWorker:
         asked = random.sample(holders, min(len(holders), HOLDERS_MAX))
         return await fetch_checkpoint(
             mesh_id=genesis.mesh_id,
-            holders={short(peer): self._links.stub(peer) for peer in asked},
+            holders={short(peer): self._links.stub(peer, is_bulk=True) for peer in asked},
             certify=self.certificates.check,
             directory=self._store.directory,
             anchor_bytes=4 * genesis.schema.layout.total,

@@ -52,15 +52,15 @@ class Board:
         """This node, and the members that it has a link to."""
         return {self.site.id, *(each.hex() for each in self.links.connected)}
 
-    def client(self, site: str) -> JobClient:
+    def client(self, site: str, *, is_bulk: bool = False) -> JobClient:
         """Return a client for a member, by whichever route the mesh reaches it."""
-        return JobClient(self.channel(site))
+        return JobClient(self.channel(site, is_bulk=is_bulk))
 
-    def channel(self, site: str) -> grpc.aio.Channel:
-        """Return the channel to a member."""
+    def channel(self, site: str, *, is_bulk: bool = False) -> grpc.aio.Channel:
+        """Return the channel to a member, or the one for downloads from it."""
         peer = bytes.fromhex(site)
         known = self.ledger().members.get(peer)
-        return self.links.channel(peer, known.address if known else "")
+        return self.links.channel(peer, known.address if known else "", is_bulk=is_bulk)
 
     async def using[T](self, work: Callable[[Store], T], *, writes: bool = False) -> T:
         """Run one transaction beside the event loop; raises UserError."""

@@ -15,6 +15,7 @@ from shoal.node.common.errors import UnreachableError
 from shoal.node.jobs.board import Board
 from shoal.node.jobs.draft import job_address
 from shoal.node.jobs.job import Job
+from shoal.node.network.channels import BULK_HEADER
 
 REQUEST_S = 5.0
 
@@ -39,10 +40,12 @@ async def gateway(board: Board, job: Job, port: int) -> AsyncIterator[str]:
         errors = OSError, UnreachableError, asyncio.IncompleteReadError, asyncio.LimitOverrunError
         with suppress(*errors):
             async with asyncio.timeout(REQUEST_S):
-                target = re.match(rb"CONNECT (\S+)", await reader.readuntil(b"\r\n\r\n"))
+                request = await reader.readuntil(b"\r\n\r\n")
+            target = re.match(rb"CONNECT (\S+)", request)
             site = sites.get(target[1]) if target else None
             if site and site not in board.jobs.get(job.id, job).dropouts(board.departed):
-                await board.client(site).connect(job.id, (reader, writer), connected)
+                client = board.client(site, is_bulk=BULK_HEADER.encode() in request)
+                await client.connect(job.id, (reader, writer), connected)
         if not is_connected and not writer.is_closing():
             writer.write(b"HTTP/1.1 502 Bad Gateway\r\n\r\n")
 

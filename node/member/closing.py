@@ -4,6 +4,10 @@ A round is due once every expected member has sent its update, or at a deadline 
 its minimum. Each validator measures that with its own clock. It attests a candidate only if that
 includes every update which it held at that moment, so a proposer cannot choose whom to leave out.
 A sliced round goes through this once for each of its steps.
+
+The deadline starts again whenever a member's slow downloads advance, since any member may be
+waiting for them. A member can lie about that, so it works only for as long as the round's data
+would take on the slowest link that is supported.
 """
 
 import math
@@ -15,6 +19,7 @@ from shoal.aggregation.rules.mesh_parameters import MeshParameters
 from shoal.aggregation.rules.rule import Cut, RollCall
 from shoal.consensus.pbft.effects import CutDue
 from shoal.consensus.replica import Replica
+from shoal.gossip.relay.relay import SLOW_BYTES_PER_S
 from shoal.node.member.calls import EndStep
 from shoal.node.member.cut_history import CutHistory
 from shoal.node.member.cut_trigger import IDLE_S, MembershipChange, run_span
@@ -26,8 +31,8 @@ from shoal.node.member.views import Model, Training
 WAIT_S, LENIENT_WAIT_S = 60.0, 10.0
 # A member that is online may instead take this many times as long as this node's own round.
 SLOWER = 4
-# A step of a sliced round also gets the time that its bytes take at this rate.
-SLOW_BYTES_PER_S = 1e6
+# A step of a sliced round also gets the time to check, store and add its bytes at this rate.
+HANDLED_BYTES_PER_S = 1e6
 
 
 def _tally(model: Model) -> ExactTally:
@@ -87,6 +92,11 @@ class Closing:
         # The first roll call of the open round, its time, and when the round had its minimum.
         self._first = self._roll()._replace(height=-1)
         self._began_at = self._enough_at = math.inf
+        self._flowed_at = -math.inf
+
+    def data_flows(self) -> None:
+        """Note that a member's slow downloads have just advanced."""
+        self._flowed_at = self._run.now
 
     def _roll(self) -> RollCall:
         roll = roll_call(self._model)
@@ -146,7 +156,8 @@ class Closing:
         if missing := awaited(roll, mesh, offline):
             round_s = self._training.last_round_s or self._enough_at - self._began_at
             limit_s = deadline_s(mesh, round_s=round_s, are_offline=missing <= offline)
-            limit_s += 0 if missing <= offline else roll.due_bytes / SLOW_BYTES_PER_S
+            if not missing <= offline:
+                limit_s += roll.due_bytes / HANDLED_BYTES_PER_S + self._downloading_s(roll, mesh)
             if now < self._enough_at + limit_s:
                 return self._enough_at + limit_s - now
         if not roll.is_last:
@@ -156,6 +167,15 @@ class Closing:
         self._due = roll.height, [it for it in self._model.tally.cut(0) if it.member in required]
         self._due_step = roll.step
         return 0.0
+
+    def _downloading_s(self, roll: RollCall, mesh: MeshParameters) -> float:
+        """Return how much of the wait for this step does not count, because data was flowing."""
+        # An operator's deadline is meant to leave out slow members, which a later step cannot do.
+        if mesh.round_deadline_s and not roll.due_bytes:
+            return 0.0
+        round_bytes = self._model.rule.cut_bytes(self._model.terms, len(roll.expected))
+        longest_s = max(roll.due_bytes, round_bytes) / SLOW_BYTES_PER_S
+        return min(max(0.0, self._flowed_at - self._enough_at), longest_s)
 
     def _has_closed(self, height: int) -> bool:
         """Whether the round for this height is due, and no message has begun a further step."""

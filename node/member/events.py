@@ -51,6 +51,13 @@ class Recorded:
 
 
 @dataclass(frozen=True, slots=True)
+class Receiving:
+    """This member's downloads, or those of a peer, are slow but advance."""
+
+    is_own: bool
+
+
+@dataclass(frozen=True, slots=True)
 class SendVote:
     """Send a consensus message. It may be lost, since everything essential is retransmitted."""
 
@@ -132,6 +139,7 @@ type Event = (
     | Announced
     | SummaryReceived
     | Arriving
+    | Receiving
     | Held
     | Finished
 )

@@ -5,7 +5,7 @@ are stored (storage/delta_store.py) before they are announced further.
 """
 
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 
 import structlog
 
@@ -15,13 +15,15 @@ from shoal.gossip.delta import (
     BLOB_OVERHEAD_BYTES,
     Delta,
     DeltaHeader,
+    DeltaKey,
     DeltaReference,
     EquivocationError,
 )
 from shoal.gossip.errors import GossipError
-from shoal.gossip.relay.relay import Relay
+from shoal.gossip.relay.relay import SLOW_BYTES_PER_S, Relay
 from shoal.gossip.relay.relay_events import (
     Announce,
+    Arriving,
     DeltasNeeded,
     Event,
     Fetch,
@@ -73,6 +75,8 @@ class Exchange:
         self.refused = Counter[str]()
         # The deltas still missing from each cut that a procedure is waiting for.
         self._awaited: dict[object, set[DeltaReference]] = {}
+        # The downloads that have brought data and go on, and when they last did.
+        self._arriving: dict[tuple[bytes, DeltaKey], float] = {}
 
     @property
     def missing(self) -> int:
@@ -94,6 +98,8 @@ class Exchange:
         if isinstance(event, Held):
             for lacking in self._awaited.values():
                 lacking.discard(event.header.reference)
+        elif isinstance(event, Arriving):
+            self._arriving[event.peer, event.key] = self._run.now
         for effect in self._relay.step(self._run.now, event):
             match effect:
                 case Announce(peer, items):
@@ -106,7 +112,9 @@ class Exchange:
                 case Fetch(peer, items):
                     is_small = deltas_per_request(self._model) > 1
                     for item in items:
-                        self._run.attempt(self._fetch(Download(peer, item, is_small)))
+                        # The relay forgets a download when a link ends, but it need not fail.
+                        if (peer, item.key) not in self._arriving:
+                            self._run.attempt(self._fetch(Download(peer, item, is_small)))
 
     def ask_others(self, peer: bytes) -> None:
         """Request from other peers what a silent neighbour has not delivered, as if its link were
@@ -118,14 +126,28 @@ class Exchange:
     def obtain(
         self, items: Sequence[DeltaReference], peer: bytes, seconds: float
     ) -> Procedure[bool]:
-        """Fetch a cut's deltas, from its proposer first; returns whether all arrived in time."""
+        """Fetch a cut's deltas, from its proposer first; returns whether all arrived.
+
+        Gives up after `seconds` without progress, or if even the slowest link would be done.
+        """
         waiter = object()
         lacking = self._awaited[waiter] = set(items)
         self.step(DeltasNeeded(tuple(items), peer))
-        arrived = yield from self._run.until(lambda: not lacking, seconds)
+        size = self._model.rule.cut_bytes(self._model.terms, len(items) + 1)
+        last_at = self._run.now + size * len(self.neighbours) / SLOW_BYTES_PER_S
+        while True:
+            began_at, count = self._run.now, len(lacking)
+            arrived = yield from self._run.until(lambda: not lacking, seconds)
+            has_advanced = len(lacking) < count or self._has_data_of(lacking, began_at)
+            if arrived or not has_advanced or self._run.now > last_at:
+                break
         del self._awaited[waiter]
         self.step(Unwanted(tuple(each.key for each in items if not self._is_awaited(each))))
         return arrived
+
+    def _has_data_of(self, items: Collection[DeltaReference], since: float) -> bool:
+        keys = {each.key for each in items}
+        return any(key in keys and at > since for (_, key), at in self._arriving.items())
 
     def _is_awaited(self, item: DeltaReference) -> bool:
         return any(item in lacking for lacking in self._awaited.values())
@@ -134,7 +156,7 @@ class Exchange:
         peer, item = download.peer, download.item
         self.fetching += 1
         try:
-            delta = yield from download
+            delta = yield from self._download(download)
             if delta.header.key != item.key or item.delta_id not in (b"", delta.header.id):
                 raise PeerError(
                     "wrong-delta", "the peer sent a different delta from the one requested"
@@ -155,6 +177,12 @@ class Exchange:
             self.step(FetchFailed(peer, item.key))
         finally:
             self.fetching -= 1
+
+    def _download(self, download: Download) -> Procedure[Delta]:
+        try:
+            return (yield from download)
+        finally:
+            self._arriving.pop((download.peer, download.item.key), None)
 
     def _take(self, delta: Delta) -> Procedure[None]:
         """Store a delta; one that a cut names is stored even if another has the same number."""

@@ -35,7 +35,15 @@ from shoal.node.member.checkpointer import Checkpointer, deadline_s
 from shoal.node.member.closing import Closing
 from shoal.node.member.cut_history import CutHistory
 from shoal.node.member.cut_trigger import watch_for_cuts
-from shoal.node.member.events import Effect, Event, Finished, Recorded, TickAt
+from shoal.node.member.events import (
+    Effect,
+    Event,
+    Finished,
+    Receiving,
+    Recorded,
+    SendMessage,
+    TickAt,
+)
 from shoal.node.member.exchange import Exchange, deltas_per_request
 from shoal.node.member.liveness import Liveness
 from shoal.node.member.neighbourhood import Neighbourhood
@@ -44,6 +52,7 @@ from shoal.node.member.recalling import Recalling
 from shoal.node.member.slices import fetch_slices
 from shoal.node.member.views import Model, Training
 from shoal.node.member.voting import Voting, VotingEvent
+from shoal.node.network.link_messages import StillReceiving
 from shoal.node.replication.archive import retention_of
 from shoal.node.settings.node_settings import Settings
 
@@ -124,6 +133,7 @@ class Member:
         closing = None
         if model.rule.is_exact:
             closing = Closing(run, model, training, replica, self.liveness, self.cut_history)
+        self._closing = closing
         self._checkpointer = Checkpointer(
             run,
             me=me,
@@ -187,6 +197,8 @@ class Member:
                 self.exchange.step(event)
                 self._vote(event)
                 self._neighbourhood.follow()
+            case Receiving(is_own):
+                self._receiving(is_own)
             case Recorded(height):
                 self._checkpointer.recorded(height)
             case Started():
@@ -199,6 +211,13 @@ class Member:
         self._run.resume()
         self._request_tick()
         return self._run.drain()
+
+    def _receiving(self, is_own: bool) -> None:
+        """Only exact rounds wait for slow downloads, and all members must know of them."""
+        if self._closing is not None:
+            self._closing.data_flows()
+            for peer in sorted(self.voting.linked) if is_own else ():
+                self._run.emit(SendMessage(peer, StillReceiving()))
 
     def _request_tick(self) -> None:
         """Sleep until the next deadline of any part."""

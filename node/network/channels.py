@@ -2,20 +2,31 @@
 
 In Python, gRPC cannot replace the roots or the leaf of a channel. So a channel is closed when the
 peer moves or leaves the mesh, or when this node's leaf is replaced.
+
+Bulk data has a connection of its own. A connection delivers in order, so on a slow link votes and
+probes would otherwise wait behind it until the peer counts as dead.
 """
 
 import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from enum import Enum, auto
 from functools import cached_property
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import grpc
 
 from shoal.node.common.cancellation import cancel_and_wait
 from shoal.node.common.proxy import Proxy, connect_target
 from shoal.node.identity.admitted_peers import AdmittedPeers
-from shoal.node.identity.certificates import Leaf, host_name, issue_leaf, trust_anchor
+from shoal.node.identity.certificates import (
+    LEAF_LIFETIME_S,
+    Leaf,
+    host_name,
+    issue_leaf,
+    trust_anchor,
+)
 from shoal.node.identity.identity import Identity
 from shoal.node.network.checked_stubs import strict_stub
 from shoal.node.network.link_messages import MESSAGE_BYTES_MAX
@@ -26,10 +37,12 @@ if TYPE_CHECKING:
     from shoal.proto.carry_pb2_grpc import CarryAsyncStub
     from shoal.proto.mesh_pb2_grpc import MeshAsyncStub
 
-# A connection of its own, because a connection has a limited number of streams.
-CARRYING = (("grpc.use_local_subchannel_pool", 1),)
-# Seconds that transfers may continue on a channel that is being replaced.
-CLOSE_GRACE_S = 60.0
+# Channels with equal options would share a connection.
+UNSHARED = (("grpc.use_local_subchannel_pool", 1),)
+# Tells a proxy that a connection is for background traffic (RFC 9218), as jobs/gateway.py needs.
+BULK_HEADER = "Priority: u=7"
+# Seconds that calls may continue on a channel that is being replaced. A transfer may take longer.
+CLOSE_GRACE_S, BULK_GRACE_S = 60.0, LEAF_LIFETIME_S
 # An unused channel to a member behind NAT would repeat its CONNECT every two seconds for half an
 # hour, and fill the proxy's log.
 PROXIED = (("grpc.client_idle_timeout_ms", 30_000),)
@@ -64,18 +77,23 @@ def _pinned(
 
 
 def open_channel(
-    address: str, peer: bytes, leaf: Leaf | None, *more: tuple[str, int], proxy: Proxy | None = None
+    address: str,
+    peer: bytes,
+    leaf: Leaf | None,
+    *more: tuple[str, int],
+    proxy: Proxy | None = None,
+    is_bulk: bool = False,
 ) -> grpc.aio.Channel:
     """A channel to the node `peer` at an address; `leaf` is our certificate, if any; more: further
     options of gRPC. With a proxy, TLS still runs from this node to `peer`.
     """
-    credentials, options = _pinned(peer, leaf, *more)
+    credentials, options = _pinned(peer, leaf, *more, *(UNSHARED if is_bulk else ()))
     if proxy is None:
         return grpc.aio.secure_channel(address, credentials, options=options)
     # The option grpc.http_proxy sets these two, but bypasses the proxy for hosts in $no_proxy.
     connect = [("grpc.http_connect_server", connect_target(address))]
-    if proxy.header:
-        connect.append(("grpc.http_connect_headers", proxy.header.replace(": ", ":")))
+    if headers := "\n".join(filter(None, (proxy.header, BULK_HEADER if is_bulk else ""))):
+        connect.append(("grpc.http_connect_headers", headers.replace(": ", ":")))
     return grpc.aio.secure_channel(
         proxy.address, credentials, options=(*options, *PROXIED, *connect)
     )
@@ -103,11 +121,17 @@ class _Open:
 
 
 class Use(Enum):
-    """The purpose of a channel: direct calls, relayed calls, or using the peer as a relay."""
+    """The purpose of a channel: direct calls, relayed calls, or waiting at the peer as a relay."""
 
     DIRECT = auto()
     CARRIED = auto()
     CARRYING = auto()
+
+
+class _Key(NamedTuple):
+    peer: bytes
+    use: Use
+    is_bulk: bool = False
 
 
 def _use_at(address: str) -> Use:
@@ -120,44 +144,50 @@ class Channels:
     def __init__(self, admitted: AdmittedPeers, proxy: Proxy | None = None) -> None:
         self._admitted = admitted
         self._proxy = proxy
-        self._open: dict[tuple[bytes, Use], _Open] = {}
+        self._open: dict[_Key, _Open] = {}
         self._closing: set[asyncio.Task[None]] = set()
         admitted.watchers.append(self.refresh)
 
-    def stub(self, peer: bytes, address: str) -> MeshAsyncStub:
+    def stub(self, peer: bytes, address: str, *, is_bulk: bool = False) -> MeshAsyncStub:
         """A client for `peer` at `address`."""
-        return self._channel(peer, address, _use_at(address)).stub
+        return self._channel(_Key(peer, _use_at(address), is_bulk), address).stub
 
-    def to(self, peer: bytes, address: str) -> grpc.aio.Channel:
+    def to(self, peer: bytes, address: str, *, is_bulk: bool = False) -> grpc.aio.Channel:
         """The channel to `peer` at `address`."""
-        return self._channel(peer, address, _use_at(address)).channel
+        return self._channel(_Key(peer, _use_at(address), is_bulk), address).channel
 
     def nat_relay_stub(self, peer: bytes, address: str) -> CarryAsyncStub:
-        """A client for using `peer` as a NAT relay."""
-        return nat_relay_stub(self._channel(peer, address, Use.CARRYING).channel)
+        """A client for registering at `peer` as a NAT relay."""
+        return nat_relay_stub(self._channel(_Key(peer, Use.CARRYING), address).channel)
 
-    def _channel(self, peer: bytes, address: str, use: Use) -> _Open:
-        key, leaf = (peer, use), self._admitted.leaf
-        found = self._open.get(key)
+    @asynccontextmanager
+    async def line(self, peer: bytes, address: str) -> AsyncIterator[CarryAsyncStub]:
+        """Yield a client for one connection through the relay `peer`, which delays no other."""
+        leaf, proxy = self._admitted.leaf, self._proxy
+        async with open_channel(address, peer, leaf, *UNSHARED, proxy=proxy) as channel:
+            yield nat_relay_stub(channel)
+
+    def _channel(self, key: _Key, address: str) -> _Open:
+        found, leaf = self._open.get(key), self._admitted.leaf
         if found is None or found.address != address or found.leaf is not leaf:
-            self._retire(key, CLOSE_GRACE_S)
-            more = CARRYING if use is Use.CARRYING else ()
+            self._retire(key, BULK_GRACE_S if key.is_bulk else CLOSE_GRACE_S)
+            more = UNSHARED if key.use is Use.CARRYING else ()
             # A tunnel's socket is local, and the channel to its relay uses the proxy.
-            proxy = None if use is Use.CARRIED else self._proxy
-            found = _Open(address, leaf, open_channel(address, peer, leaf, *more, proxy=proxy))
-            self._open[key] = found
+            proxy = None if key.use is Use.CARRIED else self._proxy
+            channel = open_channel(address, key.peer, leaf, *more, proxy=proxy, is_bulk=key.is_bulk)
+            found = self._open[key] = _Open(address, leaf, channel)
         return found
 
     def give_up(self, peer: bytes, address: str) -> None:
         """Close a channel that could not connect, or gRPC would keep trying at its own pace."""
-        self._retire((peer, _use_at(address)), CLOSE_GRACE_S)
+        self._retire(_Key(peer, _use_at(address)), CLOSE_GRACE_S)
 
     def refresh(self) -> None:
         """Close the channels to former members at once."""
-        for key in [key for key in self._open if key[0] not in self._admitted.ids]:
+        for key in [key for key in self._open if key.peer not in self._admitted.ids]:
             self._retire(key, None)
 
-    def _retire(self, key: tuple[bytes, Use], grace_s: float | None) -> None:
+    def _retire(self, key: _Key, grace_s: float | None) -> None:
         found = self._open.pop(key, None)
         if found is not None:
             task = asyncio.create_task(found.channel.close(grace_s), name="close channel")

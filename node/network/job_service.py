@@ -60,6 +60,8 @@ class Report(NamedTuple):
     turn: int = 0
     repeat: int = 0
     cause: str = ""
+    download: float = 0.0
+    updates_min: int = 0
 
 
 class JobHost(Protocol):
@@ -167,14 +169,20 @@ def _as_unreachable() -> Iterator[None]:
 def _reports(reply: ReportsReply) -> list[Report]:
     found = (Report(*(getattr(each, name) for name in Report._fields)) for each in reply.reports)
     # The queue must be able to count on from any turn.
-    return [it for it in found if 0 <= it.share <= 1 and it.turn < 1 << 62 and it.repeat < 1 << 31]
+    countable = (it for it in found if it.turn < 1 << 62 and it.repeat < 1 << 31)
+    return [it for it in countable if 0 <= it.share <= 1 and 0 <= it.download <= 1]
 
 
 def own_reports(channel: grpc.Channel) -> list[Report] | None:
-    """Ask this node's own daemon for all reports, or return None if it does not answer; blocks."""
+    """Ask this node's own daemon for all reports, or return None if it is not running; blocks.
+
+    Raises TimeoutError if it accepts the connection, but does not answer in time.
+    """
     try:
         return _reports(jobs_pb2_grpc.JobsStub(channel).Reports(ReportsRequest(), timeout=CALL_S))
-    except grpc.RpcError:
+    except grpc.RpcError as error:
+        if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
+            raise TimeoutError from None
         return None
 
 

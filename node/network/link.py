@@ -25,6 +25,7 @@ from shoal.node.network.link_messages import (
     unpack,
 )
 from shoal.node.network.message_screen import sound
+from shoal.node.network.pace import PIECE_S
 from shoal.node.network.peer_limits import PeerLimits
 from shoal.node.network.peer_record import PeerRecord
 from shoal.node.network.send_queue import SendQueue
@@ -37,6 +38,8 @@ log = structlog.get_logger()
 PINGS_MAX = 5
 # A busy link is pinged at every tenth check too, to measure its round trip.
 MEASURE_CHECKS = 10
+# A round trip this long shows that the link carries more than it should.
+STALLED_S = 2 * PIECE_S
 
 
 class Stream(Protocol):
@@ -161,6 +164,8 @@ class Link:
                 self.queue.put(Pong(stamp))
             case Pong(stamp):
                 self._record.round_trip_ms = max(0.0, (_now_us() - stamp) / 1000)
+                if self._record.round_trip_ms > 1000 * STALLED_S:
+                    self._record.slowed_down()
             case DeltasWanted():
                 self.deltas.wanted(message)
             case DeltasSent():

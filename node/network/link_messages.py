@@ -17,7 +17,7 @@ from shoal.node.network.liveness_messages import make_liveness, parse_liveness
 from shoal.node.network.message_screen import Screen, require
 from shoal.proto import mesh_pb2
 
-PROTOCOL_VERSION = 12
+PROTOCOL_VERSION = 13
 
 # The largest frame or chunk with its envelope fits; larger messages could exhaust memory.
 MESSAGE_BYTES_MAX = 4 << 20
@@ -127,6 +127,11 @@ class ConsensusMessages:
 
 
 @dataclass(frozen=True, slots=True)
+class StillReceiving:
+    """The sender's downloads are slow, but advance."""
+
+
+@dataclass(frozen=True, slots=True)
 class Ping:
     """A request for a pong."""
 
@@ -148,6 +153,7 @@ type LinkMessage = (
     | DeltasSent
     | SummaryMessage
     | ConsensusMessages
+    | StillReceiving
     | Ping
     | Pong
     | Message
@@ -247,6 +253,8 @@ def parse_frame(frame: Frame) -> LinkMessage:
         return DeltasSent(tuple(map(_parse_sent, frame.sent.deltas)))
     if kind == "summary":
         return _parse_summary(frame.summary)
+    if kind == "receiving":
+        return StillReceiving()
     if kind == "ping":
         return Ping(frame.ping.stamp)
     if kind == "pong":
@@ -294,6 +302,8 @@ def make_frame(message: LinkMessage) -> Frame:
             return frame
         case ConsensusMessages(messages):
             return Frame(consensus=messages)
+        case StillReceiving():
+            return Frame(receiving=mesh_pb2.Nothing())
         case Ping(stamp):
             return Frame(ping=mesh_pb2.Ping(stamp=stamp))
         case Pong(stamp):

@@ -66,7 +66,7 @@ class Timing(NamedTuple):
 
 
 PING_INTERVAL_S, LARGE_PING_INTERVAL_S = 2.0, 60.0
-SMALL_MESH = Timing(handshake_s=5.0, ping_s=PING_INTERVAL_S, backoff_max_s=5.0, relay_after_s=0.0)
+SMALL_MESH = Timing(handshake_s=10.0, ping_s=PING_INTERVAL_S, backoff_max_s=5.0, relay_after_s=0.0)
 # Most links of a large mesh are idle, and most failed dials are of members that are slow or dead.
 LARGE_MESH = Timing(
     handshake_s=20.0, ping_s=LARGE_PING_INTERVAL_S, backoff_max_s=30.0, relay_after_s=15.0
@@ -149,6 +149,7 @@ class Links:
             dialled=self._dialled,
             preferred=validators,
             stub=lambda peer: self._channels.nat_relay_stub(peer, self.record(peer).address),
+            line=lambda peer: self._channels.line(peer, self.record(peer).address),
         )
 
     @property
@@ -160,28 +161,28 @@ class Links:
         """Return the record of `peer`."""
         return self.peers.setdefault(peer, PeerRecord())
 
-    def stub(self, peer: bytes, address: str = "") -> MeshAsyncStub:
+    def stub(self, peer: bytes, address: str = "", *, is_bulk: bool = False) -> MeshAsyncStub:
         """Return a client for `peer` on its long-lived channel, where it answered last.
 
-        address: where to try if that is not known.
+        address: where to try if that is not known; is_bulk: whether it is for downloads.
         """
-        return self._channels.stub(peer, self._place(peer, address))
+        return self._channels.stub(peer, self._place(peer, address), is_bulk=is_bulk)
 
     @asynccontextmanager
     async def reach(self, peer: bytes, address: str) -> AsyncIterator[MeshAsyncStub]:
-        """Yield a client for any member, also one that has neither a link nor an open port."""
+        """Yield a client for downloads from any member, also one without a link or an open port."""
         if peer in self._links and self.record(peer).tunnel is not None:
-            yield self.stub(peer, address)
+            yield self.stub(peer, address, is_bulk=True)
             return
         if (route := self._routes.pop((peer, address), None)) is None:
             sight = await sight_of(address, peer, self.admitted.now(), LOOK_S, self.proxy)
             route = address if sight is Sight.ANSWERS else await self.tunnels.open(peer) or address
-        yield self._channels.stub(peer, route)
+        yield self._channels.stub(peer, route, is_bulk=True)
         self._routes[peer, address] = route
 
-    def channel(self, peer: bytes, address: str = "") -> grpc.aio.Channel:
+    def channel(self, peer: bytes, address: str = "", *, is_bulk: bool = False) -> grpc.aio.Channel:
         """Return the same channel, for other services."""
-        return self._channels.to(peer, self._place(peer, address))
+        return self._channels.to(peer, self._place(peer, address), is_bulk=is_bulk)
 
     def _place(self, peer: bytes, address: str) -> str:
         record = self.record(peer)
@@ -489,6 +490,7 @@ class Links:
             del self._links[link.peer]
             self._ended.pop(link.peer).set()
             self.record(link.peer).state = "unreachable"
+            self.record(link.peer).slowed_down()
             log.info("link.down", peer=short(link.peer))
             self._on_down(link.peer)
             self.changed.notify()

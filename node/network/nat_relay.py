@@ -23,14 +23,14 @@ from shoal.node.network.message_screen import sound
 from shoal.node.network.nat_relay_messages import Piece, Summons, WaitRequest
 from shoal.proto import carry_pb2_grpc
 
-# Limits on connections: in total, and per calling member.
-CONNECTIONS_MAX = 256
-CONNECTIONS_OF_ONE_MAX = 32
+# Limits on connections: in total, and per calling member, which has two to each peer.
+CONNECTIONS_MAX = 512
+CONNECTIONS_OF_ONE_MAX = 64
 BYTES_PER_S = 64 * 1024 * 1024
 # Pieces that wait in each direction of a connection.
 PIECES_MAX = 16
-# Seconds until the called member must have answered.
-ANSWER_S = 5.0
+# Seconds until the called member must have answered, over a new connection.
+ANSWER_S = 10.0
 
 # Reads the next bytes from one end; returns b"" when it closes.
 Read = Callable[[], Awaitable[bytes]]

@@ -1,6 +1,10 @@
 """A node's record of another member, with or without a link."""
 
-from dataclasses import dataclass
+import math
+from dataclasses import dataclass, field
+
+from shoal.node.common.downloads import REPORT_S
+from shoal.node.network.pace import FIRST_PIECE_BYTES, Pace
 
 # For LEAVING_S seconds after its farewell, a member does not count as a keeper of pieces.
 LEAVING_S = 120.0
@@ -18,11 +22,25 @@ class PeerRecord:
     round_trip_ms: float = 0.0
     sent_bytes: int = 0
     received_bytes: int = 0
+    # The pace of downloads from it.
+    pace: Pace = field(default_factory=Pace)
+    # What it receives from this node in about a second, according to its last request.
+    takes_bytes: int = FIRST_PIECE_BYTES
+    # In event loop time, when it last said that its downloads are slow.
+    receiving_at: float = -math.inf
     last_error: str = ""
     committed_height: int = 0
     # In event loop time. Until then, others store its share of the archive
     # (replication/handover.py).
     leaving_until: float = 0.0
+
+    def is_receiving(self, now: float) -> bool:
+        """Whether it is in the middle of a slow download."""
+        return now < self.receiving_at + 2 * REPORT_S
+
+    def slowed_down(self) -> None:
+        """Its link has stalled or ended, so earlier speeds no longer count."""
+        self.pace, self.takes_bytes = Pace(), FIRST_PIECE_BYTES
 
     def leaves_soon(self, now: float) -> None:
         """The member has announced that it will leave."""

@@ -17,6 +17,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_health.v1._async import HealthServicer
 from grpc_reflection.v1alpha import reflection
 
+from shoal.compression.blob import Blob, pieces_of
 from shoal.consensus.ledger.ledger import MEMBERS_MAX
 from shoal.node.common.counters import Meters
 from shoal.node.common.errors import PeerError, UserError
@@ -31,9 +32,11 @@ from shoal.node.network.link_messages import MESSAGE_BYTES_MAX
 from shoal.node.network.links import Links
 from shoal.node.network.message_screen import sound
 from shoal.node.network.nat_relay import CarryServicer
+from shoal.node.network.pace import Pace, longest_s, piece_within_limits
 from shoal.node.network.server_backend import Backend
 from shoal.node.network.status_service import InspectServicer, ListJobs
 from shoal.node.network.transfer_messages import (
+    DATA_BYTES_MAX,
     HeldChunks,
     Want,
     WantChunk,
@@ -52,7 +55,7 @@ from shoal.node.network.transfer_messages import (
     make_recalled,
     parse_fetch,
 )
-from shoal.node.network.transfers import BEST_METADATA, INVITATION_METADATA, chunks
+from shoal.node.network.transfers import BEST_METADATA, INVITATION_METADATA
 from shoal.proto import inspect_pb2, mesh_pb2, mesh_pb2_grpc
 from shoal.proto.carry_pb2_grpc import add_CarryServicer_to_server
 from shoal.proto.inspect_pb2_grpc import add_InspectServicer_to_server
@@ -67,7 +70,7 @@ log = structlog.get_logger()
 CONCURRENT_CALLS_MAX = 4 * MEMBERS_MAX
 CONNECTIONS_MAX = 4 * MEMBERS_MAX
 JOIN_CONNECTIONS_MAX = 1024
-# Seconds that a reader may take for one chunk before the transfer is cancelled.
+# Seconds that a reader may take for a message, besides the time that it takes on a slow link.
 READ_MAX_S = 30.0
 # Hashing large initial weights takes longer than a caller waits for a message.
 KEEP_ALIVE_S = 2.0
@@ -84,8 +87,9 @@ SERVER_OPTIONS = (
     ("grpc.http2.bdp_probe", 0),
     ("grpc.http2.min_ping_interval_without_data_ms", 10_000),
     ("grpc.keepalive_permit_without_calls", 1),
-    # Disconnects clients that do not complete the handshake, and those without an open call.
-    ("grpc.server_handshake_timeout_ms", 5_000),
+    # Disconnects clients that do not complete the handshake, and those without an open call. A
+    # handshake through a relay may cross several congested links.
+    ("grpc.server_handshake_timeout_ms", 10_000),
     ("grpc.max_connection_idle_ms", 60_000),
     ("grpc.max_allowed_incoming_connections", CONNECTIONS_MAX),
 )
@@ -94,6 +98,9 @@ JOIN_OPTIONS = (
     *SERVER_OPTIONS[1:-1],
     ("grpc.max_allowed_incoming_connections", JOIN_CONNECTIONS_MAX),
 )
+
+# A message to send as it is, or data to send in pieces.
+type _Part = mesh_pb2.Chunk | Blob
 
 
 class _NotHereError(Exception):
@@ -104,6 +111,23 @@ def _found[T](value: T | None) -> T:
     if value is None:
         raise _NotHereError
     return value
+
+
+async def _paced(
+    parts: AsyncIterator[_Part], pace: Pace, offset: int
+) -> AsyncIterator[tuple[mesh_pb2.Chunk, int]]:
+    """Yield the messages of a reply and the size of their data, of which `offset` is left out."""
+    loop = asyncio.get_running_loop()
+    async for part in parts:
+        if isinstance(part, mesh_pb2.Chunk):
+            yield part, 0
+            continue
+        start, offset = offset, max(0, offset - len(part))
+        while start < len(part):
+            began_at, end = loop.time(), min(start + pace.piece_bytes, len(part))
+            yield mesh_pb2.Chunk(data=part[start:end], left=len(part) - end), end - start
+            pace.sent(end - start, loop.time() - began_at)
+            start = end
 
 
 async def _abort(context: Any, code: grpc.StatusCode, why: str, proof: bytes = b"") -> NoReturn:
@@ -176,11 +200,16 @@ class MeshServicer(mesh_pb2_grpc.MeshServicer):
             )
         loop, this_call = asyncio.get_running_loop(), asyncio.current_task()
         assert this_call is not None, "a servicer runs in a task"
+        pace = Pace(piece_within_limits(request.piece_bytes or DATA_BYTES_MAX))
+        self._note_pace(want, pace, context)
+        # A message waits until the one before it has been read.
+        largest = 0
         try:
-            async for chunk in self._answer(want, context):
-                self._meters.sent_bytes["bulk"] += len(chunk.data)
+            async for chunk, size in _paced(self._answer(want, context), pace, request.offset):
+                self._meters.sent_bytes["bulk"] += size
+                largest = max(largest, size)
                 # Otherwise a client that stops reading would keep the call open.
-                stalled = loop.call_later(READ_MAX_S, this_call.cancel)
+                stalled = loop.call_later(READ_MAX_S + longest_s(largest), this_call.cancel)
                 try:
                     yield chunk
                 finally:
@@ -190,14 +219,15 @@ class MeshServicer(mesh_pb2_grpc.MeshServicer):
                 context, grpc.StatusCode.NOT_FOUND, "this node does not have the requested data"
             )
 
-    async def _answer(self, want: Want, context: Any) -> AsyncIterator[mesh_pb2.Chunk]:
+    def _note_pace(self, want: Want, pace: Pace, context: Any) -> None:
+        if isinstance(want, WantDelta):
+            self._links.record(self._gate.caller(context).node_id).takes_bytes = pace.piece_bytes
+
+    async def _answer(self, want: Want, context: Any) -> AsyncIterator[_Part]:
         holdings = self._backend.holdings
         match want:
             case WantDelta(reference):
-                if (blob := await self._backend.delta_blob(*reference)) is None:
-                    raise _NotHereError
-                for chunk in chunks(blob):
-                    yield chunk
+                yield _found(await self._backend.delta_blob(*reference))
             case WantGenesis():
                 listing = self._backend.genesis.listing()
                 while not (await asyncio.wait([listing], timeout=KEEP_ALIVE_S))[0]:
@@ -206,12 +236,11 @@ class MeshServicer(mesh_pb2_grpc.MeshServicer):
             case WantDescription(height):
                 described = _found(await holdings.describe(height))
                 yield make_description(described)
-                for chunk in chunks(described.epochs):
-                    yield chunk
+                yield described.epochs
             case WantChunk(0, address):
-                yield mesh_pb2.Chunk(data=_found(await self._backend.genesis.chunk(address)))
+                yield _found(await self._backend.genesis.chunk(address))
             case WantChunk(height, address):
-                yield mesh_pb2.Chunk(data=_found(await holdings.chunk(height, address)))
+                yield _found(await holdings.chunk(height, address))
             case WantHoldings(0):
                 addresses = (await asyncio.shield(self._backend.genesis.listing())).addresses
                 yield make_holdings(HeldChunks(frozenset(addresses), delta_log=False), addresses)
@@ -221,20 +250,19 @@ class MeshServicer(mesh_pb2_grpc.MeshServicer):
                 context.set_trailing_metadata(((BEST_METADATA, str(self._backend.best_height)),))
                 yield make_contacts(self._backend.contacts())
             case WantEpochs():
-                for chunk in chunks(self._backend.epochs()):
-                    yield chunk
+                yield self._backend.epochs()
             case WantDeltaLog(height):
                 # A file that is deleted meanwhile is still read to its end.
                 if (blob := await holdings.delta_log(height)) is None:
                     raise _NotHereError
-                pieces = chunks(blob)
+                pieces = pieces_of(blob, DATA_BYTES_MAX)
                 while piece := await asyncio.to_thread(next, pieces, None):
                     yield piece
             case WantJobFile(job, name):
                 file = _found(self._jobs).read_file(self._gate.caller(context).node_id, job, name)
                 async with aclosing(file):
                     async for data in file:
-                        yield mesh_pb2.Chunk(data=data)
+                        yield data
 
     async def Join(self, request: mesh_pb2.JoinRequest, context: Any) -> mesh_pb2.JoinReply:
         """Forward a membership request (Join, Leave, Approve, Evict) to the validators."""
@@ -312,7 +340,10 @@ class JoinServicer(MeshServicer):
         """Refuse: only members have signed anything."""
         await _only_for_members(context)
 
-    async def _answer(self, want: Want, context: Any) -> AsyncIterator[mesh_pb2.Chunk]:
+    def _note_pace(self, want: Want, pace: Pace, context: Any) -> None:
+        """Nothing is sent unasked to those who are not members."""
+
+    async def _answer(self, want: Want, context: Any) -> AsyncIterator[_Part]:
         invitation = bytes(dict(context.invocation_metadata()).get(INVITATION_METADATA, b""))
         if self._releases is not None and isinstance(want, WantJobFile | WantContacts):
             release = want.job if isinstance(want, WantJobFile) else ""
@@ -338,14 +369,14 @@ class JoinServicer(MeshServicer):
         async for chunk in super()._answer(want, context):
             yield chunk
 
-    async def _for_follower(self, want: Want, invitation: bytes) -> AsyncIterator[mesh_pb2.Chunk]:
+    async def _for_follower(self, want: Want, invitation: bytes) -> AsyncIterator[_Part]:
         if not isinstance(want, WantJobFile):
             yield make_contacts(self._backend.contacts())
             return
         try:
             async with aclosing(_found(self._releases).read_release(invitation, want.name)) as file:
                 async for data in file:
-                    yield mesh_pb2.Chunk(data=data)
+                    yield data
         except PeerError:
             raise _NotHereError from None
 

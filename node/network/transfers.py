@@ -1,12 +1,13 @@
 """Bulk transfers of deltas, chunks, the genesis and job files: streams with a size limit.
 
 The receiver fixes the maximum size before the first byte, and cancels on more. Nothing is trusted
-here: the caller checks the data by its hash or certificate.
+here: the caller checks the data by its hash or certificate. A transfer may take any time while its
+pieces keep arriving (pace.py), and continues where it was if its connection breaks.
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, aclosing, contextmanager
 from dataclasses import replace
 from functools import partial
 from io import BytesIO
@@ -14,14 +15,14 @@ from typing import TYPE_CHECKING, Any, cast
 
 import grpc
 
-from shoal.compression.blob import Blob, pieces_of
 from shoal.node.common.cancellation import raise_if_cancelled
+from shoal.node.common.downloads import OnData
 from shoal.node.common.errors import PeerError
 from shoal.node.network.checked_stubs import strict_stub
 from shoal.node.network.link_messages import Reference
 from shoal.node.network.message_screen import sound
+from shoal.node.network.pace import Pace, longest_s, piece_within_limits
 from shoal.node.network.transfer_messages import (
-    DATA_BYTES_MAX,
     EPOCHS_BYTES_MAX,
     Contact,
     Description,
@@ -53,10 +54,9 @@ if TYPE_CHECKING:
     # The type for other modules, which need no generated code.
     Stub = MeshAsyncStub
 
-# A transfer fails after this long without progress; a slow one does not. Deltas come from
-# neighbours with a live link, so waiting for a channel to connect is worthwhile.
+# The time for a short reply. A piece of data also gets the time that it takes on a slow link.
 STALL_TIMEOUT_S = 10.0
-# A job's file may be awaited this long, and each of its pieces may take as long again.
+# A job's file may be awaited this long.
 FILE_WAIT_S = 20.0
 # The invitation of a joining node or a follower, sent with each request to a join port.
 INVITATION_METADATA = "shoal-invitation-bin"
@@ -80,7 +80,12 @@ class NotInvited(FetchFailed):
         return str(self).partition(": ")[2]
 
 
+class _Interrupted(FetchFailed):
+    """The connection has failed."""
+
+
 _KINDS = {
+    grpc.StatusCode.UNAVAILABLE: _Interrupted,
     grpc.StatusCode.NOT_FOUND: NotHeld,
     grpc.StatusCode.PERMISSION_DENIED: NotInvited,
 }
@@ -93,14 +98,7 @@ def invited_stub(channel: grpc.aio.Channel, invitation: bytes) -> MeshAsyncStub:
     return cast("MeshAsyncStub", stub)
 
 
-def chunks(data: Blob) -> Iterator[Chunk]:
-    """Split `data` into chunks for sending."""
-    return (Chunk(data=piece) for piece in pieces_of(data, DATA_BYTES_MAX))
-
-
-async def _next(
-    stream: AsyncIterator[Chunk], stall_s: float | None = STALL_TIMEOUT_S
-) -> Chunk | None:
+async def _next(stream: AsyncIterator[Chunk], stall_s: float = STALL_TIMEOUT_S) -> Chunk | None:
     try:
         async with asyncio.timeout(stall_s):
             chunk = await anext(stream, None)
@@ -116,39 +114,82 @@ async def _next(
 
 
 async def _pieces(
-    stream: AsyncIterator[Chunk], limit_bytes: int, stall_s: float | None
-) -> AsyncIterator[bytes]:
-    total = 0
-    while (chunk := await _next(stream, stall_s)) is not None:
-        total += len(chunk.data)
-        if total > limit_bytes:
-            raise PeerError(
-                "oversized", f"the reply is larger than the expected {limit_bytes} bytes"
-            )
-        yield chunk.data
+    stream: AsyncIterator[Chunk], limit_bytes: int, piece_bytes: int, wait_s: float
+) -> AsyncGenerator[tuple[bytes, int]]:
+    """Yield each piece, and how many bytes are known to follow it."""
+    while (chunk := await _next(stream, wait_s + longest_s(piece_bytes))) is not None:
+        # Each access to the field copies it.
+        data = chunk.data
+        if len(data) > limit_bytes:
+            raise PeerError("oversized", "the reply is larger than expected")
+        if not data:
+            raise FetchFailed("the peer sent a piece without data")
+        limit_bytes -= len(data)
+        piece_bytes = max(piece_bytes, piece_within_limits(2 * len(data)))
+        yield data, min(chunk.left, limit_bytes)
+
+
+async def _download(
+    stub: MeshAsyncStub,
+    mesh_id: bytes,
+    want: Want,
+    *,
+    limit_bytes: int,
+    pace: Pace | None = None,
+    offset: int = 0,
+    wait_s: float = STALL_TIMEOUT_S,
+    wait_for_ready: bool = False,
+) -> AsyncGenerator[tuple[bytes, int]]:
+    """Yield the pieces from `offset` on, like `_pieces`, in as many calls as it takes.
+
+    wait_s: how long the holder may need before it can send a piece.
+    """
+    loop, pace = asyncio.get_running_loop(), pace or Pace()
+    while True:
+        began_at, start = loop.time(), offset
+        request = make_fetch(mesh_id, want)
+        request.piece_bytes, request.offset = pace.piece_bytes, offset
+        try:
+            with _calling(stub, request, wait_for_ready=wait_for_ready) as call:
+                pieces = _pieces(aiter(call), limit_bytes - offset, request.piece_bytes, wait_s)
+                async with aclosing(pieces):
+                    async for data, left in pieces:
+                        offset += len(data)
+                        yield data, left
+        except _Interrupted:
+            if offset == start:
+                raise
+            # If the holder itself is gone, the next call must fail at once.
+            wait_for_ready = False
+        else:
+            pace.received(offset - start, loop.time() - began_at)
+            return
 
 
 async def _collect(
-    stream: AsyncIterator[Chunk],
+    pieces: AsyncGenerator[tuple[bytes, int]],
     *,
-    limit_bytes: int,
-    stall_s: float | None = STALL_TIMEOUT_S,
-    on_data: Callable[[int], object] | None = None,
+    on_data: OnData | None = None,
     write: Callable[[bytes], object] | None = None,
     kept_bytes: int = 0,
 ) -> bytes:
     """Return a stream's data. More than `kept_bytes` go to `write` instead, on a thread."""
     # Unlike joining the pieces, this never holds the data twice.
     kept, total = BytesIO(), 0
-    async for data in _pieces(stream, limit_bytes, stall_s):
-        total += len(data)
-        if write is None or total <= kept_bytes:
-            kept.write(data)
-        else:
-            await asyncio.to_thread(write, kept.getvalue() + data)
-            kept = BytesIO()
-        if on_data is not None:
-            on_data(total)
+    async with aclosing(pieces):
+        async for data, left in pieces:
+            if write is not None and total + len(data) > kept_bytes:
+                await asyncio.to_thread(write, kept.getvalue() + data)
+                kept = BytesIO()
+            elif total:
+                kept.write(data)
+            else:
+                # This does not copy a first piece, which is often the only one.
+                kept = BytesIO(data)
+                kept.seek(len(data))
+            total += len(data)
+            if on_data is not None:
+                on_data(total, left)
     return kept.getvalue()
 
 
@@ -158,23 +199,21 @@ async def fetch_delta(
     reference: Reference,
     *,
     limit_bytes: int,
-    on_data: Callable[[int], object] | None = None,
+    pace: Pace | None = None,
+    on_data: OnData | None = None,
     write: Callable[[bytes], object] | None = None,
     kept_bytes: int = 0,
 ) -> bytes:
     """Return a delta's blob from another member; raises FetchFailed or PeerError.
 
-    on_data: called with the number of bytes so far. write: takes the data instead, as it arrives,
-    if there are more than `kept_bytes`.
+    pace: of the route to that member. write: takes the data instead, as it arrives, if there are
+    more than `kept_bytes`.
     """
-    with _call(stub, mesh_id, WantDelta(reference), wait_for_ready=True) as call:
-        return await _collect(
-            aiter(call),
-            limit_bytes=limit_bytes,
-            on_data=on_data,
-            write=write,
-            kept_bytes=kept_bytes,
-        )
+    # Deltas come from neighbours with a live link, so waiting for a connection is worthwhile.
+    pieces = _download(
+        stub, mesh_id, WantDelta(reference), limit_bytes=limit_bytes, pace=pace, wait_for_ready=True
+    )
+    return await _collect(pieces, on_data=on_data, write=write, kept_bytes=kept_bytes)
 
 
 async def fetch_description(stub: MeshAsyncStub, mesh_id: bytes, height: int) -> Description:
@@ -189,26 +228,32 @@ async def fetch_description(stub: MeshAsyncStub, mesh_id: bytes, height: int) ->
             raise PeerError(
                 "malformed-message", "the peer described a checkpoint other than the requested one"
             )
-        epochs = await _collect(stream, limit_bytes=epochs_bytes)
+        epochs = await _collect(_pieces(stream, epochs_bytes, epochs_bytes, STALL_TIMEOUT_S))
         if len(epochs) != epochs_bytes:
             raise FetchFailed("the peer's chain of validator epochs is incomplete")
         return replace(described, epochs=epochs)
 
 
 async def fetch_chunk(
-    stub: MeshAsyncStub, mesh_id: bytes, height: int, address: bytes, *, size: int
+    stub: MeshAsyncStub,
+    mesh_id: bytes,
+    height: int,
+    address: bytes,
+    *,
+    size: int,
+    pace: Pace | None = None,
+    on_data: OnData | None = None,
 ) -> bytes:
     """Return a chunk from a peer, checked only for its size.
 
-    Has no timeout: the caller, who may ask several holders, decides when to stop waiting.
     Raises NotHeld, FetchFailed, PeerError("chunk-size") if the reply is too short, and
     PeerError("oversized") before accepting more than `size` bytes.
     """
-    with _call(stub, mesh_id, WantChunk(height, address)) as call:
-        data = await _collect(aiter(call), limit_bytes=size, stall_s=None)
-        if len(data) != size:
-            raise PeerError("chunk-size", f"the chunk has only {len(data)} of {size} bytes")
-        return data
+    pieces = _download(stub, mesh_id, WantChunk(height, address), limit_bytes=size, pace=pace)
+    data = await _collect(pieces, on_data=on_data)
+    if len(data) != size:
+        raise PeerError("chunk-size", f"the chunk has only {len(data)} of {size} bytes")
+    return data
 
 
 async def fetch_holdings(
@@ -255,8 +300,7 @@ async def fetch_epochs(stub: MeshAsyncStub, mesh_id: bytes) -> bytes:
 
     Raises FetchFailed, and PeerError("oversized") before accepting more than 4 MiB.
     """
-    with _call(stub, mesh_id, WantEpochs()) as call:
-        return await _collect(aiter(call), limit_bytes=EPOCHS_BYTES_MAX)
+    return await _collect(_download(stub, mesh_id, WantEpochs(), limit_bytes=EPOCHS_BYTES_MAX))
 
 
 async def fetch_delta_log(
@@ -272,9 +316,9 @@ async def fetch_delta_log(
     The data is unchecked. Raises NotHeld, FetchFailed, and PeerError("oversized").
     """
     totals = [0]
-    with _call(stub, mesh_id, WantDeltaLog(height)) as call:
-        await _collect(aiter(call), limit_bytes=limit_bytes, on_data=totals.append, write=write)
-        return totals[-1]
+    pieces = _download(stub, mesh_id, WantDeltaLog(height), limit_bytes=limit_bytes)
+    await _collect(pieces, on_data=lambda total, _: totals.append(total), write=write)
+    return totals[-1]
 
 
 async def fetch_job_file(
@@ -284,20 +328,30 @@ async def fetch_job_file(
     take: Callable[[bytes], object],
     *,
     limit_bytes: int,
+    offset: int = 0,
 ) -> None:
     """Pass the pieces of a job's file to `take`, on the loop; raises FetchFailed, PeerError."""
-    with _call(stub, mesh_id, want) as call:
-        async for data in _pieces(aiter(call), limit_bytes, 2 * FILE_WAIT_S):
+    pieces = _download(
+        stub, mesh_id, want, limit_bytes=limit_bytes, offset=offset, wait_s=2 * FILE_WAIT_S
+    )
+    async with aclosing(pieces):
+        async for data, _ in pieces:
             take(data)
 
 
-@contextmanager
 def _call(
     stub: MeshAsyncStub, mesh_id: bytes, want: Want, **how: Any
+) -> AbstractContextManager[grpc.aio.UnaryStreamCall[FetchRequest, Chunk]]:
+    return _calling(stub, make_fetch(mesh_id, want), **how)
+
+
+@contextmanager
+def _calling(
+    stub: MeshAsyncStub, request: FetchRequest, **how: Any
 ) -> Iterator[grpc.aio.UnaryStreamCall[FetchRequest, Chunk]]:
     """By default, fail at once if the peer is not connected, since other holders can be asked."""
     try:
-        call = stub.Fetch(make_fetch(mesh_id, want), **how)
+        call = stub.Fetch(request, **how)
     except grpc.aio.UsageError:
         # The link's channel is closed when the peer disconnects, also between two calls.
         raise FetchFailed("the connection has been closed") from None

@@ -10,7 +10,7 @@ import hashlib
 import tempfile
 from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Collection, Coroutine
-from contextlib import aclosing, suppress
+from contextlib import AbstractAsyncContextManager, aclosing, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -60,17 +60,18 @@ class Tunnels:
         dialled: Callable[[], Collection[bytes]],
         preferred: Callable[[], Collection[bytes]],
         stub: Callable[[bytes], Stub],
+        line: Callable[[bytes], AbstractAsyncContextManager[Stub]],
     ) -> None:
         """listen: where this node accepts members; dialled: linked members that this node can dial
         directly; preferred: members that all others know, which are tried first; stub: returns a
-        client for a relay.
+        client for registering at a relay; line: opens one for a single connection through a relay.
         """
         self._me = me
         self._listen = listen
         self._nat_relay = nat_relay
         self._dialled = dialled
         self._preferred = preferred
-        self._stub = stub
+        self._stub, self._line = stub, line
         self._place: tempfile.TemporaryDirectory[str] | None = None
         self._servers: dict[bytes, asyncio.Server] = {}
         self._opening = asyncio.Lock()
@@ -207,18 +208,17 @@ class Tunnels:
         writer: asyncio.StreamWriter,
     ) -> bool:
         """Hold one end of a relayed connection; returns whether the other end answered."""
-        call = self._stub(relay_id).Connect()
 
-        async def pass_on() -> None:
+        async def pass_on(call: Any) -> None:
             while data := await reader.read(DATA_BYTES_MAX):
                 await call.write(Piece(data=data))
             await call.done_writing()
 
-        async def replies() -> AsyncGenerator[bytes]:
+        async def replies(call: Any) -> AsyncGenerator[bytes]:
             async with asyncio.timeout(ANSWER_S + 1):
                 await call.write(first)
                 reply = await call.read()
-            passing = asyncio.create_task(pass_on())
+            passing = asyncio.create_task(pass_on(call))
             try:
                 while isinstance(reply, Piece | PeerError):
                     yield sound(reply).data
@@ -226,10 +226,12 @@ class Tunnels:
             finally:
                 await cancel_and_wait(passing)
 
-        try:
-            return await self._join((member, relay_id), replies(), writer)
-        finally:
-            call.cancel()
+        async with self._line(relay_id) as stub:
+            call = stub.Connect()
+            try:
+                return await self._join((member, relay_id), replies(call), writer)
+            finally:
+                call.cancel()
 
     async def _join(
         self,

@@ -8,6 +8,7 @@ chunks are in memory at a time.
 
 import asyncio
 import shutil
+from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -19,10 +20,12 @@ from shoal.gossip.chunks.chunks import chunk_address
 from shoal.gossip.errors import GossipError
 from shoal.node.common.cancellation import cancel_and_wait
 from shoal.node.common.counters import Meters
+from shoal.node.common.downloads import Downloads, OnData
 from shoal.node.common.errors import PeerError
 from shoal.node.common.progress import report_progress
 from shoal.node.common.token_bucket import TokenBucket
 from shoal.node.network import transfers
+from shoal.node.network.pace import Pace
 from shoal.node.network.transfer_messages import Description
 from shoal.node.replication.chunk_store import ChunkDirectory, part_path, parts_in, sizes_of
 from shoal.node.replication.fetch_plan import Ask, FetchPlan, FetchSettings
@@ -76,9 +79,20 @@ class ChunkFetch:
         self._flights: dict[Ask, asyncio.Task[None]] = {}
         self._called_off: list[asyncio.Task[None]] = []
         self._changed = asyncio.Event()
+        self._paces = defaultdict[str, Pace](Pace)
+        # The most bytes of each chunk that a holder has sent, their sum, and whom to tell.
+        self._received = defaultdict[bytes, int](int)
+        self._received_bytes, self._total_bytes = 0, sum(sizes.values())
+        self._on_data: OnData = lambda received, left: None
 
     async def run(self) -> None:
         """Fetch everything; raises FetchFailed with a chunk that is not available."""
+        # Nobody waits for a repair.
+        downloads = self._meters.downloads if self._bucket is None else Downloads()
+        with downloads.one(self._total_bytes) as self._on_data:
+            await self._run()
+
+    async def _run(self) -> None:
         loop = asyncio.get_running_loop()
         self._asking = {
             loop.create_task(self._learn_holdings(name), name=f"holdings {name}")
@@ -191,8 +205,21 @@ class ChunkFetch:
         size = self._sizes[address]
         if self._bucket is not None:
             await asyncio.sleep(self._bucket.take(size, asyncio.get_running_loop().time()))
-        stub = self._holders[name]
-        data = await transfers.fetch_chunk(stub, self._mesh_id, self._height, address, size=size)
+        before = 0
+
+        def advanced(received: int, left: int) -> None:
+            nonlocal before
+            self._plan.advanced(name, address, received - before, asyncio.get_running_loop().time())
+            before = received
+            if (new := received - self._received[address]) > 0:
+                self._received[address] = received
+                self._received_bytes += new
+                self._on_data(self._received_bytes, self._total_bytes - self._received_bytes)
+
+        stub, pace = self._holders[name], self._paces[name]
+        data = await transfers.fetch_chunk(
+            stub, self._mesh_id, self._height, address, size=size, pace=pace, on_data=advanced
+        )
         self._meters.received_bytes["bulk"] += len(data)
 
         def check_and_keep() -> None:

@@ -13,6 +13,8 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from shoal.node.network.pace import TRICKLE_BYTES_PER_S
+
 
 @dataclass(frozen=True, slots=True)
 class FetchSettings:
@@ -148,6 +150,14 @@ class FetchPlan:
             for holder in self._holders.values()
             if address in holder.flights
         )
+
+    def advanced(self, name: str, address: bytes, size: int, now: float) -> None:
+        """Another `size` bytes of a chunk have arrived, which earn its request more time."""
+        flights = self._holders[name].flights
+        if address in flights:
+            asked_at, stalls_at = flights[address]
+            earned_at = stalls_at + size / TRICKLE_BYTES_PER_S
+            flights[address] = asked_at, min(earned_at, now + self._settings.stall_max_s)
 
     def arrived(self, name: str, address: bytes, now: float) -> list[Ask]:
         """A chunk is stored; returns other requests for it, which can be cancelled."""

@@ -324,7 +324,7 @@ def repair_of_node(
 
     def stub(member: bytes) -> Stub | None:
         known = None if member in detection.dead else replica.ledger.members.get(member)
-        return links.stub(member, known.address) if known is not None else None
+        return links.stub(member, known.address, is_bulk=True) if known is not None else None
 
     return Repair(
         me=me,

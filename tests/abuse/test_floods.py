@@ -56,6 +56,7 @@ def test_a_call_whose_other_side_reads_nothing_is_ended(
         return made[-1]
 
     monkeypatch.setattr(server, "READ_MAX_S", 0.5)
+    monkeypatch.setattr(server, "longest_s", lambda size: 0.0)
     monkeypatch.setattr(server, "Admission", admission)
 
     async def story() -> None:

@@ -311,11 +311,22 @@ def test_a_pull_that_still_arrives_is_not_asked_for_again_unless_it_drips() -> N
     assert desk.tell(Announced(P, names(D1))) == [Fetch(P, names(D1))]
     desk.tell(Announced(Q, names(D1)))
     desk.now += 9
-    assert desk.tell(Arriving(P, D1.key, 20 * SLOW_BYTES_PER_S)) == []
+    assert desk.tell(Arriving(P, D1.key, 10 * SLOW_BYTES_PER_S)) == []
     assert not fetches(desk.after(20))
     # A few bytes more are no reason to go on waiting.
-    desk.tell(Arriving(P, D1.key, 20 * SLOW_BYTES_PER_S + 10))
+    desk.tell(Arriving(P, D1.key, 10 * SLOW_BYTES_PER_S + 10))
     assert fetches(desk.after(2)) == [Fetch(Q, names(D1))]
+
+
+def test_a_pull_may_share_the_slowest_uplink_but_cannot_save_up_time() -> None:
+    desk = Desk(P, Q)
+    desk.tell(Announced(P, names(D1)))
+    desk.tell(Announced(Q, names(D1)))
+    for seconds in range(5, 500, 5):
+        assert not fetches(desk.after(5))
+        desk.tell(Arriving(P, D1.key, seconds * SLOW_BYTES_PER_S // 2))
+    desk.tell(Arriving(P, D1.key, 1 << 30))
+    assert fetches(desk.after(31)) == [Fetch(Q, names(D1))]
 
 
 def fetches(effects: list[Effect]) -> list[Effect]:

@@ -192,6 +192,7 @@ def test_closed_tunnels_stay_closed() -> None:
             dialled=list,
             preferred=list,
             stub=lambda member: pytest.fail(f"nobody can carry to {member!r}"),
+            line=lambda member: pytest.fail(f"nobody can carry to {member!r}"),
         )
         address = await tunnels.open(b"b" * 32)
         reader, writer = await asyncio.open_unix_connection(address.removeprefix("unix:"))

@@ -95,9 +95,9 @@ async def test_a_cancelled_tunnel_does_not_try_the_next_relay():
         channels = Channels(make_links(CLIENT, MEMBERS).admitted)
         relays = []
 
-        def stub(relay):
+        def line(relay):
             relays.append(relay)
-            return channels.nat_relay_stub(HOLDER.node_id, peer.address)
+            return channels.line(HOLDER.node_id, peer.address)
 
         for delay in DELAYS:
             tunnels = Tunnels(
@@ -106,7 +106,8 @@ async def test_a_cancelled_tunnel_does_not_try_the_next_relay():
                 nat_relay=NatRelay(Meters()),
                 dialled=lambda: [b"one", b"another"],
                 preferred=list,
-                stub=stub,
+                stub=lambda relay: pytest.fail("it does not register"),
+                line=line,
             )
             path = (await tunnels.open(b"member")).removeprefix("unix:")
             _, writer = await asyncio.open_unix_connection(path)

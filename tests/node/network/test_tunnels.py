@@ -19,6 +19,7 @@ def tunnels_of_a_node() -> Tunnels:
         dialled=list,
         preferred=list,
         stub=lambda member: pytest.fail(f"{member!r} is called"),
+        line=lambda member: pytest.fail(f"{member!r} is called"),
     )
 
 

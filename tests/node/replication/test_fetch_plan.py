@@ -40,6 +40,18 @@ def test_a_holder_is_only_asked_for_what_it_has() -> None:
     assert plan.nobody_has() == A
 
 
+def test_a_chunk_that_keeps_arriving_does_not_stall_unless_it_drips() -> None:
+    plan = plan_of(A, B)
+    plan.holder("slow", [A, B])
+    plan.asks(0)
+    stalled = []
+    for now in range(4, 200, 4):
+        stalled += plan.stalled(now)
+        plan.advanced("slow", A, 20_000, now)
+        plan.advanced("slow", B, 1, now)
+    assert stalled == [Ask("slow", B)]
+
+
 def test_a_stall_gives_the_chunk_to_another_and_doubles_the_patience() -> None:
     plan = plan_of(A)
     plan.holder("slow", [A])
