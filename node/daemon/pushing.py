@@ -1,7 +1,8 @@
 """What a member sends unasked, together with the announcement of its own delta.
 
 Everybody waits for each message of an exact round. If it is small, a request would cost more time
-and more CPU than the message itself.
+and more CPU than the message itself. Votes and probes wait behind it, so a peer gets only what it
+receives in about a second.
 """
 
 from shoal.gossip.delta import BLOB_OVERHEAD_BYTES, DeltaHeader, DeltaReference
@@ -23,8 +24,11 @@ def push(header: DeltaHeader, model: SharedModel, links: Links) -> None:
     slices = model.tally.slices_of(header)
     own = SentDelta(header.reference, delta.to_bytes(), is_large=False)
     for peer in links.connected:
+        room = links.record(peer).takes_bytes - len(own.blob)
+        if room < 0:
+            continue
         sent = [own]
-        if (part := slices.get(peer)) and len(part[1]) <= PUSHED_BYTES_MAX:
+        if (part := slices.get(peer)) and len(part[1]) <= min(room, PUSHED_BYTES_MAX):
             name = slice_reference(header.sender, part[0])
             sent.append(SentDelta(name, bytes(part[1]), is_large=False))
         links.send(peer, DeltasSent(sent))
