@@ -17,7 +17,7 @@ from shoal.recipe.recipe import DELTA_LOG
 PATIENCE_S, SLOWER, STEPS_KEPT = 15.0, 3, 8
 # The end of a run includes waits for the other sites' scores (daemon/until_done.py).
 ENDING_S = 90.0
-# A checkpoint or a step shows for this long that the job advances.
+# A checkpoint, a step or a piece of a download shows for this long that the job advances.
 MOVING_S = 10.0
 # After an error, another attempt counts as a recovery only with a step, or after this long.
 RETRY_S = 30.0
@@ -42,6 +42,8 @@ class Condition(StrEnum):
     DISK = "disk"
     ERROR = "error"
     REMOVED = "removed"
+    # Its node or the job's process runs, but is too busy to say what it does.
+    OVERLOADED = "overloaded"
     # These two are what a node concludes about another.
     OFFLINE = "offline"
     DEPARTED = "departed"
@@ -55,6 +57,7 @@ BUSY = frozenset(
         Condition.WORKING,
         Condition.SCORING,
         Condition.ENDING,
+        Condition.OVERLOADED,
     }
 )
 _SETBACKS = {Condition.RESTARTING, Condition.DISK, Condition.ERROR}
@@ -69,6 +72,11 @@ class Position(NamedTuple):
     share: float = 0.0
     # This site's own rounds and steps.
     own: tuple[int, int] = (0, 0)
+    # The bytes of updates that it has downloaded, and the share of a slow download.
+    received: int = 0
+    download: float = 0.0
+    # The fewest sites with which a round closes.
+    updates_min: int = 0
 
 
 class Activity:
@@ -79,6 +87,13 @@ class Activity:
         self._position: Position | None = None
         self._moved_s, self._began_s, self._failed_s = moved_s, 0.0, 0.0
         self._steps_s = deque[float](maxlen=STEPS_KEPT)
+        self._files_share = 0.0
+
+    def downloaded(self, now: float, share: float) -> None:
+        """Record that more of a file has arrived, without which the job cannot begin here."""
+        if self.condition is Condition.DOWNLOADING:
+            self._moved_s = self._began_s = now
+            self._files_share = share
 
     def update(
         self, now: float, condition: Condition, cause: str = "", position: Position | None = None
@@ -102,7 +117,8 @@ class Activity:
 
     def report(self, now: float, job: str, site: str) -> Report:
         """Return what this site says about the job."""
-        done, total, share, _ = self._position or Position()
+        position = self._position or Position()
+        is_downloading = self.condition is Condition.DOWNLOADING
         least_s = ENDING_S if self.condition is Condition.ENDING else PATIENCE_S
         patience_s = max(least_s, SLOWER * max(self._steps_s, default=0))
         return Report(
@@ -112,10 +128,12 @@ class Activity:
             is_overdue=self.condition in BUSY and now - self._began_s > patience_s,
             is_moving=now - self._moved_s < MOVING_S,
             moved_s=int(self._moved_s),
-            done=done,
-            total=total,
-            share=share,
+            done=position.done,
+            total=position.total,
+            share=position.share,
             cause=self.cause,
+            download=self._files_share if is_downloading else position.download,
+            updates_min=position.updates_min,
         )
 
 
@@ -123,9 +141,10 @@ def position_of(status: StatusReply) -> Position:
     """Return how far the process of a job has come."""
     training, run = status.training, status.run
     own, share = (training.round, training.round_steps), run.tokens / max(1, run.length)
+    here = own, status.gossip.downloaded_bytes, status.gossip.download_share, training.updates_min
     if (total := status.mesh_parameters.rounds) and training.strategy != DELTA_LOG:
-        return Position(training.mesh_rounds, total, min(1.0, training.mesh_rounds / total), own)
-    return Position(newest_height(status), 0, share, own)
+        return Position(training.mesh_rounds, total, min(1.0, training.mesh_rounds / total), *here)
+    return Position(newest_height(status), 0, share, *here)
 
 
 def condition_of(status: StatusReply, *, has_command: bool) -> tuple[Condition, str]:

@@ -4,11 +4,13 @@ import asyncio
 import hashlib
 import os
 import re
+import time
 from collections.abc import AsyncGenerator, Callable, Collection, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import count
 from pathlib import Path
+from typing import BinaryIO
 
 import numpy as np
 
@@ -20,6 +22,7 @@ from shoal.node.jobs.board import Board
 from shoal.node.jobs.draft import ANCHOR, DRAFT, TOKENIZER, TOKENIZER_BYTES_MAX, read_draft
 from shoal.node.jobs.evaluation.models import MODEL_FILE
 from shoal.node.jobs.job import Job
+from shoal.node.jobs.slow_sites import await_downloads
 from shoal.node.jobs.summands import BYTES_MAX, SUMS_MAX, file_name
 from shoal.node.network.checked_stubs import strict_stub
 from shoal.node.network.job_messages import DATA_BYTES_MAX
@@ -104,11 +107,16 @@ async def follow_summands(
 
 
 async def fetch_file(
-    board: Board, site: str, want: WantJobFile, take: Callable[[bytes], object], bytes_max: int
+    board: Board,
+    site: str,
+    want: WantJobFile,
+    take: Callable[[bytes], object],
+    bytes_max: int,
+    offset: int = 0,
 ) -> None:
     """Pass the pieces of another site's file to `take`; raises FetchFailed or PeerError."""
-    stub = strict_stub(board.channel(site))
-    await fetch_job_file(stub, bytes.fromhex(board.site.mesh), want, take, limit_bytes=bytes_max)
+    stub, mesh = strict_stub(board.channel(site, is_bulk=True)), bytes.fromhex(board.site.mesh)
+    await fetch_job_file(stub, mesh, want, take, limit_bytes=bytes_max, offset=offset)
 
 
 def _is_private(name: str) -> bool:
@@ -126,10 +134,21 @@ async def download(
 ) -> None:
     """Store a file of a job from the first source that has it, for however long that takes.
 
-    `check` raises PeerError for a wrong file.
+    `check` raises PeerError for a wrong file. An interrupted download continues at the same source,
+    so that a wrong file is always the fault of one.
     """
     path = board.site.place(job) / name
     partial_file = path.with_name(path.name + TEMPORARY)
+    # The source of the partial file, and how much of it is there.
+    begun_at, size = "", 0
+
+    def take(file: BinaryIO, source: str, data: bytes) -> None:
+        nonlocal begun_at, size
+        if source != begun_at:
+            begun_at, size = source, file.truncate(0)
+        size += file.write(data)
+        if activity := board.activities.get(job.id):
+            activity.downloaded(time.time(), size / bytes_max)
 
     def keep() -> None:
         check(partial_file)
@@ -139,14 +158,19 @@ async def download(
         if path.exists():
             return
         path.parent.mkdir(parents=True, exist_ok=True)
+        source, want = sources[attempt % len(sources)], WantJobFile(job.id, name)
         try:
-            source = sources[attempt % len(sources)]
-            with partial_file.open("wb") as file:
-                await fetch_file(board, source, WantJobFile(job.id, name), file.write, bytes_max)
+            with partial_file.open("ab" if begun_at else "wb") as file:
+                offset = size if source == begun_at else 0
+                await fetch_file(
+                    board, source, want, partial(take, file, source), bytes_max, offset
+                )
                 file.flush()
                 await aside(partial(sync, file.fileno()), None)
             await aside(keep, None)
-        except FetchFailed, PeerError:
+        except (FetchFailed, PeerError) as error:
+            if isinstance(error, PeerError):
+                begun_at = ""
             await asyncio.sleep(min(PAUSE_S * 2 ** min(attempt // len(sources), 8), PAUSE_MAX_S))
 
 
@@ -177,7 +201,7 @@ async def fetch_draft(board: Board, job: Job) -> None:
 
 
 async def fetch_weights(board: Board, job: Job, genesis: Genesis) -> None:
-    """Get the initial weights of a job that this site takes part in."""
+    """Get the initial weights of a job that this site takes part in, and let the others do so."""
     proposer = job.proposal.author
     others = sorted(job.participants.keys() - {board.site.id, proposer})
 
@@ -186,3 +210,4 @@ async def fetch_weights(board: Board, job: Job, genesis: Genesis) -> None:
 
     size = 4 * genesis.schema.layout.total
     await download(board, job, ANCHOR, [proposer, *others], bytes_max=size, check=check)
+    await await_downloads(board, job, size)

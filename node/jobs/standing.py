@@ -42,10 +42,14 @@ class Standing:
     def __init__(
         self, site: Site, ask: Callable[[], Iterable[Report] | None] | None = None
     ) -> None:
-        """`ask` returns the daemon's reports, or None if it is not running."""
+        """`ask` returns the daemon's reports, or None if it is not running.
+
+        It raises TimeoutError if the daemon is too busy.
+        """
         self.site, self._ask = site, ask or self._ask_daemon
         self._reports: Mapping[str, Reports] | None = None
         self._asked_at: float | None = None
+        self._is_overloaded = False
 
     def _ask_daemon(self) -> list[Report] | None:
         site = self.site
@@ -55,11 +59,14 @@ class Standing:
     def reports(self, job: Job) -> Reports | None:
         """Return a job's reports by site, or None if the daemon is not running."""
         if self._asked_at is None or time.monotonic() - self._asked_at > FRESH_S:
-            found = self._ask()
-            self._reports, self._asked_at = (
-                None if found is None else by_job(found),
-                time.monotonic(),
-            )
+            try:
+                found, self._is_overloaded = self._ask(), False
+            except TimeoutError:
+                found, self._is_overloaded = [], True
+            self._reports = None if found is None else by_job(found)
+            self._asked_at = time.monotonic()
+        if self._is_overloaded:
+            return {self.site.id: Report(job.id, self.site.id, Condition.OVERLOADED)}
         return None if self._reports is None else self._reports.get(job.id, {})
 
     def final(self, job: Job, noted: Progress) -> State | None:

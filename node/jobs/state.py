@@ -4,7 +4,7 @@ Every command, the dashboard, Prometheus and gRPC show what `final_state` or els
 returns, and the queue acts on it.
 """
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 from shoal.aggregation.sums.groups import MEMBERS_MIN
@@ -38,6 +38,9 @@ _TEXTS = {
     ),
     Condition.SCORING: _Text("is still scoring the model", f"if that lasts, {_LOG}"),
     Condition.ENDING: _Text("is still ending the run", f"if that lasts, {_LOG}"),
+    Condition.OVERLOADED: _Text(
+        "is running, but too busy to answer", "if that lasts, check the load of the machine"
+    ),
     Condition.FINISHED: _Text("has finished, and has yet to send its last checkpoint"),
     Condition.NO_PROGRAM: _Text(
         "has no program running", 'start one that calls shoal.join_training("{node}/jobs/{job}")'
@@ -151,6 +154,10 @@ def live_state(job: Job, me: str, noted: Progress, reports: Reports | None) -> S
     if own and own.condition == Condition.OFFLINE:
         text, advice = "this site's node is not running", _TEXTS[Condition.OFFLINE].advice
         return State("waiting", job.start.time_s, text, {me: own.condition}, advice=advice)
+    if own and own.condition == Condition.OVERLOADED and len(reports) == 1:
+        what, advice = _TEXTS[Condition.OVERLOADED]
+        text = f"this site's node {what}"
+        return State("waiting", job.start.time_s, text, {me: own.condition}, advice=advice)
     departed = [site for site, each in reports.items() if each.condition == Condition.DEPARTED]
     # A site that has not been asked yet gets the benefit of the doubt.
     unknown = Report(job.id, "", Condition.STARTING)
@@ -213,20 +220,24 @@ def _started(job: Job, me: str, sites: Reports, start_s: int) -> State:
         # The cause of this condition names only jobs and sites.
         text = joined(own.cause if own else "", *_clauses(job, me, faults))
         return State("queued", since_s, text, faults, share=share)
+    is_needed = False
     if _advances(job, sites):
         if own and own.condition == Condition.DOWNLOADING:
-            return State("queued", since_s, "downloading the initial weights")
+            return State("queued", since_s, f"downloading the initial weights{_arrived(own)}")
         name, awaited = "running", faults | overdue
-        text = joined(progress or "starting", *_clauses(job, me, awaited))
+        downloads = _downloads(job, me, {k: it for k, it in sites.items() if k not in awaited})
+        text = joined(progress or "starting", *_clauses(job, me, awaited), *downloads)
     else:
         finished = dict.fromkeys(filter(job.has_finished, sites), Condition.FINISHED.value)
         # Without a quorum, the other sites can look busy although they only wait.
         name, awaited = "waiting", faults or finished or overdue
         whom = _clauses(job, me, awaited) or ["the sites are waiting for each other"]
-        text = joined(*whom, f"no progress since {time_text(since_s)}", progress)
+        is_needed = not _goes_on_without(job, sites, awaited)
+        outlook = _outlook(awaited, is_needed) if awaited else ""
+        text = joined(*whom, f"no progress since {time_text(since_s)}", progress, outlook)
     is_concerned = me in awaited or (name == "waiting" and not awaited)
     cause = own.cause if own and is_concerned else ""
-    return State(name, since_s, text, awaited, cause, _advice(job, me, name, awaited), share)
+    return State(name, since_s, text, awaited, cause, _advice(job, me, awaited, is_needed), share)
 
 
 def needed_sites(job: Job, count: int) -> int:
@@ -245,6 +256,39 @@ def _advances(job: Job, sites: Reports) -> bool:
     return any(each.is_moving or (each.condition in BUSY and not each.is_overdue) for each in up)
 
 
+def _goes_on_without(job: Job, sites: Reports, awaited: Collection[str]) -> bool:
+    """Whether the other sites are enough to close a round and to agree on its checkpoint."""
+    if job.terms.is_summed or not awaited or any(map(job.has_finished, sites)):
+        return False
+    others = [each for site, each in sites.items() if site not in awaited]
+    online = sum(each.condition not in _DOWN for each in sites.values())
+    needed = needed_sites(job, len(sites))
+    updates_min = max((each.updates_min for each in others), default=0) or needed
+    return online >= needed and len(others) >= updates_min
+
+
+def _outlook(awaited: Mapping[str, str], is_needed: bool) -> str:
+    """Say whether a waiting job will go on by itself."""
+    whom = "that site" if len(awaited) == 1 else "those sites"
+    if not is_needed:
+        return f"the job will go on by itself, if need be without {whom}"
+    if {*awaited.values()} <= {*BUSY, Condition.FINISHED}:
+        return f"the job needs {whom}, and will then go on by itself"
+    return f"the job cannot go on without {whom}"
+
+
+def _arrived(report: Report) -> str:
+    # Rounded down, so that only a complete download shows 100%.
+    return f" ({int(100 * report.download)}%)" if report.download else ""
+
+
+def _downloads(job: Job, me: str, sites: Reports) -> Iterator[str]:
+    for site, each in sites.items():
+        what = "the initial weights" if each.condition == Condition.DOWNLOADING else "updates"
+        if each.download:
+            yield f"{_subject(job, me, site)} is downloading {what}{_arrived(each)}"
+
+
 def _progress(job: Job, report: Report) -> str:
     if report.total:
         return f"{report.done} of {report.total} rounds done"
@@ -254,17 +298,22 @@ def _progress(job: Job, report: Report) -> str:
     return f"at {unit} {report.done}" * bool(report.done)
 
 
+def _subject(job: Job, me: str, site: str) -> str:
+    return f"this site, {job.site_name(site)}," if site == me else job.site_name(site)
+
+
 def _clauses(job: Job, me: str, awaited: Mapping[str, str]) -> list[str]:
-    def name(site: str) -> str:
-        return f"this site, {job.site_name(site)}," if site == me else job.site_name(site)
+    return [
+        f"{_subject(job, me, site)} {_TEXTS[Condition(each)].what}"
+        for site, each in awaited.items()
+    ]
 
-    return [f"{name(site)} {_TEXTS[Condition(each)].what}" for site, each in awaited.items()]
 
-
-def _advice(job: Job, me: str, name: str, awaited: Mapping[str, str]) -> str:
+def _advice(job: Job, me: str, awaited: Mapping[str, str], is_needed: bool) -> str:
+    """is_needed: whether the job waits, and cannot go on without the awaited sites."""
     if me in awaited:
         return _TEXTS[Condition(awaited[me])].advice
-    if name != "waiting":
+    if not is_needed:
         return ""
     if not awaited:
         return "see `shoal doctor {node} --job {job}`" * (me in job.participants)

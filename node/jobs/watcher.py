@@ -22,7 +22,9 @@ from shoal.node.network.job_service import Report
 log = structlog.get_logger()
 
 ASK_S, ANSWER_S = 2.0, 5.0
-# A site is offline once it has missed this many calls in a row.
+# During a slow download, sites are asked less often, to leave the links to the data.
+SLOW_LINK_PAUSE_S = 12.0
+# A site's last report no longer counts once it has missed this many calls in a row.
 MISSES = 2
 
 
@@ -56,13 +58,13 @@ class Watcher:
     def reports(self) -> list[Report]:
         """Return what is known about all sites, for this node's operator."""
         found, departed = [*self.own_reports()], self._board.departed
+        present = self._board.present
         for job in self._board.jobs.values():
             for site in _sites_of(job) - {self._me}:
                 heard = self._heard.get(site, {}).get(job.id)
                 report = heard or Report(job.id, site, Condition.QUEUED)
                 if site in departed or self._misses[site] >= MISSES:
-                    gone = Condition.DEPARTED if site in departed else Condition.OFFLINE
-                    found.append(report._replace(condition=gone, is_overdue=False))
+                    found.append(_unheard(report, site in departed, site in present))
                 elif heard:
                     found.append(report)
         return found
@@ -120,6 +122,8 @@ class Watcher:
                 if site in job.participants:
                     self._move(job, (each.turn, each.repeat))
         self._heard[site], self._misses[site] = heard, 0
+        if any(each.download for each in self.reports()):
+            await asyncio.sleep(SLOW_LINK_PAUSE_S)
 
     def _judge(self) -> None:
         board, now = self._board, asyncio.get_running_loop().time()
@@ -169,6 +173,16 @@ class Watcher:
                 self.paused_for[job.id] = state.text
                 log.warning("job.paused", job=job.name, why=state.text)
             board.changed.notify()
+
+
+def _unheard(last: Report, has_departed: bool, has_link: bool) -> Report:
+    """Return what is known about a site that does not answer. A link shows that its node runs."""
+    last = last._replace(is_overdue=False, download=0.0)
+    if has_departed:
+        return last._replace(condition=Condition.DEPARTED)
+    if has_link:
+        return last._replace(condition=Condition.OVERLOADED, is_overdue=True, is_moving=False)
+    return last._replace(condition=Condition.OFFLINE)
 
 
 def _sites_of(job: Job) -> set[str]:

@@ -1,5 +1,7 @@
 """The one state of a job, from made-up records and reports."""
 
+from unittest.mock import Mock
+
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -7,6 +9,8 @@ from hypothesis import strategies as st
 from shoal.node.jobs import activity, scheduling
 from shoal.node.jobs.activity import Activity, Condition, Position
 from shoal.node.jobs.records import Decline, End
+from shoal.node.jobs.slow_sites import is_awaited
+from shoal.node.jobs.standing import Standing
 from shoal.node.jobs.state import FAULTS, final_state, live_state
 from shoal.node.jobs.store import Progress
 from shoal.node.network.job_service import Report
@@ -45,6 +49,57 @@ def test_a_job_runs_only_while_it_can_advance(conditions, overdue, expected, nam
     assert (found.name, [*found.awaited]) == (expected, [IDS[each] for each in named])
     assert all(f"site{each} (" in found.text for each in named) and "2 of 6 rounds" in found.text
     assert ("no progress since 1970-01-01 00:01:00 UTC" in found.text) == (expected == "waiting")
+
+
+@pytest.mark.parametrize(
+    ("conditions", "updates_min", "outlook", "asks"),
+    [
+        (("idle", "idle", "idle", "offline"), 3, "will go on by itself, if need be without", False),
+        (("idle", "idle", "idle", "no-program"), 3, "will go on by itself", False),
+        (("idle", "idle", "idle", "offline"), 4, "cannot go on without that site", True),
+        (("idle", "idle", "offline", "offline"), 1, "cannot go on without those sites", True),
+        (("idle", "idle", "idle", "overloaded"), 4, "needs that site, and will then go on", True),
+    ],
+)
+def test_a_waiting_job_says_whether_it_will_go_on(conditions, updates_min, outlook, asks):
+    found = state(started(0, 1, 2, 3), *conditions, overdue=(3,), updates_min=updates_min)
+    assert found.name == "waiting" and outlook in found.text
+    assert ("shoal job stop" in found.advice) == asks
+
+
+def test_a_download_is_progress_and_shows_its_share():
+    weights, updates = Activity(0), Activity(0)
+    weights.update(0, Condition.DOWNLOADING)
+    updates.update(0, Condition.IDLE, position=Position())
+    weights.downloaded(500, 0.25)
+    updates.update(500, Condition.IDLE, position=Position(received=1000, download=0.5))
+
+    def seen(now, first, me):
+        idle = Report(JOB.id, "", Condition.IDLE)
+        reports = dict.fromkeys(IDS[:3], idle) | {IDS[0]: first.report(now, JOB.id, IDS[0])}
+        return live_state(JOB, me, Progress(), reports)
+
+    assert seen(505, weights, IDS[0]).text == "downloading the initial weights (25%)"
+    for site, text in (weights, "the initial weights (25%)"), (updates, "updates (50%)"):
+        assert seen(505, site, IDS[1]).name == "running"
+        assert f"is downloading {text}" in seen(505, site, IDS[1]).text
+        assert seen(600, site, IDS[1]).name == "waiting"
+
+
+def test_a_daemon_that_is_too_busy_to_answer_is_not_called_stopped():
+    def ask():
+        raise TimeoutError
+
+    reports = Standing(Mock(id=ME), ask).reports(JOB)
+    found = live_state(JOB, ME, Progress(), reports)
+    assert "too busy" in found.text and "shoal run" not in found.advice
+
+
+def test_the_first_round_waits_only_for_downloads_that_advance():
+    cases = [("downloading", False, 900), ("downloading", True, 900), ("queued", False, 1)]
+    cases += [("queued", False, 900), ("starting", False, 0)]
+    found = [is_awaited(Report("", "", what, is_overdue), at) for what, is_overdue, at in cases]
+    assert found == [True, False, True, False, False]
 
 
 def test_an_analysis_needs_every_site():
