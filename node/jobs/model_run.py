@@ -2,6 +2,7 @@
 
 import asyncio
 import math
+from asyncio.subprocess import Process
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager, suppress
 from functools import partial
@@ -24,7 +25,7 @@ from shoal.node.jobs.draft import job_address, job_genesis
 from shoal.node.jobs.files import fetch_weights
 from shoal.node.jobs.gateway import gateway
 from shoal.node.jobs.job import Job
-from shoal.node.jobs.processes import exit_text, first_of, running
+from shoal.node.jobs.processes import exit_text, first_of, is_busy, running
 from shoal.node.jobs.site import (
     FAILURE_FILE,
     OUTCOME_FILE,
@@ -176,7 +177,7 @@ class ModelRun:
             async with running("shoal.cli.job_node", place) as process:
                 self.listen = listen
                 try:
-                    observing = [self._observe()] if trains else []
+                    observing = [self._observe(process)] if trains else []
                     ended = await first_of(process.wait(), self._expel_dropouts(), *observing)
                 finally:
                     self.listen = ""
@@ -184,7 +185,7 @@ class ModelRun:
             return 1, ended
         return ended, (ended > 0 and last_refusal(place)) or f"its process {exit_text(ended)}"
 
-    async def _observe(self) -> str:
+    async def _observe(self, process: Process) -> str:
         """Report what the process does. Returns the cause if its training fails."""
         board, job = self._board, self._job
         board.report(job, Condition.STARTING)
@@ -194,8 +195,12 @@ class ModelRun:
             try:
                 status = await fetch_status(self._inspect, home=self._place)
             except UnreachableError:
-                if loop.time() - answered_at > SILENT_S:
-                    board.report(job, Condition.UNRESPONSIVE)
+                # A process that has written its result closes its ports before it exits.
+                if (self._place / OUTCOME_FILE).exists():
+                    board.report(job, Condition.ENDING)
+                elif loop.time() - answered_at > SILENT_S:
+                    works = await is_busy(process)
+                    board.report(job, Condition.OVERLOADED if works else Condition.UNRESPONSIVE)
                 continue
             answered_at = loop.time()
             if status.training.state.startswith("failed") and not status.run.done:

@@ -17,7 +17,7 @@ from shoal.node.common.cancellation import cancel_and_wait
 
 STOP_S = 20.0
 # A process is at work if it uses this share of a core between two looks.
-LOOK_S, BUSY_SHARE = 3.0, 0.02
+LOOK_S, GLANCE_S, BUSY_SHARE = 3.0, 1.0, 0.02
 
 
 @asynccontextmanager
@@ -60,6 +60,19 @@ async def next_line(process: Process, at_work: Callable[[], object]) -> bytes:
         if before is not None and abs(used - before) > BUSY_SHARE * LOOK_S:
             at_work()
         before = used
+
+
+async def is_busy(process: Process) -> bool:
+    """Whether a process computes, or waits for a processor or a disk."""
+    before = await asyncio.to_thread(_cpu_s, process.pid)
+    await asyncio.sleep(GLANCE_S)
+    with suppress(psutil.Error):
+        if psutil.Process(process.pid).status() in (
+            psutil.STATUS_RUNNING,
+            psutil.STATUS_DISK_SLEEP,
+        ):
+            return True
+    return abs(await asyncio.to_thread(_cpu_s, process.pid) - before) > BUSY_SHARE * GLANCE_S
 
 
 def _cpu_s(pid: int) -> float:
