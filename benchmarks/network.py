@@ -131,6 +131,15 @@ class Star:
         for port in ports:
             os.close(port)
 
+    def limit_uplink(self, index: int, rate_mbit: float) -> None:
+        """Limit what a member sends on a link that had no limit."""
+        self._inside(index, *_limit(INTERFACE, rate_mbit, _BURST_BYTES_MIN))
+
+    def separate(self, one: int, other: int) -> None:
+        """Let no packet pass between two members."""
+        for here, there in ((one, other), (other, one)):
+            self._inside(here, "ip", "route", "replace", "unreachable", self.address(there))
+
     def _inside(self, index: int, *command: str) -> None:
         _run(*self.command(index, command))
 
