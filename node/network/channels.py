@@ -8,11 +8,12 @@ probes would otherwise wait behind it until the peer counts as dead.
 """
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from enum import Enum, auto
 from functools import cached_property
+from itertools import chain
 from typing import TYPE_CHECKING, NamedTuple
 
 import grpc
@@ -39,6 +40,9 @@ if TYPE_CHECKING:
 
 # Channels with equal options would share a connection.
 UNSHARED = (("grpc.use_local_subchannel_pool", 1),)
+# A connection for bulk data outlasts the pauses of a slow round, since a new one through a relay
+# takes several handshakes. The server closes it after a minute.
+BULK = (*UNSHARED, ("grpc.client_idle_timeout_ms", 55_000))
 # Tells a proxy that a connection is for background traffic (RFC 9218), as jobs/gateway.py needs.
 BULK_HEADER = "Priority: u=7"
 # Seconds that calls may continue on a channel that is being replaced. A transfer may take longer.
@@ -76,6 +80,11 @@ def _pinned(
     )
 
 
+def _merged(*options: Iterable[tuple[str, int | str]]) -> list[tuple[str, int | str]]:
+    """Return the options with the last value of each."""
+    return [*dict(chain(*options)).items()]
+
+
 def open_channel(
     address: str,
     peer: bytes,
@@ -87,15 +96,16 @@ def open_channel(
     """A channel to the node `peer` at an address; `leaf` is our certificate, if any; more: further
     options of gRPC. With a proxy, TLS still runs from this node to `peer`.
     """
-    credentials, options = _pinned(peer, leaf, *more, *(UNSHARED if is_bulk else ()))
+    credentials, options = _pinned(peer, leaf, *more)
+    bulk = BULK if is_bulk else ()
     if proxy is None:
-        return grpc.aio.secure_channel(address, credentials, options=options)
+        return grpc.aio.secure_channel(address, credentials, options=_merged(options, bulk))
     # The option grpc.http_proxy sets these two, but bypasses the proxy for hosts in $no_proxy.
     connect = [("grpc.http_connect_server", connect_target(address))]
     if headers := "\n".join(filter(None, (proxy.header, BULK_HEADER if is_bulk else ""))):
         connect.append(("grpc.http_connect_headers", headers.replace(": ", ":")))
     return grpc.aio.secure_channel(
-        proxy.address, credentials, options=(*options, *PROXIED, *connect)
+        proxy.address, credentials, options=_merged(options, PROXIED, bulk, connect)
     )
 
 
