@@ -24,11 +24,11 @@ def push(header: DeltaHeader, model: SharedModel, links: Links) -> None:
     slices = model.tally.slices_of(header)
     own = SentDelta(header.reference, delta.to_bytes(), is_large=False)
     for peer in links.connected:
-        room = links.record(peer).takes_bytes - len(own.blob)
-        if room < 0:
+        free_bytes = links.record(peer).takes_bytes - len(own.blob)
+        if free_bytes < 0:
             continue
         sent = [own]
-        if (part := slices.get(peer)) and len(part[1]) <= min(room, PUSHED_BYTES_MAX):
+        if (part := slices.get(peer)) and len(part[1]) <= min(free_bytes, PUSHED_BYTES_MAX):
             name = slice_reference(header.sender, part[0])
             sent.append(SentDelta(name, bytes(part[1]), is_large=False))
         links.send(peer, DeltasSent(sent))
