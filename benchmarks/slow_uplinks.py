@@ -50,7 +50,7 @@ def start_sites(run: Run, updates: Any) -> None:
         update.tofile(directory / f"site{index}.f32")
     where = "--host", "10.88.{index}.1", "--port", str(MESH_PORT)
     data = "--dataset", f"{DATASET}={directory}/site{{index}}.f32"
-    init = [*SHOAL, "init", directory / "mesh", "--nodes", str(len(updates)), *where, *data]
+    init = [*SHOAL, "init", str(directory / "mesh"), "--nodes", str(len(updates)), *where, *data]
     subprocess.run(init, check=True, capture_output=True)
     for index in range(len(updates)):
         node = directory / "mesh" / f"node{index}"
