@@ -6,7 +6,13 @@ from dataclasses import dataclass, field
 
 from shoal.gossip.liveness.messages import Changed, SendProbe, Sign, State, Verify
 from shoal.gossip.liveness.suspicion import MemberState
-from shoal.gossip.liveness.timeouts import AwakeClock, Budget, LocalHealth, RoundTrips
+from shoal.gossip.liveness.timeouts import (
+    DEADLINE_MAX_S,
+    AwakeClock,
+    Budget,
+    LocalHealth,
+    RoundTrips,
+)
 
 type Effect = SendProbe | Changed
 
@@ -72,7 +78,9 @@ class DetectorState:
 
     def deadline_s(self, member: bytes) -> float:
         """How long to wait for a member's answer at present."""
-        learned = self.cases[member].round_trips.deadline_s()
+        trips = self.cases[member].round_trips
+        # Indirect probes would only add to a congestion.
+        learned = max(trips.deadline_s(), min(2 * trips.recent_s, DEADLINE_MAX_S))
         least = LARGE_DEADLINE_MIN_S if self.is_large else 0.0
         return self.base_patience * self.slowdown * max(learned, least)
 

@@ -70,6 +70,11 @@ class RoundTrips:
         return self._samples[-1] if self._samples else 0.0
 
     @property
+    def recent_s(self) -> float:
+        """The longest of the last few round trips, which shows a congestion before the median."""
+        return max(self._samples[-SAMPLES_MIN:], default=0.0)
+
+    @property
     def usual_s(self) -> float | None:
         """Median + K x MAD, above nearly all round trips; None before SAMPLES_MIN samples."""
         if self._usual_s is None and self._elsewhere is not None:

@@ -257,6 +257,8 @@ class Node:
             on_down=lambda peer: self.driver.feed(LinkDown(peer)),
             on_message=lambda peer, message: self.driver.received(peer, message),
             load_delta=self.delta_blob,
+            # The daemons carry a job's connections, through their own relays if need be.
+            uses_relays=not self._genesis.job,
         )
 
     def _make_state(self, stored: Stored) -> NodeState:

@@ -18,6 +18,7 @@ from shoal.node.network.link_messages import (
     LinkMessage,
     Ping,
     Pong,
+    SummaryMessage,
     kind_of,
     pack,
     parse_frame,
@@ -40,6 +41,9 @@ PINGS_MAX = 5
 MEASURE_CHECKS = 10
 # A round trip this long shows that the link carries more than it should.
 STALLED_S = 2 * PIECE_S
+# On a link with a longer round trip, which is often a congested one, a ping needs this many times
+# as much silence, and an unchanged summary is repeated only after REPEAT_S.
+SLOW_ROUND_TRIP_MS, SLOW_FACTOR, REPEAT_S = 100.0, 3, 20.0
 
 
 class Stream(Protocol):
@@ -74,6 +78,8 @@ class Link:
         self.deltas = SmallDeltas(self.queue.put, load_delta)
         self.heard_at = self._loop.time()
         self._checks = self._pings = 0
+        # The last summary that was sent, and when.
+        self._summary: tuple[SummaryMessage, float] | None = None
         self._cut: asyncio.Future[PeerError | None] = self._loop.create_future()
 
     @property
@@ -86,6 +92,19 @@ class Link:
         if not self._cut.done():
             self._cut.set_result(error)
 
+    @property
+    def _is_slow(self) -> bool:
+        return self._record.round_trip_ms > SLOW_ROUND_TRIP_MS
+
+    def send(self, message: LinkMessage) -> None:
+        """Queue a message, unless it would only repeat a recent summary on a slow link."""
+        if isinstance(message, SummaryMessage):
+            last, now = self._summary, self._loop.time()
+            if self._is_slow and last and last[0] == message and now < last[1] + REPEAT_S:
+                return
+            self._summary = message, now
+        self.queue.put(message)
+
     def ping(self) -> None:
         """Ask the peer for a sign of life."""
         self.queue.put(Ping(_now_us()))
@@ -93,9 +112,10 @@ class Link:
     def check(self, interval_s: float) -> None:
         """Ping the peer if it has been silent since the last check, and give up in the end."""
         silence_s = self._loop.time() - self.heard_at
+        quiet_s = interval_s * (SLOW_FACTOR if self._is_slow else 1)
         if self._pings >= PINGS_MAX:
             self.cut(PeerError("silent", f"the peer has sent nothing for {silence_s:.0f} s"))
-        elif silence_s >= interval_s or self._checks % MEASURE_CHECKS == 0:
+        elif silence_s >= quiet_s or self._checks % MEASURE_CHECKS == 0:
             self._pings += 1
             self.ping()
         self._checks += 1

@@ -109,6 +109,7 @@ class Links:
         on_down: Callable[[bytes], None],
         on_message: Callable[[bytes, LinkMessage], None],
         load_delta: LoadDelta = _no_delta,
+        uses_relays: bool = True,
     ) -> None:
         """boot: count of this key's starts; seen_votes: stores the boots of other members; address,
         join_address: where members and joining nodes dial this node; listen: where it accepts
@@ -150,6 +151,7 @@ class Links:
             preferred=validators,
             stub=lambda peer: self._channels.nat_relay_stub(peer, self.record(peer).address),
             line=lambda peer: self._channels.line(peer, self.record(peer).address),
+            is_enabled=uses_relays,
         )
 
     @property
@@ -192,7 +194,7 @@ class Links:
     def send(self, peer: bytes, message: LinkMessage) -> None:
         """Queue `message` for `peer` if there is a link."""
         if links := self._links.get(peer):
-            links[0].queue.put(message)
+            links[0].send(message)
 
     def send_all(self, peers: Iterable[bytes], message: LinkMessage) -> None:
         """Queue `message` for each of `peers` that has a link."""
@@ -439,8 +441,7 @@ class Links:
     async def _still_answers(self, peer: bytes, boot: bytes) -> bool:
         """Whether the peer's process that already has a link is still running."""
         links = self._links.get(peer, ())
-        is_idle = self._timing is LARGE_MESH and not self._answers(peer)
-        if links and is_idle and boot != self.boots.newest(peer):
+        if links and not self._answers(peer) and boot != self.boots.newest(peer):
             # Silence on a link that is rarely pinged says nothing.
             for link in links:
                 link.ping()

@@ -11,7 +11,8 @@ from dataclasses import dataclass
 from shoal.node.network.transfer_messages import DATA_BYTES_MAX
 
 PIECE_S = 1.0
-PIECE_BYTES_MIN, FIRST_PIECE_BYTES = 16 << 10, 32 << 10
+# Also the first piece on a route. Each piece costs a few small packets for flow control.
+PIECE_BYTES_MIN = 32 << 10
 # One of several transfers that share a slow link may be this slow.
 TRICKLE_BYTES_PER_S = 4 << 10
 # Flow control lets about this much be ahead of a piece, and a relay forwards it in one message.
@@ -32,11 +33,11 @@ def longest_s(piece_bytes: int) -> float:
 class Pace:
     """The size of the next piece on one route."""
 
-    piece_bytes: int = FIRST_PIECE_BYTES
+    piece_bytes: int = PIECE_BYTES_MIN
 
     def received(self, size: int, seconds: float) -> None:
         """Learn from a whole transfer. A short, quick one shows only the route's delay."""
-        if size >= FIRST_PIECE_BYTES or seconds > PIECE_S:
+        if size >= PIECE_BYTES_MIN or seconds > PIECE_S:
             self.piece_bytes = piece_within_limits(size * PIECE_S / max(seconds, 1e-3))
 
     def sent(self, size: int, seconds: float) -> None:

@@ -4,7 +4,7 @@ import math
 from dataclasses import dataclass, field
 
 from shoal.node.common.downloads import REPORT_S
-from shoal.node.network.pace import FIRST_PIECE_BYTES, Pace
+from shoal.node.network.pace import PIECE_BYTES_MIN, Pace
 
 # For LEAVING_S seconds after its farewell, a member does not count as a keeper of pieces.
 LEAVING_S = 120.0
@@ -25,7 +25,7 @@ class PeerRecord:
     # The pace of downloads from it.
     pace: Pace = field(default_factory=Pace)
     # What it receives from this node in about a second, according to its last request.
-    takes_bytes: int = FIRST_PIECE_BYTES
+    takes_bytes: int = PIECE_BYTES_MIN
     # In event loop time, when it last said that its downloads are slow.
     receiving_at: float = -math.inf
     last_error: str = ""
@@ -40,7 +40,7 @@ class PeerRecord:
 
     def slowed_down(self) -> None:
         """Its link has stalled or ended, so earlier speeds no longer count."""
-        self.pace, self.takes_bytes = Pace(), FIRST_PIECE_BYTES
+        self.pace, self.takes_bytes = Pace(), PIECE_BYTES_MIN
 
     def leaves_soon(self, now: float) -> None:
         """The member has announced that it will leave."""

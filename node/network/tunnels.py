@@ -61,6 +61,7 @@ class Tunnels:
         preferred: Callable[[], Collection[bytes]],
         stub: Callable[[bytes], Stub],
         line: Callable[[bytes], AbstractAsyncContextManager[Stub]],
+        is_enabled: bool = True,
     ) -> None:
         """listen: where this node accepts members; dialled: linked members that this node can dial
         directly; preferred: members that all others know, which are tried first; stub: returns a
@@ -75,7 +76,8 @@ class Tunnels:
         self._place: tempfile.TemporaryDirectory[str] | None = None
         self._servers: dict[bytes, asyncio.Server] = {}
         self._opening = asyncio.Lock()
-        self._closed = False
+        # A node that uses no relays behaves like one that has closed its tunnels.
+        self._closed = not is_enabled
         self._tasks: set[asyncio.Task[None]] = set()
         self._waits: dict[bytes, asyncio.Task[None]] = {}
         self._wait_ended = Signal()
@@ -125,7 +127,7 @@ class Tunnels:
         watch = Watch(self._wait_ended, *changes)
         try:
             while True:
-                wanted = self._in_order(self._me)[:WAITS]
+                wanted = [] if self._closed else self._in_order(self._me)[:WAITS]
                 for member in self._waits.keys() - {*wanted}:
                     self._waits.pop(member).cancel()
                 for member in wanted:

@@ -17,6 +17,7 @@ from shoal.node.network.link_messages import (
     Frame,
     Ping,
     SentDelta,
+    SummaryMessage,
     make_frame,
     pack,
     parse_frame,
@@ -173,6 +174,19 @@ def test_a_link_ends_after_unanswered_pings_however_long_the_silence_was():
             one.link.check(0.0)
             with pytest.raises(PeerError, match="has sent nothing"):
                 await one.task
+
+    asyncio.run(story())
+
+
+@pytest.mark.parametrize(("round_trip_ms", "heights"), [(1, [1, 1, 2]), (500, [1, 2])])
+def test_a_slow_link_leaves_out_a_summary_that_has_no_news(round_trip_ms, heights):
+    async def story():
+        async with linked() as (one, other):
+            one.record.round_trip_ms = round_trip_ms
+            for height in 1, 1, 2:
+                one.link.send(SummaryMessage(height, {}))
+            await settle()
+            assert [each.committed_height for each in other.messages] == heights
 
     asyncio.run(story())
 

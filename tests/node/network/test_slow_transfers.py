@@ -9,7 +9,7 @@ import pytest
 from shoal.node.common.counters import Meters
 from shoal.node.common.downloads import Downloads
 from shoal.node.network import transfers
-from shoal.node.network.pace import Pace
+from shoal.node.network.pace import PIECE_BYTES_MIN, Pace
 from shoal.node.network.server import MeshServicer
 from shoal.node.network.server_backend import Backend
 from shoal.node.network.transfer_messages import DATA_BYTES_MAX
@@ -65,7 +65,7 @@ def test_a_fast_route_gets_the_largest_pieces_and_may_then_become_slow():
     fetch(fast := Route(1e8), pace)
     assert fast.sizes[:-1] == [DATA_BYTES_MAX] * (len(BLOB) // DATA_BYTES_MAX)
     assert fetch(slow := Route(2e4), pace) == BLOB
-    assert max(slow.sizes[1:]) <= 2e4 and pace.piece_bytes <= 2e4
+    assert max(slow.sizes[1:]) == pace.piece_bytes == PIECE_BYTES_MIN
 
 
 def test_a_transfer_continues_where_its_connection_broke():

@@ -122,7 +122,7 @@ class CostlyLinks:
 
     def send(self, peer, message):
         if link := self._links.get(peer):
-            link.queue.put(message)
+            link.send(message)
 
     def arrive(self, peer, frame):
         if stream := self._streams.get(peer):
