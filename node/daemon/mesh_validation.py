@@ -435,7 +435,7 @@ class MeshValidation:
     async def _ask(self, peer: bytes) -> StatusReply | None:
         state, now = self._state, asyncio.get_running_loop().time()
         last = self._replies.get(peer)
-        if last and now < last[1] + SLOW_LINK_S and self._is_slow(peer, now):
+        if last and now < last[1] + SLOW_LINK_S and self._is_round_slow(now):
             return last[0]
         try:
             reply = await ask_status(state.links.channel(peer), peer.hex(), brief=True)
@@ -462,11 +462,10 @@ class MeshValidation:
         self._pace(peer)
         return reply
 
-    def _is_slow(self, peer: bytes, now: float) -> bool:
-        """Whether a slow download keeps a peer from having news. In a round, any member's does."""
-        links = self._state.links
-        records = [links.record(peer)] if self._is_over() else links.peers.values()
-        return any(each.is_receiving(now) for each in records)
+    def _is_round_slow(self, now: float) -> bool:
+        """Whether a member has a slow download. At the end of a run, replies must be fresh."""
+        records = self._state.links.peers.values()
+        return any(each.is_receiving(now) for each in records) and not self._is_over()
 
     def _pace(self, peer: bytes) -> None:
         pause_s, _ = self._pauses.pop(peer, (self._state.scaled(ASK_S), 0.0))
