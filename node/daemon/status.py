@@ -11,7 +11,6 @@ from statistics import median
 import psutil
 
 from shoal import __version__
-from shoal.aggregation.rules.exact import ExactTally
 from shoal.aggregation.rules.mesh_parameters import MeshParameters
 from shoal.compression.layout import CHUNK
 from shoal.consensus.ledger.records import Join
@@ -287,7 +286,7 @@ def _gossip(state: NodeState) -> inspect_pb2.Gossip:
     pending = state.model.index.pending()
     if is_done:
         pending = tuple(state.model.tally.updates()) if state.model.has_updates else ()
-    shares = state.model.tally.shares if isinstance(state.model.tally, ExactTally) else {}
+    shares = state.model.tally.shares
     return inspect_pb2.Gossip(
         pending_deltas=len(pending),
         missing_deltas=state.member.exchange.missing,
