@@ -76,7 +76,7 @@ def sliced_seeds() -> list[bytes]:
     """One of each kind."""
     masker = Masker(member(1), draw=random.Random(1).randbytes, shared_with=lambda other: other)
     every = (
-        masker.keys(1, map(member, (1, 2, 3)), None, shift=7),
+        masker.keys(1, map(member, (1, 2, 3)), None, ask=7),
         messages.Head(1, 5, [bytes(32)] * 3),
         messages.SliceSum(bytes(32), b"\1\0\1", bytes(8)),
         messages.Whole(1, 5, bytes(8)),
