@@ -42,6 +42,8 @@ OVERHEAD_BYTES_MAX = max(_START_BYTES_MAX + _HASH.size * MEMBERS_MAX, 2 + 8 * CE
 
 
 def _start(tag: bytes, update: Head | Whole) -> bytes:
+    if not update.squares:
+        return _UPDATE.pack(tag, update.basis, update.weight, update.level)
     start = _UPDATE.pack(tag, update.basis | CURRENT, update.weight, update.level)
     return start + _COUNT.pack(len(update.squares)) + update.squares
 
@@ -173,8 +175,8 @@ def _parse_update(frame: Blob, kind: type[Whole]) -> Whole:
     if basis & CURRENT:
         start += _COUNT.size
         end = start + _COUNT.unpack(frame[_UPDATE.size : start])[0]
-    if end > min(len(frame), _START_BYTES_MAX):
-        raise ValueError
+        if not start < end <= min(len(frame), _START_BYTES_MAX):
+            raise ValueError
     return kind(Basis(basis & ~CURRENT), weight, tail(frame, end), level, bytes(frame[start:end]))
 
 

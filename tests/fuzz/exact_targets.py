@@ -78,6 +78,8 @@ def sliced_seeds() -> list[bytes]:
     every = (
         masker.keys(1, map(member, (1, 2, 3)), None, ask=7),
         messages.Head(1, 5, [bytes(32)] * 3),
+        messages.Head(1, 5, [bytes(32)] * 3, 9, bytes(72)),
+        messages.Whole(1, 5, b"", 0, bytes(72)),
         messages.SliceSum(bytes(32), b"\1\0\1", bytes(8)),
         messages.Whole(1, 5, bytes(8)),
         messages.Repair(1, 5, bytes(8)),

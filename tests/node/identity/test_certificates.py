@@ -130,7 +130,7 @@ def test_a_channel_is_kept_until_what_it_was_made_with_changes() -> None:
 
         def current() -> object:
             channels.stub(OTHER.node_id, "127.0.0.1:1")
-            return channels._open[OTHER.node_id, Use.DIRECT].channel
+            return channels._open[OTHER.node_id, Use.DIRECT, False].channel
 
         admitted.refresh()
         first = current()
@@ -140,7 +140,7 @@ def test_a_channel_is_kept_until_what_it_was_made_with_changes() -> None:
         second = current()
         assert second is not first
         channels.stub(OTHER.node_id, "127.0.0.1:2")
-        assert channels._open[OTHER.node_id, Use.DIRECT].channel is not second
+        assert channels._open[OTHER.node_id, Use.DIRECT, False].channel is not second
         members.clear()
         admitted.refresh()
         assert not channels._open
