@@ -201,6 +201,7 @@ def retrain(
     without: Annotated[
         str, typer.Option(metavar="MEMBER", help="The member to leave out, by name or id.")
     ],
+    settings: Consent = [],  # noqa: B006 - typer reads the default, nobody changes it
     as_json: AsJson = False,
 ) -> None:
     """Train again without a member, also after training has ended.
@@ -220,7 +221,8 @@ def retrain(
 
     is_job = load_document(directory / "genesis")[0].job
     if is_job:
-        _print_result(with_consent(partial(retrain_job, directory, without)), as_json)
+        again = partial(retrain_job, directory, without)
+        _print_result(with_consent(again, consent_in(settings)), as_json)
     else:
         _print_result(restoring.retrain(directory, without), as_json)
 

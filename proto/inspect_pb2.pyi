@@ -428,6 +428,7 @@ class Restore(_message.Message):
     HEIGHT_FIELD_NUMBER: _builtins.int
     CLEAN_HEIGHTS_FIELD_NUMBER: _builtins.int
     COLLAPSE_OBJECTIONS_FIELD_NUMBER: _builtins.int
+    IS_INITIAL_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     """restores are numbered from 1; 0 if there has been none"""
     source: _builtins.int
@@ -436,6 +437,8 @@ class Restore(_message.Message):
     """the checkpoint that restored it; 0 while that is pending"""
     collapse_objections: _builtins.int
     """if it undoes a collapse without a culprit, who found that"""
+    is_initial: _builtins.bool
+    """and the newest checkpoint has the initial weights"""
     @_builtins.property
     def clean_heights(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """By hex id, the last checkpoint without a member's updates. Only for callers on this machine."""
@@ -448,10 +451,11 @@ class Restore(_message.Message):
         height: _builtins.int = ...,
         clean_heights: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         collapse_objections: _builtins.int = ...,
+        is_initial: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clean_heights", b"clean_heights", "collapse_objections", b"collapse_objections", "height", b"height", "number", b"number", "source", b"source"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clean_heights", b"clean_heights", "collapse_objections", b"collapse_objections", "height", b"height", "is_initial", b"is_initial", "number", b"number", "source", b"source"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

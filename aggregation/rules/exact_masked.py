@@ -59,7 +59,12 @@ class Mean(Protocol):
 def unopened_text(error: NotOpened) -> str:
     """What users are told about a sum that stays masked."""
     # A round with too few updates has no sum, and only starts again.
-    return "" if error.reason == "too-few" else f"a round was repeated, because {error.detail}"
+    if error.reason == "too-few":
+        return ""
+    if error.reason == "too-few-shares":
+        # Its detail names the owner of the first secret that is missing, who is not at fault.
+        return "a round was repeated, because too few members helped to unmask its sum"
+    return f"a round was repeated, because {error.detail}"
 
 
 def bases_of(messages: Iterable[tuple[bytes, Any]]) -> dict[bytes, int]:

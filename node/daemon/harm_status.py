@@ -57,7 +57,7 @@ def differences(ledger: Ledger, names: Mapping[bytes, str]) -> list[inspect_pb2.
     ][:HARMS_SHOWN]
 
 
-def restore(ledger: Ledger, restored: Restored) -> inspect_pb2.Restore:
+def restore(ledger: Ledger, restored: Restored, *, is_initial: bool = False) -> inspect_pb2.Restore:
     """Return the newest decision. `restored` is the newest that a checkpoint has carried out."""
     record = ledger.oversight
     is_pending = record.restore.number > restored.number
@@ -66,4 +66,5 @@ def restore(ledger: Ledger, restored: Restored) -> inspect_pb2.Restore:
     found = inspect_pb2.Restore(number=number, source=source, height=height, clean_heights=clean)
     if record.collapse and record.undoes_collapse:
         found.collapse_objections = record.collapse.objections
+        found.is_initial = is_initial
     return found

@@ -342,6 +342,10 @@ class Node:
         return self.state.facts.round_seconds
 
     @property
+    def is_guarded(self) -> bool:
+        return self._opened_sums.is_guarded
+
+    @property
     def stopped_members(self) -> frozenset[bytes]:
         state = self.state
         is_idle = state.has_stopped_training or state.awaits_program

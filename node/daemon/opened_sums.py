@@ -39,6 +39,11 @@ class OpenedSums:
         self._has_refused = False
 
     @property
+    def is_guarded(self) -> bool:
+        """Whether the job is between operators, and only its masks hide the sites' updates."""
+        return self._sums is not None
+
+    @property
     def _is_first_round(self) -> bool:
         if not self._sums:
             return self._sums is not None

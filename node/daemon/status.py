@@ -56,6 +56,11 @@ ORDINARY = frozenset(
 )
 
 
+def _is_initial(state: NodeState) -> bool:
+    newest = state.checkpoints.get(state.model.height)
+    return newest is not None and newest.root == state.genesis.anchor_root
+
+
 def status_reply(state: NodeState, *, brief: bool = False) -> StatusReply:
     """Return the node's current status; with `brief`, without the lists of peers and signers."""
     settings, replica = state.settings, state.member.replica
@@ -118,7 +123,9 @@ def status_reply(state: NodeState, *, brief: bool = False) -> StatusReply:
         ],
         harms=harm_status.harms(replica.ledger, state.findings(), state.names),
         differences=harm_status.differences(replica.ledger, state.names),
-        restore=harm_status.restore(replica.ledger, state.model.terms.restored),
+        restore=harm_status.restore(
+            replica.ledger, state.model.terms.restored, is_initial=_is_initial(state)
+        ),
         evicted=[
             inspect_pb2.Evicted(node_id=member.hex(), why=why_out(eviction))
             for member, eviction in sorted(replica.ledger.evictions().items())

@@ -108,14 +108,15 @@ async def await_failure(state: NodeState, status: Callable[[], StatusReply]) -> 
     That takes the other members' losses. A node waits for them only if its own has risen.
     """
     losses, loop = state.best.own | state.facts.evaluations, asyncio.get_running_loop()
-    if 0 not in losses or losses[max(losses)] <= losses[0]:
-        return ""
-    deadline = loop.time() + COLLECT_S
+    has_risen = 0 in losses and losses[max(losses)] > losses[0]
+    deadline = loop.time() + (COLLECT_S if has_risen else 0)
     while (reply := status()).run.done and loop.time() < deadline:
         if all(final_losses(reply)) or reply.validation.stage in (COLLECTED, EXCHANGED):
             break
         await asyncio.sleep(CHECK_S)
-    return (why := ruin(reply)) and f"training failed, since {why}"
+    # A program whose own loss is no higher keeps the model, unless that has had no training.
+    why = ruin(reply) if has_risen or reply.restore.is_initial else ""
+    return why and f"training failed, since {why}"
 
 
 def has_ended(reply: StatusReply) -> bool:

@@ -171,6 +171,10 @@ def _model(site: Site, job: Job, genesis: Genesis) -> Iterator[Line]:
     settings = f"; {assignments(job.terms.train)}" * bool(job.terms.train)
     rate = f"learning rate {mesh.learning_rate:g}"
     yield "training", f"strategy {genesis.recipe.strategy}, {rate}, {end}{settings}"
+    if options := genesis.recipe.strategy_options:
+        yield "training", f"the strategy's options are {assignments(options)}"
+    if mesh.round_deadline_s:
+        yield "training", f"a round waits {mesh.round_deadline_s:g} s for missing sites"
     unprotected = "none: the other sites of the job see this site's updates"
     text = privacy_text(genesis.privacy, genesis.origin) if genesis.privacy else unprotected
     yield "privacy", f"{text} (secure aggregation)" if genesis.is_secure else text

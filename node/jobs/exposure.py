@@ -139,8 +139,9 @@ def _refusal(found: Exposed) -> str:
         return ""
     return (
         "together with other jobs, it would reveal a site's own updates, which needs that site's "
-        f"consent: {'; '.join(steps)}. For a site that has left the mesh, each of the others runs "
-        "that command with --for SITE. A job with differential privacy needs no consent"
+        f"consent: {'; '.join(steps)}. For a site that has left the mesh or was expelled, each of "
+        "the others runs that command with --for SITE. "
+        "A job with differential privacy needs no consent"
     )
 
 

@@ -16,6 +16,7 @@ from shoal.node.jobs.job import ACCEPTED, UNDECIDED, Job
 from shoal.node.jobs.records import Decline
 from shoal.node.jobs.store import Progress
 from shoal.node.network.job_service import Report
+from shoal.node.telemetry.learning_state import CAUSES, RUINED
 
 # A job's reports by site.
 Reports = Mapping[str, Report]
@@ -137,6 +138,9 @@ def final_state(
     if me not in job.participants and any(map(job.has_finished, job.ends)):
         text = joined("this site took no part", *_dropouts(job))
         return State("finished", since_s, text, share=1.0)
+    # The first sites to find that stop the others, whose run has ended in the same way.
+    if obstacle and any(each.body.reason == RUINED for each in job.ends.values()):
+        return State("failed", since_s, f"{RUINED}. {CAUSES}")
     if obstacle or me in job.dropouts(()):
         own = job.reason(me) if end and end.body.reason else ""
         return State("stopped", since_s, own or obstacle or "this site has withdrawn")

@@ -63,10 +63,21 @@ def awaited(roll: RollCall, mesh: MeshParameters, offline: Collection[bytes]) ->
     return missing - _excused(roll, mesh, offline) if roll.is_enough else missing
 
 
-def deadline_s(mesh: MeshParameters, *, round_s: float, are_offline: bool) -> float:
-    """How long a round that has its minimum waits for the other members."""
+def deadline_s(
+    mesh: MeshParameters, *, round_s: float, are_offline: bool, is_guarded: bool = False
+) -> float:
+    """How long a round that has its minimum waits for the other members.
+
+    is_guarded: whether a sum without a member could reveal its update to another operator. The
+    creator of the mesh then cannot cut short the wait for one that is online.
+    """
     least = LENIENT_WAIT_S if is_lenient(mesh) else WAIT_S
-    return mesh.round_deadline_s or (least if are_offline else max(least, SLOWER * round_s))
+    if are_offline:
+        return mesh.round_deadline_s or least
+    automatic = max(least, SLOWER * round_s)
+    return (
+        max(automatic, mesh.round_deadline_s) if is_guarded else mesh.round_deadline_s or automatic
+    )
 
 
 class Closing:
@@ -155,7 +166,12 @@ class Closing:
         self._enough_at = min(self._enough_at, now)
         if missing := awaited(roll, mesh, offline):
             round_s = self._training.last_round_s or self._enough_at - self._began_at
-            limit_s = deadline_s(mesh, round_s=round_s, are_offline=missing <= offline)
+            limit_s = deadline_s(
+                mesh,
+                round_s=round_s,
+                are_offline=missing <= offline,
+                is_guarded=self._training.is_guarded,
+            )
             if not missing <= offline:
                 limit_s += roll.due_bytes / HANDLED_BYTES_PER_S + self._downloading_s(roll, mesh)
             if now < self._enough_at + limit_s:
@@ -171,7 +187,7 @@ class Closing:
     def _downloading_s(self, roll: RollCall, mesh: MeshParameters) -> float:
         """Return how much of the wait for this step does not count, because data was flowing."""
         # An operator's deadline is meant to leave out slow members, which a later step cannot do.
-        if mesh.round_deadline_s and not roll.due_bytes:
+        if mesh.round_deadline_s and not (roll.due_bytes or self._training.is_guarded):
             return 0.0
         round_bytes = self._model.rule.cut_bytes(self._model.terms, len(roll.expected))
         longest_s = max(roll.due_bytes, round_bytes) / SLOW_BYTES_PER_S

@@ -59,6 +59,10 @@ class Training(Protocol):
         """The other members that have reported that they do not train."""
 
     @property
+    def is_guarded(self) -> bool:
+        """Whether it trains in a job whose secure sums alone hide it from other operators."""
+
+    @property
     def has_budget(self) -> bool:
         """Whether a privacy budget limits each member's steps."""
 

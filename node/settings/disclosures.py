@@ -82,7 +82,7 @@ DISCLOSURES = (
             "archived_heights carried_connections reached_through retention",
             "status.harms": "node_id name suspended objections needed restore_height is_undone",
             "status.differences": "node_id name reports cost",
-            "status.restore": "number source height collapse_objections",
+            "status.restore": "number source height collapse_objections is_initial",
             "status.event_loop": "lag_p50_ms lag_p99_ms lag_max_ms",
             "status.evicted": "node_id why",
             "status.gossip": "pending_deltas missing_deltas bits_per_kept_value "

@@ -19,7 +19,8 @@ WORSE = 0.1
 # A checkpoint has collapsed if its loss is this many times an earlier one's, and higher by this.
 COLLAPSE_FACTOR, COLLAPSE_RISE = 2.0, 0.5
 DIVERGING = "training is diverging, from a harmful member or too high a learning rate"
-RUINED = "the model is clearly worse than the initial one"
+RUINED = "the model became clearly worse than the initial one"
+CAUSES = "Likely causes are a harmful member or too high a learning rate"
 # A training loss that changes by less than this share counts as steady.
 STEADY = 0.01
 # The prefix of validation metrics in a status.
@@ -153,6 +154,8 @@ def final_losses(reply: StatusReply) -> tuple[float, float]:
 
 def ruin(reply: StatusReply) -> str:
     """Return why a run that has ended clearly worse than it began has failed, or ""."""
+    if reply.run.done and reply.restore.collapse_objections and reply.restore.is_initial:
+        return f"{RUINED}, so all training was undone. {CAUSES}"
     before, loss = final_losses(reply)
     if not (reply.run.done and is_clearly_worse(loss, before)):
         return ""
@@ -160,10 +163,7 @@ def ruin(reply: StatusReply) -> str:
     best = _losses(reply).by_height.get(reply.best_height, math.inf)
     if best < before and not reply.training.by_program:
         return ""
-    return (
-        f"{RUINED}: the validation loss rose from {before:.3g} to {loss:.3g}. Likely causes are a "
-        "harmful member or too high a learning rate"
-    )
+    return f"{RUINED}: the validation loss rose from {before:.3g} to {loss:.3g}. {CAUSES}"
 
 
 def loss_warning(reply: StatusReply) -> str:

@@ -14,6 +14,7 @@ from shoal.node.jobs.standing import Standing
 from shoal.node.jobs.state import FAULTS, final_state, live_state
 from shoal.node.jobs.store import Progress
 from shoal.node.network.job_service import Report
+from shoal.node.telemetry.learning_state import RUINED
 from tests.node.jobs.made_up import IDS, accepted, after, started
 
 ME, WATCHER = IDS[0], IDS[3]
@@ -147,6 +148,8 @@ def test_an_ended_job_names_its_dropouts_and_keeps_a_cause_at_its_site():
     failed = after(job, 1, End(outcome="failed", reason="it failed at that site"))
     assert final_state(failed, IDS[1], Progress(), "no such file").cause == "no such file"
     assert final_state(failed, ME, Progress()).name == "stopped"
+    ruined = after(job, 1, End(outcome="failed", reason=RUINED))
+    assert final_state(ruined, ME, Progress()).name == "failed"
 
 
 def test_a_site_is_overdue_only_if_it_is_slower_than_it_has_been():

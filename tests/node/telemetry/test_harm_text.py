@@ -42,6 +42,14 @@ def test_a_good_earlier_checkpoint_is_a_result_unless_a_program_has_the_last_one
     assert ruin(reply)
 
 
+def test_a_run_whose_training_was_all_undone_has_failed():
+    reply = finished([0.69], best=1, training_loss=0.0, before=0.69)
+    reply.restore.collapse_objections = 3
+    assert not ruin(reply)
+    reply.restore.is_initial = True
+    assert "all training was undone" in ruin(reply)
+
+
 def test_only_the_loss_of_all_members_makes_a_run_fail():
     reply = finished([37.0], best=1, training_loss=0.0, before=0.69)
     reply.consensus.members = 4

@@ -32,7 +32,7 @@ SLOW_SHARE, SLOW = 0.1, 4
 class ExactProcess(Process):
     """It is also the trainer of `ExactRounds`."""
 
-    last_round_s, stopped_members = 0.0, frozenset()
+    last_round_s, stopped_members, is_guarded = 0.0, frozenset(), False
     _is_training, _proposed_at = False, -1
 
     @property
