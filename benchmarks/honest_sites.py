@@ -30,7 +30,8 @@ from benchmarks.federated.processes import ROOT, exit_on_signals
 from benchmarks.federated.results import Result, Results, origin
 from shoal.aggregation.weighting import response
 from shoal.aggregation.weighting import screening as tests
-from shoal.aggregation.weighting.collapse import is_running_away, last_sound
+from shoal.aggregation.weighting.collapse import last_sound
+from shoal.aggregation.weighting.decline import is_running_away
 from shoal.consensus.ledger.oversight import objections_needed
 from shoal.node.common.free_ports import free_ports
 

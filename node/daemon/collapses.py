@@ -10,11 +10,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from shoal.aggregation.weighting.collapse import (
-    is_clearly_worse,
     is_leap,
-    is_running_away,
     last_sound,
 )
+from shoal.aggregation.weighting.decline import is_clearly_worse, is_running_away
 from shoal.node.daemon.measurements import COORDINATES
 from shoal.node.daemon.node_state import NodeState
 

@@ -4,7 +4,7 @@ import math
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from shoal.aggregation.weighting.collapse import is_clearly_worse
+from shoal.aggregation.weighting.decline import is_clearly_worse
 from shoal.node.telemetry.status_client import CheckpointReply, StatusReply
 from shoal.node.telemetry.validation_text import (
     LABEL_F1,

@@ -6,11 +6,10 @@ import numpy as np
 import pytest
 
 from shoal.aggregation.weighting.collapse import (
-    is_clearly_worse,
     is_leap,
-    is_running_away,
     last_sound,
 )
+from shoal.aggregation.weighting.decline import is_clearly_worse, is_running_away
 
 
 @pytest.mark.parametrize(

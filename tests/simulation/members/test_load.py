@@ -38,7 +38,8 @@ def test_an_overloaded_mesh_recovers():
         before = mesh.watch(30)
         assert before.checkpoints and not before.deaths
         mesh.set_speed(0.25)
-        assert mesh.watch(60).suspicions > 50, "the overload is real"
+        during = mesh.watch(60)
+        assert during.suspicions and not during.checkpoints, "the overload is real"
         mesh.set_speed(1.0)
         assert mesh.watch(30).checkpoints
         after = mesh.watch(25)
