@@ -1,7 +1,8 @@
 """Watches a mesh for a model that has become worse than before training.
 
-aggregation/weighting/collapse.py judges. screening.py looks for a culprit. With secure aggregation,
-it then objects to the checkpoints themselves, which leads to a restore like a suspension does.
+collapse.py and decline.py in aggregation/weighting judge. screening.py looks for a culprit. With
+secure aggregation, it then objects to the checkpoints themselves, which leads to a restore like a
+suspension does.
 """
 
 from typing import Any
@@ -9,10 +10,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from shoal.aggregation.weighting.collapse import (
-    is_leap,
-    last_sound,
-)
+from shoal.aggregation.weighting.collapse import is_leap, last_sound
 from shoal.aggregation.weighting.decline import is_clearly_worse, is_running_away
 from shoal.node.daemon.measurements import COORDINATES
 from shoal.node.daemon.node_state import NodeState

@@ -28,8 +28,8 @@ def is_awaited(report: Report, waited_s: float) -> bool:
 
 async def await_downloads(board: Board, job: Job, size: int) -> None:
     """Return once no site is downloading `size` bytes of weights, or the slowest link would do."""
-    if (board.site.place(job) / "safety.db").exists():
-        return  # The job has run here before.
+    if board.site.has_begun(job):
+        return
     loop = asyncio.get_running_loop()
     began_at, others = loop.time(), (job.participants.keys() & board.present) - {board.site.id}
     board.report(job, Condition.STARTING)

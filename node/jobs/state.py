@@ -138,7 +138,7 @@ def final_state(
     if me not in job.participants and any(map(job.has_finished, job.ends)):
         text = joined("this site took no part", *_dropouts(job))
         return State("finished", since_s, text, share=1.0)
-    # The first sites to find that stop the others, whose run has ended in the same way.
+    # A site that is stopped because others found the model ruined has the same model, and fails.
     if obstacle and any(each.body.reason == RUINED for each in job.ends.values()):
         return State("failed", since_s, f"{RUINED}. {CAUSES}")
     if obstacle or me in job.dropouts(()):

@@ -75,9 +75,9 @@ def deadline_s(
     if are_offline:
         return mesh.round_deadline_s or least
     automatic = max(least, SLOWER * round_s)
-    return (
-        max(automatic, mesh.round_deadline_s) if is_guarded else mesh.round_deadline_s or automatic
-    )
+    if is_guarded:
+        return max(automatic, mesh.round_deadline_s)
+    return mesh.round_deadline_s or automatic
 
 
 class Closing:
