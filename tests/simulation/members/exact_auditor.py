@@ -91,6 +91,10 @@ class ExactAuditor(Auditor):
         left_out = self._held_when_due.get(key, self._held(process)) - self._kinds(found.cut)
         # The keys that a restarted member sends after its masked update have no use.
         left_out -= {(member, False) for member, is_masked in self._kinds(found.cut) if is_masked}
+        if any(self._deltas[it.delta_id].frame[:1] == b"H" for it in found.cut):
+            # Nobody waits for a member that is not in a sliced round. It sends keys for the next.
+            began = {it.header.sender for it in self._cuts[found.height - 1]}
+            left_out -= {(member, False) for member in members - began}
         is_fair = all(member in excused for member, _ in left_out)
         self.require(is_fair, "it attests a round without an update that it held")
         if not self._is_summed(self._deltas[it.delta_id] for it in found.cut) and (
