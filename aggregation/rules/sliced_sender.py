@@ -15,7 +15,7 @@ from shoal.aggregation.sliced.messages import Head, Lost, Message, Repair, Slice
 from shoal.aggregation.sliced.round import SlicedRound, Summand
 from shoal.aggregation.sliced.scale import FULL, Ask, Scale
 from shoal.aggregation.sliced.sketch import Signed
-from shoal.aggregation.sliced.words import Words, largest_changes
+from shoal.aggregation.sliced.words import Words, hiding_noises, largest_changes
 from shoal.aggregation.sums.member import Masker
 from shoal.aggregation.sums.recovery import Round
 from shoal.aggregation.sums.sum import Mask
@@ -69,9 +69,17 @@ class SlicedSender(ExactMaskedSender):
     _tally: SlicedRounds
 
     def __init__(
-        self, tally: SlicedRounds, member: Masker, made: int, weight: Callable[[], Weight]
+        self,
+        tally: SlicedRounds,
+        member: Masker,
+        made: int,
+        weight: Callable[[], Weight],
+        *,
+        has_spare_bits: bool = False,
     ) -> None:
+        """has_spare_bits: whether two bits of each word may be spent on a clearer sketch."""
         super().__init__(tally, member, made, weight)
+        self._has_spare_bits = has_spare_bits
         self._own: _Own | None = None
         self._wide_rounds, self._measured, self._declined_at = 0, 0, -1
         # The types of the messages that it has sent for one height.
@@ -124,7 +132,8 @@ class SlicedSender(ExactMaskedSender):
         assert begun is not None and round is not None, "it can send"
         assert isinstance(round.scale, Scale), "its own keys are in the round"
         largest = largest_changes(values, self._layout)
-        squares = encode_squares(largest.tolist(), size, self._member.secret_seed())
+        sizes = hiding_noises(values, largest, self._layout) if self._has_spare_bits else largest
+        squares = encode_squares(sizes.tolist(), size, self._member.secret_seed())
         if round.measures:
             masks, _ = self._masks(begun)
             summand = Summand(size, np.empty(0, round.word_type), squares).with_masks(masks)

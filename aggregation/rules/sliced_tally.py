@@ -11,7 +11,7 @@ from shoal.aggregation.rules.sliced_sender import SlicedSender
 from shoal.aggregation.sliced.check import ANSWERS, Check, Committed, Stage
 from shoal.aggregation.sliced.messages import Head, Lost, Said, SliceSum, Whole
 from shoal.aggregation.sliced.round import SlicedRound
-from shoal.aggregation.sliced.scale import Ask
+from shoal.aggregation.sliced.scale import FULL, Ask
 from shoal.aggregation.sums.member import Masker
 from shoal.aggregation.sums.messages import Keys
 from shoal.aggregation.sums.recovery import NotOpened, Round
@@ -48,7 +48,7 @@ class SlicedTally(ExactMaskedTally):
         super().__init__(rule, index, committed)
 
     def sender(self, member: Masker, made: int, weight: Callable[[], Weight]) -> SlicedSender:
-        return SlicedSender(self, member, made, weight)
+        return SlicedSender(self, member, made, weight, has_spare_bits=self.rule.bits == FULL)
 
     def _move_to(self, committed: Anchor, earlier: Earlier | None) -> None:
         self._committed = None if earlier is None else self._slicing.committed(self.index, earlier)

@@ -4,7 +4,8 @@
 
 No member's weighted change exceeds it. The squares are one more lane of the masked update, so only
 their sum is revealed. Each member raises its own by a secret share of up to a half, in every bit,
-since the bits of an exact sum would show its summands.
+since the bits of an exact sum would show its summands. With 32 bits under masks, a member states
+`hiding_noises` (words.py) in place of its largest changes.
 """
 
 import math

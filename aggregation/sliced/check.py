@@ -295,7 +295,7 @@ class Check:
         values = {
             who: signed(it).astype(np.float64) for who, (_, it) in stated.items() if bits[who]
         }
-        scale = layout, mean.factors, mean.unit()
+        scale = layout, mean.factors, mean.squares()
         return Sketches(self.sketch, values, bits, silent, *scale, self._pair_blur, self._pairs)
 
     # --- finding the author ---------------------------------------------------------------------

@@ -7,8 +7,10 @@ the blur. Nothing here affects a checkpoint, so it may use any arithmetic.
 
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import cached_property
 from statistics import median
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -25,8 +27,9 @@ class Sketches:
     """cells: each member's blurred sketch. weight_bits: the bit lengths of their weights.
 
     unstated: the members without a statement, whose cells are what remains of the sum's.
-    factors: for each chunk, what one word adds to the mean. unit: the same for a typical word of
-    the sum. pair_blur: the expected squared norm of one pair's noise, and a member has `pairs`.
+    factors: for each tensor, what one word adds to the mean. squares: the squared length of each
+    tensor's words in the sum. pair_blur: the expected squared norm of one pair's noise, and a
+    member has `pairs`.
     """
 
     sketch: CountSketch
@@ -35,12 +38,23 @@ class Sketches:
     unstated: frozenset[bytes]
     layout: Layout
     factors: NDArray[np.float64]
-    unit: float
+    squares: NDArray[np.float64]
     pair_blur: float
     pairs: float
 
+    @cached_property
+    def unit(self) -> float:
+        """What a typical word of the sum adds to the mean."""
+        # A unit of 0 would blind the screening.
+        shares = self.squares if self.squares.any() else self.layout.sizes
+        return math.sqrt(np.average(self.factors**2, weights=shares))
+
+    def levelled(self, levels: NDArray[Any]) -> Sketches:
+        """Return the sketches of the updates with each tensor multiplied by its level."""
+        return replace(self, factors=self.factors * levels)
+
     def _scaled(self, values: Array) -> Array:
-        values *= np.repeat(np.float32(self.factors), np.diff(self.layout.chunk_offsets))
+        values *= np.repeat(np.float32(self.factors), self.layout.sizes)
         return values
 
     def step(self, member: bytes, decoy: int = 0) -> Array:
@@ -65,7 +79,8 @@ class Sketches:
     def pulls(self, way: Array) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
         """Return a column of the pulls and of the echoes of a `Path`, for a unit vector."""
         (members, cells), probe = self._stated(), self.sketch.of(self._scaled(way.copy())) / ROWS
-        others = (cells.sum(axis=0) - cells) / max(1, len(members) - 1)
+        round = self.compared()
+        others = np.array([round.others(each) @ cells for each in members]).reshape(cells.shape)
         return -cells @ probe, (cells * others).sum(axis=1) * float(probe @ probe) / CELLS
 
     def blurred_norm(self, member: bytes) -> float:
@@ -97,4 +112,6 @@ class Sketches:
         products = self.unit**2 * (cells @ cells.T / ROWS + shared / np.outer(scales, scales))
         np.fill_diagonal(products, [(self.norm(each) / shares[each]) ** 2 for each in members])
         blurred = median(self.blurred_norm(n) / (self.norm(n) or 1.0) for n in self.cells)
-        return Round(members, products, blurred**2 / math.sqrt(CELLS))
+        # The error of an inner product grows with the length of the sketch, blur included.
+        precisions = 1 / np.square(cells).sum(axis=1).clip(min=1)
+        return Round(members, products, precisions, blurred**2 / math.sqrt(CELLS))

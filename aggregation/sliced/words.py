@@ -1,9 +1,8 @@
 """Turns an update into the words of a sliced round, and their sum into the mean (scale.py)."""
 
-import math
 from collections.abc import Iterator
 from itertools import pairwise
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -48,6 +47,27 @@ def largest_changes(update: Array, layout: Layout) -> NDArray[np.float64]:
     return largest.astype(np.float64)
 
 
+def _largest_block(values: NDArray[Any]) -> float:
+    """Return the largest sum of the squares of BLOCK neighbouring values."""
+    whole = len(values) // BLOCK * BLOCK
+    blocks, last = values[:whole].reshape(-1, BLOCK), values[whole:]
+    return float(np.vecdot(blocks, blocks).max(initial=last @ last))
+
+
+def hiding_noises(
+    update: Array, largest: NDArray[np.float64], layout: Layout
+) -> NDArray[np.float64]:
+    """Return the noise that would hide each tensor, which is up to 4 times its largest change.
+
+    If the units follow these, no tensor asks for more blur than another. Otherwise one whose values
+    all move alike, such as a running variance, would drown the sketch of the whole model.
+    """
+    blocks = np.zeros(len(largest))
+    for tensor, place in _parts(layout):
+        blocks[tensor] = max(blocks[tensor], _largest_block(update[place].astype(np.float64)))
+    return np.array([*map(noise_for, largest, blocks, strict=True)])
+
+
 class Words:
     """One member's weighted update in a round with words. largest: as from `largest_changes`."""
 
@@ -89,9 +109,7 @@ class Words:
         rest = np.empty_like(self._update) if is_lossy else None
         for factor, place, values in self._rounded():
             signed(words)[place] = values
-            whole = len(values) // BLOCK * BLOCK
-            blocks, last = values[:whole].reshape(-1, BLOCK), values[whole:]
-            block = np.vecdot(blocks, blocks).max(initial=max(block, last @ last))
+            block = max(block, _largest_block(values))
             if rest is not None:
                 rest[place] = np.multiply(values, 1 / factor, out=values)
                 np.subtract(self._update[place], rest[place], out=rest[place])
@@ -108,22 +126,20 @@ class Mean:
         self, words: Signed, weight: int, units: NDArray[np.float64], layout: Layout
     ) -> None:
         self._words, self.weight, self._layout = words, weight, layout
-        self._of_tensors = units / max(1, weight)
-        # For each chunk.
-        self.factors = np.repeat(self._of_tensors, np.diff(layout.tensor_chunks))
+        # What a word adds to the mean, in each tensor.
+        self.factors = units / max(1, weight)
+        self._of_chunks = np.repeat(self.factors, np.diff(layout.tensor_chunks))
 
-    def unit(self) -> float:
-        """Return the length of the mean divided by that of the words, from a sample of them."""
-        squares = np.zeros(len(self._of_tensors))
+    def squares(self) -> NDArray[np.float64]:
+        """Return the squared length of each tensor's words, from a sample of them."""
+        squares = np.zeros(len(self.factors))
         for tensor, (start, end) in enumerate(pairwise(self._layout.offsets.tolist())):
             sample = self._words[start : end : (end - start) // SAMPLED | 1]
             squares[tensor] = (end - start) * np.square(sample, dtype=np.float64).mean()
-        # A unit of 0 would blind the screening.
-        shares = squares if squares.any() else self._layout.sizes
-        return math.sqrt(np.average(self._of_tensors**2, weights=shares))
+        return squares
 
     def of(self, piece: Piece) -> NDArray[np.float64]:
         """Return the mean of a piece."""
-        values = np.repeat(self.factors[piece.chunks], piece.sizes)
+        values = np.repeat(self._of_chunks[piece.chunks], piece.sizes)
         values *= self._words[piece.values]
         return values

@@ -10,12 +10,13 @@ its direction. A member is found if its updates are a *mirror image* of the othe
    downward at first, so that nobody gives way. Then only an almost perfect mirror counts.
 
 A schedule scales all updates alike, which imitates 2 and 3. So they are also measured in units of
-the others' updates. Only inner products are needed, which sketches give as well.
+the others' updates. Only inner products are needed, which sketches give as well. They are taken
+after `levels`, and each of the others counts as much as its sketch is precise.
 """
 
 import math
 from collections.abc import Mapping, Sequence
-from statistics import fmean
+from statistics import fmean, median_low
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -30,6 +31,7 @@ from shoal.aggregation.weighting.screening import (
     Results,
     ordinary,
 )
+from shoal.compression.layout import Layout
 
 type Floats = NDArray[np.float64]
 
@@ -60,24 +62,35 @@ RESPONSE_MIN = 0.02
 class Round(NamedTuple):
     """The inner products of the members' updates in one round.
 
+    precisions: the inverse variances of what is known about the updates, up to a common factor.
     error: the standard error of a cosine, if the updates are only known from their sketches.
     """
 
     members: Sequence[bytes]
     products: Floats
+    precisions: Floats
     error: float = 0.0
 
     @classmethod
     def of(cls, updates: Mapping[bytes, NDArray[Any]]) -> Round:
         """Compare readable updates."""
         rows = np.array([*updates.values()], np.float64)
-        return cls([*updates], rows @ rows.T)
+        return cls([*updates], rows @ rows.T, np.ones(len(rows)))
 
     @property
     def cosines(self) -> Floats:
         """An update of zero has the cosine 0 with all others."""
         lengths = np.sqrt(self.products.diagonal())
         return _ratio(self.products, np.outer(lengths, lengths))
+
+    def others(self, member: bytes) -> Floats:
+        """Return each member's weight in the mean of all but this one.
+
+        Nobody counts more than most members do, or one large member would stand for all others.
+        """
+        weights = np.minimum(self.precisions, median_low(self.precisions))
+        weights[self.members.index(member)] = 0
+        return _ratio(weights, weights.sum())
 
 
 class Path(NamedTuple):
@@ -117,16 +130,30 @@ class _Beside(NamedTuple):
 
     @classmethod
     def of(cls, round: Round, member: bytes) -> _Beside:
-        own = round.members.index(member)
-        others = np.delete(np.arange(len(round.members)), own)
-        cosines, products = round.cosines, round.products[np.ix_(others, others)]
-        square = products.diagonal().mean()
-        spread = max(0.0, square - products.mean()) + (ALIKE + round.error) * square
+        own, others = round.members.index(member), round.others(member)
+        cosines, products = round.cosines, round.products
+        pairs = np.triu(np.outer(others, others), 1)
+        square = products.diagonal() @ others
+        spread = max(0.0, square - others @ products @ others) + (ALIKE + round.error) * square
         return cls(
-            cosines[own, others].mean(),
-            cosines[np.ix_(others, others)][np.triu_indices(len(others), 1)].mean(),
-            *np.sqrt([round.products[own, own], square, spread]),
+            cosines[own] @ others,
+            float(_ratio(np.vdot(cosines, pairs), pairs.sum())),
+            *np.sqrt([products[own, own], square, spread]),
         )
+
+
+def levels(step: NDArray[Any], layout: Layout) -> Floats:
+    """Return a factor for each tensor, with which none moves more per value than is usual.
+
+    The unit of a tensor is arbitrary. Without these factors, a few values that move a lot, such as
+    running statistics, would make up every inner product, although they descend no loss.
+    """
+    squares = np.add.reduceat(np.square(step), layout.offsets[:-1], dtype=np.float64)
+    moves, sizes = np.sqrt(squares / layout.sizes), np.array(layout.sizes)
+    if not moves.any():
+        return np.ones(len(moves))
+    usual = np.quantile(moves, 0.5, weights=np.where(moves > 0, sizes, 0), method="inverted_cdf")
+    return np.asarray(usual / np.maximum(moves, usual))
 
 
 def is_compared(number: int, last: int) -> bool:
@@ -183,14 +210,14 @@ def suspects(rounds: Sequence[Round]) -> set[bytes]:
             return False
         cosine, agreement, *_ = np.mean([_Beside.of(each, member) for each in own], axis=0)
         error = fmean(each.error for each in own) / math.sqrt(len(own))
-        return bool(cosine < -error and _distance(cosine + error, agreement) <= DISTANCE_MAX)
+        return bool(cosine < -error and _distance(cosine, agreement, error) <= DISTANCE_MAX)
 
     return {*filter(fits, opponents(rounds))}
 
 
-def _distance(cosine: float, agreement: float) -> float:
+def _distance(cosine: float, agreement: float, error: float = 0.0) -> float:
     """Return how many times as far from the others a negated update is as they are, squared."""
-    return (1 + cosine) / max(ALIKE, 1 - agreement)
+    return (1 + cosine) / max(ALIKE + error, 1 - agreement)
 
 
 def by_response(rounds: Sequence[Round], path: Path, height: int) -> Results:
@@ -207,9 +234,8 @@ def _is_mirror(member: bytes, rounds: Sequence[Round], path: Path) -> bool:
     places = _with(member, rounds)
     beside = np.array([_Beside.of(rounds[at], member) for at in places])
     cosines, agreements, lengths, usual, spread = beside.T
-    rows = [(path.pulls[at], rounds[at].members.index(member)) for at in places]
-    own = np.array([pulls[row] for pulls, row in rows])
-    others = np.array([np.delete(pulls, row, axis=0).mean(axis=0) for pulls, row in rows])
+    own = np.array([path.pulls[at][rounds[at].members.index(member)] for at in places])
+    others = np.array([rounds[at].others(member) @ path.pulls[at] for at in places])
     # For each round and step: 1 if the round follows the step, and -1 if it precedes it.
     order = np.sign(np.subtract.outer(places, np.arange(len(path.steps))))
     echoes = np.array([path.echoes[at][rounds[at].members.index(member)] for at in places])

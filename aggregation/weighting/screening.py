@@ -196,15 +196,18 @@ def confirmed(with_own_rates: Results, plain: Results) -> Results:
     }
 
 
-def after_collapse(results: Results, shares: Mapping[bytes, float]) -> Results:
+def after_collapse(
+    results: Results, shares: Mapping[bytes, float], *, is_repeated: bool = False
+) -> Results:
     """Judge by an ordinary loss that has collapsed (collapse.py).
 
-    No population explains that, unless its member has most of the data.
+    No population explains that, unless its member has most of the data. Such a member gets a
+    second try. If the model collapses again, the others cannot train with it.
     """
     return {
         member: Result(STRIKES, each.evidence)
         for member, each in results.items()
-        if each.strikes >= HARMFUL and shares.get(member, 0.0) <= 1 / 2
+        if each.strikes >= HARMFUL and (is_repeated or shares.get(member, 0.0) <= 1 / 2)
     }
 
 

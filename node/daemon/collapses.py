@@ -29,6 +29,11 @@ class Collapses:
     def _applies(self) -> bool:
         return self._state.model.rule.is_masked and self._state.mesh.now().screening
 
+    @property
+    def is_repeated(self) -> bool:
+        """Whether the mesh has undone a collapse before."""
+        return self._state.member.replica.ledger.oversight.collapse is not None
+
     def on_checkpoint(self) -> None:
         """Measure the step to the newest checkpoint."""
         model, known = self._state.model, self._before
@@ -97,5 +102,4 @@ class Collapses:
                 self._leapt is not None and self._leapt >= state.model.terms.restored.height
             )
             return self._leapt if is_current else None
-        is_repeated = state.member.replica.ledger.oversight.collapse is not None
-        return last_sound(first, losses, is_repeated=is_repeated)
+        return last_sound(first, losses, is_repeated=self.is_repeated)

@@ -13,6 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from shoal.aggregation.weighting.screening import REMOVED_SHARE, Lengths
+from shoal.compression.layout import Layout
 from shoal.compression.vectors import Array, norm
 from shoal.gossip.delta import DeltaReference
 from shoal.gossip.relay.delta_index import DeltaIndex
@@ -87,15 +88,21 @@ class Measurements:
         await asyncio.to_thread(anchor.write_weights, weights)
         return weights
 
-    def _sampled(self, values: Array) -> Array:
+    @property
+    def layout(self) -> Layout:
+        """The tensors of `weights`."""
+        return self._state.model.schema.trainable.layout
+
+    def sampled(self, values: Array) -> Array:
+        """Return a few coordinates, which are always the same."""
         if self._coordinates is None:
             count = min(len(values), COORDINATES)
             self._coordinates = np.random.default_rng().choice(len(values), count, replace=False)
         return values[self._coordinates]
 
     async def sampled_weights(self, height: int) -> Array | None:
-        """Return a few coordinates of `weights`, which are always the same."""
-        return None if (weights := await self.weights(height)) is None else self._sampled(weights)
+        """Return those coordinates of `weights`."""
+        return None if (weights := await self.weights(height)) is None else self.sampled(weights)
 
     async def sampled_updates(self, cut: Contributions) -> dict[bytes, Array] | None:
         """Return those coordinates of readable updates; None if they are no longer stored."""
@@ -103,7 +110,7 @@ class Measurements:
         for member, deltas in cut.deltas.items():
             if (step := await cut.step(member)) is None:
                 return None
-            updates[member] = self._sampled(step) / len(deltas)
+            updates[member] = self.sampled(step) / len(deltas)
         return updates
 
     async def loss(self, cut: Contributions, step: Array | None = None) -> ScreeningLoss | None:

@@ -353,7 +353,9 @@ class Screening:
                 if cut.sketches:
                     self._recent = tests.with_effects(self._recent, loss.with_own_rates, own)
             elif self._collapses.sound_height() is not None:
-                harms = tests.after_collapse(results, cut.sketches.shares() if cut.sketches else {})
+                shares = cut.sketches.shares() if cut.sketches else {}
+                is_repeated = self._collapses.is_repeated
+                harms = tests.after_collapse(results, shares, is_repeated=is_repeated)
             if cut.sketches and loss.with_own_rates is None:
                 if self._slopes_left:
                     self._record(SLOPE, members, self._first(cut, loss, effects), cut.height)

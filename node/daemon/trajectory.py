@@ -11,14 +11,14 @@ import numpy as np
 from numpy.typing import NDArray
 
 from shoal.aggregation.sliced.sketches import Sketches
-from shoal.aggregation.weighting.response import Floats, Path, Round
-from shoal.compression.vectors import norm
+from shoal.aggregation.weighting.response import Floats, Path, Round, levels
+from shoal.compression.vectors import Array, norm
 from shoal.node.daemon.measurements import Contributions, Measurements
 
 
 @dataclass(slots=True)
 class _Kept:
-    """start: the height before the round. weights, updates: a sample of their coordinates."""
+    """start: the height before the round. weights, updates: a levelled sample of their values."""
 
     start: int
     weights: NDArray[Any]
@@ -34,6 +34,8 @@ class Trajectory:
     def __init__(self, measure: Measurements) -> None:
         self._measure, self._kept = measure, list[_Kept]()
         self.rounds: list[Round] = []
+        # The factor of each tensor, from the first round, and that of each sampled coordinate.
+        self._levels = self._sampled_levels = np.empty(0, np.float32)
 
     def heights(self) -> list[int]:
         """Return the checkpoints that `path` reads again."""
@@ -41,20 +43,39 @@ class Trajectory:
 
     async def add(self, cut: Contributions) -> bool:
         """Keep a round; returns False if it cannot be measured."""
+        if not (self._kept or await self._find_levels(cut.height)):
+            return False
         if (weights := await self._measure.sampled_weights(cut.height - 1)) is None:
             return False
         if (updates := {} if cut.sketches else await self._measure.sampled_updates(cut)) is None:
             return False
-        self.rounds.append(cut.sketches.compared() if cut.sketches else Round.of(updates))
-        self._kept.append(_Kept(cut.height - 1, weights, updates, cut.sketches))
+        weights *= self._sampled_levels
+        updates = {member: each * self._sampled_levels for member, each in updates.items()}
+        sketches = cut.sketches.levelled(self._levels) if cut.sketches else None
+        self.rounds.append(sketches.compared() if sketches else Round.of(updates))
+        self._kept.append(_Kept(cut.height - 1, weights, updates, sketches))
         return True
+
+    async def _step(self, start: int, end: int) -> Array | None:
+        before, after = await self._measure.weights(start), await self._measure.weights(end)
+        return None if before is None or after is None else np.subtract(after, before, out=after)
+
+    async def _find_levels(self, height: int) -> bool:
+        if (step := await self._step(height - 1, height)) is None:
+            return False
+        self._levels = levels(step, self._measure.layout).astype(np.float32)
+        self._sampled_levels = self._measure.sampled(self._each_level())
+        return True
+
+    def _each_level(self) -> Array:
+        return np.repeat(self._levels, self._measure.layout.sizes)
 
     async def path(self) -> Path | None:
         """Return the model's path through the rounds; None if a checkpoint is no longer stored."""
         kept, end = self._kept, self._kept[-1].start + 1
         if (last := await self._measure.sampled_weights(end)) is None:
             return None
-        weights = [*(each.weights for each in kept), last]
+        weights = [*(each.weights for each in kept), last * self._sampled_levels]
         if not kept[0].sketches:
             return Path.of(weights, [each.updates for each in kept])
         steps, began = [*pairwise([*self.heights(), end])], time.perf_counter()
@@ -68,10 +89,11 @@ class Trajectory:
 
     async def _add_pulls(self, start: int, end: int) -> bool:
         """Measure the pulls along a step. Each round has its own sketch, which takes one pass."""
-        before, way = await self._measure.weights(start), await self._measure.weights(end)
-        if before is None or way is None:
+        if all((start, end) in each.pulls for each in self._kept):
+            return True
+        if (way := await self._step(start, end)) is None:
             return False
-        way -= before
+        way *= self._each_level()
         way /= norm(way) or 1.0
         for each in self._kept:
             if each.sketches and (start, end) not in each.pulls:

@@ -4,12 +4,15 @@ import re
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 
 import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
 import shoal
+from benchmarks.federated.nodes import Mesh
+from shoal.node.common.free_ports import free_ports
 from shoal.node.daemon.until_done import run_summary
 from shoal.node.storage.audit import audit_all
 from shoal.node.telemetry.harm_text import harm_lines
@@ -145,6 +148,33 @@ def test_a_harmful_program_is_suspended_and_leaves_no_trace(lab, fault):
     lab.until(lambda it: not it.harms, 3)
     lab.running[0].stop()
     assert "returned to the initial model" in (lab.nodes[0] / "model_card/README.md").read_text()
+
+
+@pytest.mark.parametrize("is_secure", [False, True])
+def test_running_statistics_do_not_hide_a_program_that_negates_its_updates(tmp_path, is_secure):
+    random, size = np.random.default_rng(0), 1 << 17
+    target, rates = random.normal(0, 0.01, size), random.uniform(0.05, 0.4, size)
+    initial = {"w": np.zeros(size, np.float32), "variance": np.ones(512, np.float32)}
+    mesh, port = Mesh(tmp_path, 4), free_ports(4)[0]
+    options = {"host": "127.0.0.1", "port": port, "rounds": 10, "secure_aggregation": is_secure}
+    shoal.create_mesh(mesh.nodes[0].parent, initial, nodes=4, **options)
+
+    def train(index, factor):
+        own = np.random.default_rng(index + 1)
+        with suppress(ValueError), shoal.join_training(mesh.nodes[index]) as member:
+            while (start := member.receive()) and not member.done:
+                changes = {
+                    "w": rates * (target - start["w"]) + own.normal(0, 2e-4, size),
+                    "variance": 0.3 * (own.normal(20, 5, 512) - start["variance"]),
+                }
+                member.send({n: np.float32(start[n] + factor * changes[n]) for n in start})
+            return start["w"].copy()
+
+    with ThreadPoolExecutor(4) as pool, mesh.stack:
+        mesh.node(mesh.nodes[0].parent, "run", mesh.nodes[0].parent)
+        *honest, suspended = pool.map(train, range(4), [1, 1, 1, -1])
+    assert suspended is None
+    assert all(np.allclose(each, target * (1 - (1 - rates) ** 10), atol=3e-3) for each in honest)
 
 
 @pytest.mark.parametrize("strategy", ["fedavg", "delta-log"])

@@ -77,7 +77,11 @@ def test_each_tensor_of_each_sliced_round_is_within_its_bound(kind, seed):
     for number in range(1, ROUNDS + 1):
         before = run.mesh.values
         change, largest = run.round(restarts=run.chance.random() < 0.3)
-        bound = run.count**2 * 2.0**-27 * np.maximum(largest, earlier)
+        bound = (
+            run.count**2
+            * 2.0 ** (-25 if kind is SlicedRule else -27)
+            * np.maximum(largest, earlier)
+        )
         after, earlier = run.mesh.values, np.maximum(largest, earlier / 32)
         error = run.largest(after - before - change)
         assert (error <= bound + FLOAT32_STEP * run.largest(after)).all()

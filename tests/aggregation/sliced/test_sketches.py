@@ -75,6 +75,27 @@ def test_the_blur_does_not_bias_the_cosines():
     assert found.cosines == pytest.approx(true.cosines, abs=3 * found.error)
 
 
+def test_a_tensor_whose_values_all_move_alike_does_not_drown_the_sketch():
+    first = np.split(np.zeros(SIZE), [SIZE - 512])
+    mesh = Mesh(weights=[5] * 4, first=first).begin()
+    updates = noise(mesh)
+    updates[:, -512:] = 0.4
+    send(mesh, updates)
+    while (sketches := mesh.finish().sketches) is None:
+        mesh.send()
+    assert sketches.compared().error < 0.04
+
+
+def test_a_member_whose_sketch_is_all_blur_hardly_counts_among_the_others():
+    mesh = Mesh(size=SIZE, weights=[20_000, 2000, 2000, 2]).begin()
+    send(mesh, noise(mesh))
+    while (sketches := mesh.finish().sketches) is None:
+        mesh.send()
+    found = sketches.compared()
+    weights = dict(zip(found.members, found.others(mesh.ids[1]), strict=True))
+    assert [weights[each] for each in mesh.ids] == pytest.approx([0.5, 0, 0.5, 0], abs=0.05)
+
+
 def test_the_errors_of_sketches_do_not_make_a_constant_opponent_look_negated():
     mesh = Mesh(size=SIZE, weights=[5] * 4).begin()
     updates = (noise(mesh) + noise(mesh)[0]) * [[1], [1], [1], [-1]]

@@ -13,9 +13,11 @@ from shoal.aggregation.weighting.response import (
     by_direction,
     by_response,
     is_compared,
+    levels,
     suspects,
 )
 from shoal.aggregation.weighting.screening import OUTLIER
+from shoal.compression.layout import Layout
 
 A, *_ = NAMES = [bytes([n]) for n in range(7)]
 ABOVE, BELOW = 1.01, 0.99
@@ -94,6 +96,13 @@ def test_negated_updates_are_found(factor, schedule):
 
 def test_the_largest_member_is_found_too():
     assert quadratic(0, [-1, 1, 1, 1], shares=[1000, 1, 1, 1]) == {A}
+
+
+def test_only_tensors_that_move_more_than_most_values_are_scaled_down():
+    sizes = 2, 100, 10, 500
+    step = np.repeat(np.float32([-50, 0.5, 0.1, 0]), sizes)
+    assert levels(step, Layout(sizes)) == pytest.approx([0.01, 1, 1, 1])
+    assert levels(0 * step, Layout(sizes)) == pytest.approx([1] * 4)
 
 
 def test_two_of_seven_do_not_hide_each_other():

@@ -87,6 +87,7 @@ def test_a_member_with_more_data_may_send_a_larger_update():
 def test_a_collapse_is_not_blamed_on_a_member_with_most_of_the_data():
     results = named([Result(HARMFUL, "")] * 2)
     assert after_collapse(results, named([0.9, 0.05, 0.05])).keys() == {B}
+    assert after_collapse(results, named([0.9, 0.05, 0.05]), is_repeated=True).keys() == {A, B}
 
 
 def test_the_ordinary_loss_only_adds_weight_to_harm_that_remains_with_own_rates():
