@@ -50,6 +50,8 @@ COPY tables tables
 COPY training training
 COPY analysis analysis
 COPY serving serving
+COPY jobs jobs
+COPY dashboard dashboard
 COPY cli cli
 COPY node node
 COPY configs configs

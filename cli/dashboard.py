@@ -37,10 +37,10 @@ def dashboard(
 
     Example: shoal dashboard runs/mesh/node0
     """
-    from shoal.node.telemetry.dashboard import OF_JOB, serve
-    from shoal.node.telemetry.loss_curves import other_run
-    from shoal.node.telemetry.mesh_poller import MeshWatch, find_target
-    from shoal.serving.dashboard_site import open_jobs, site_routes
+    from shoal.dashboard.loss_curves import other_run
+    from shoal.dashboard.mesh_poller import MeshWatch, find_target
+    from shoal.dashboard.server import OF_JOB, serve
+    from shoal.dashboard.site import open_jobs, site_routes
 
     if node := node_of_job(Path(target)):
         target, job = str(node), job or Path(target).resolve().name

@@ -167,9 +167,9 @@ def init(
     flags = parse_overrides(settings)
     avoid_spinning()
     with progress_bar("loading"):
+        from shoal.jobs.trial import TRIAL_NOTE, set_up_trial, trial_datasets
         from shoal.node.creation.no_model import create_without_model, no_model_summary
         from shoal.node.creation.request import request_with
-        from shoal.node.jobs.trial import TRIAL_NOTE, set_up_trial, trial_datasets
 
         datasets = trial_datasets(dataset, nodes)
         request = request_with(

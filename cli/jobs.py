@@ -25,7 +25,7 @@ from shoal.node.common.terminal import printable
 from shoal.training.process import avoid_spinning
 
 if TYPE_CHECKING:
-    from shoal.node.jobs.api import Jobs
+    from shoal.jobs.api import Jobs
 
 dataset_commands = typer.Typer(help="Give this site's data a name for jobs.", rich_markup_mode=None)
 job_commands = typer.Typer(
@@ -104,7 +104,7 @@ class Until(StrEnum):
 
 def jobs_of(directory: Path, agrees: bool = False, allows_exact: bool = False) -> Jobs:
     """Open a node's jobs, with notes on stderr."""
-    from shoal.node.jobs.api import Jobs
+    from shoal.jobs.api import Jobs
 
     def notify(note: str) -> None:
         print(printable(f"note: {note}"), file=sys.stderr)
@@ -126,7 +126,7 @@ def state_line(facts: Mapping[str, Any]) -> str:
 
 def print_result(jobs: Jobs, name: str, report: Path | None, *, as_json: bool) -> None:
     """Print the result of an analysis, and write its report."""
-    from shoal.node.jobs.analyses import finished
+    from shoal.jobs.kinds.analysis.analyses import finished
 
     job, result, notes, _ = done = finished(jobs.site, jobs.site.job(name))
     sites = [job.site_name(each) for each in job.participants]
@@ -324,7 +324,7 @@ def propose(
             settings=flags,
         )
         if dry_run:
-            from shoal.node.jobs.continuing import continued, parent_named
+            from shoal.jobs.core.continuing import continued, parent_named
 
             parent = parent_named(jobs.site, from_job) if from_job else None
             request = continued(jobs.site, request, dataset, parent, labels_from)

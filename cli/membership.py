@@ -215,7 +215,7 @@ def retrain(
 
     Example: shoal retrain runs/mesh/node0 --without 3f2a
     """
-    from shoal.node.jobs.retraining import retrain_job
+    from shoal.jobs.kinds.model.retraining import retrain_job
     from shoal.node.membership import restoring
     from shoal.node.storage.genesis import load_document
 

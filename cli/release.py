@@ -12,7 +12,7 @@ from shoal.cli.options import AsJson, Directory, answer
 from shoal.node.common.terminal import printable
 
 if TYPE_CHECKING:
-    from shoal.node.jobs.releases.api import Releases
+    from shoal.jobs.releases.api import Releases
 
 commands = typer.Typer(
     help="Sign a job's model into a name, as its next version, or go back.", rich_markup_mode=None
@@ -26,14 +26,14 @@ Proposal = Annotated[
 
 
 def _releases(directory: Path) -> Releases:
-    from shoal.node.jobs.releases.api import Releases
+    from shoal.jobs.releases.api import Releases
 
     return Releases(directory, lambda note: print(printable(f"note: {note}"), file=sys.stderr))
 
 
 def _print(release: Mapping[str, Any], *, as_json: bool, whole: bool = False) -> None:
     """Print a release with all of its steps, or with the newest one."""
-    from shoal.node.jobs.releases.facts import step_lines, summary
+    from shoal.jobs.releases.facts import step_lines, summary
 
     steps = sorted([*release["proposals"], *release["history"]], key=lambda each: each["number"])
     lines = [line for step in steps[0 if whole else -1 :] for line in step_lines(step)]
@@ -147,7 +147,7 @@ def list_releases(directory: Directory, as_json: AsJson = False) -> None:
 
     Example: shoal release list runs/study/node0
     """
-    from shoal.node.jobs.releases.facts import summary
+    from shoal.jobs.releases.facts import summary
 
     releases = _releases(directory).list()
     lines = [*map(summary, releases)] or ["There is no release; see `shoal release propose -h`."]

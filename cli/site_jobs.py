@@ -14,9 +14,9 @@ def site_jobs(directory: Path) -> list[dict[str, Any]]:
     # Most nodes have no jobs, and these imports would slow down their status.
     if not has_jobs(directory):
         return []
-    from shoal.node.jobs.description import listing
-    from shoal.node.jobs.site import Site
-    from shoal.node.jobs.standing import Standing
+    from shoal.jobs.core.description import listing
+    from shoal.jobs.core.site import Site
+    from shoal.jobs.core.standing import Standing
 
     return listing(Standing(Site.load(directory)))
 

@@ -11,10 +11,10 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
+from shoal.jobs.core.job_view import Facts, awaits_decision, current, note_of
 from shoal.node.common.addresses import is_job_address, without_job_addresses
 from shoal.node.common.terminal import duration, loss, new_table, printable, size
 from shoal.node.telemetry.harm_text import harm_lines
-from shoal.node.telemetry.job_view import Facts, awaits_decision, current, note_of
 from shoal.node.telemetry.learning_state import (
     has_no_model,
     is_untrained,

@@ -25,7 +25,7 @@ class SignedRecord(_message.Message):
     TEXT_FIELD_NUMBER: _builtins.int
     SIGNATURE_FIELD_NUMBER: _builtins.int
     text: _builtins.str
-    """JSON (node/jobs/records.py)"""
+    """JSON (jobs/core/records.py)"""
     signature: _builtins.bytes
     """64 bytes"""
     def __init__(
@@ -186,7 +186,7 @@ Global___ReportsReply: _TypeAlias = ReportsReply  # noqa: Y015
 
 @_typing.final
 class JobReport(_message.Message):
-    """One job at one site (node/jobs/activity.py)."""
+    """One job at one site (jobs/core/activity.py)."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -537,7 +537,7 @@ Global___FetchRequest: _TypeAlias = FetchRequest  # noqa: Y015
 
 @_typing.final
 class JobFile(_message.Message):
-    """A summand is followed by all later ones of its site as they appear (node/jobs/files.py)."""
+    """A summand is followed by all later ones of its site as they appear (jobs/core/files.py)."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

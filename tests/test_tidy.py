@@ -215,7 +215,7 @@ def test_each_main_noun_names_one_class() -> None:
 
 def test_only_the_jobs_package_calls_something_a_job() -> None:
     modules = [relative(path) for path in sources("node") if path.stem in ("job", "jobs")]
-    assert modules == ["node/jobs/job.py"]
+    assert modules == ["jobs/core/job.py"]
 
 
 def test_the_recipe_imports_no_pytorch_even_indirectly() -> None:

@@ -5,8 +5,8 @@ import shutil
 from pathlib import Path
 
 from shoal.cli.doctor.findings import Finding, fine, from_error, not_checked, warning
+from shoal.jobs.core.datasets import Dataset, new_dataset, read_datasets
 from shoal.node.common.errors import UserError
-from shoal.node.jobs.datasets import Dataset, new_dataset, read_datasets
 
 _OF_MODEL = ("checkpoints", "data", "shared-memory", "commits", "training")
 # A job uses its node's key, and its connections travel inside those of the node.

@@ -2,9 +2,9 @@
 
 from contextlib import suppress
 
+from shoal.jobs.core.site import Attendance, keep_attendance, read_attendance
 from shoal.node.common.signals import Watch
 from shoal.node.daemon.node_state import NodeState
-from shoal.node.jobs.site import Attendance, keep_attendance, read_attendance
 
 SETTLE_S = 1.0
 

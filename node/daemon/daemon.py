@@ -28,6 +28,8 @@ from shoal.consensus.ledger.members import MemberRecord
 from shoal.gossip.anchor import Anchor
 from shoal.gossip.delta import COUNTER_MAX
 from shoal.gossip.relay.settled import SettledState
+from shoal.jobs.core.places import owner, trained_rows
+from shoal.jobs.core.site import keep_outcome
 from shoal.node.common.addresses import is_loopback
 from shoal.node.common.disk_fault import disk_fault
 from shoal.node.common.errors import NO_SPACE, OK, UserError
@@ -48,8 +50,6 @@ from shoal.node.daemon.trainer import TrainerProcess
 from shoal.node.daemon.trainer_process import ProgramThread, Trainer, TrainerChild
 from shoal.node.identity.identity import Identity, short
 from shoal.node.identity.key_backup import backup_warnings
-from shoal.node.jobs.places import owner, trained_rows
-from shoal.node.jobs.site import keep_outcome
 from shoal.node.member.member import restore_replica
 from shoal.node.membership.membership import MembershipEnded
 from shoal.node.network.public_replies import public

@@ -12,13 +12,13 @@ from typing import Any
 
 import structlog
 
+from shoal.jobs.core.site import Attendance
 from shoal.node.common.signals import Watch
 from shoal.node.common.terminal import printable
 from shoal.node.daemon.attendance import attendance
 from shoal.node.daemon.disclosed_status import disclosed_status
 from shoal.node.daemon.node_state import NodeState
 from shoal.node.daemon.status import status_reply
-from shoal.node.jobs.site import Attendance
 from shoal.node.settings.disclosures import Disclosed
 from shoal.node.storage.checkpoint_dirs import CARD
 from shoal.node.storage.genesis import Genesis

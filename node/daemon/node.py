@@ -26,6 +26,8 @@ from shoal.consensus.replica import Replica
 from shoal.gossip.delta import DeltaHeader, DeltaReference
 from shoal.gossip.relay.relay_events import Held, LinkDown, LinkUp
 from shoal.gossip.terms import Stage
+from shoal.jobs.core.site import Site
+from shoal.jobs.core.supervisor import Supervisor
 from shoal.node.common.addresses import split_peer
 from shoal.node.common.clock import now_ms
 from shoal.node.common.counters import LoopLag, Meters
@@ -64,8 +66,6 @@ from shoal.node.daemon.worker import NodeWorker
 from shoal.node.identity.admitted_peers import AdmittedPeers
 from shoal.node.identity.identity import Identity
 from shoal.node.identity.signed_statements import header_statement
-from shoal.node.jobs.site import Site
-from shoal.node.jobs.supervisor import Supervisor
 from shoal.node.member.events import Effect, Event
 from shoal.node.member.member import Member
 from shoal.node.membership.membership import Membership, approval

@@ -16,14 +16,14 @@ import structlog
 from shoal.aggregation.sums.groups import MEMBERS_MIN
 from shoal.aggregation.sums.messages import GROUP_MAX
 from shoal.gossip.terms import DeltaTerms
+from shoal.jobs.core.differences import Summands
+from shoal.jobs.core.exposure import refusal_to_run
+from shoal.jobs.core.places import owner
+from shoal.jobs.core.site import Site, keep_opened_sums, read_opened_sums
 from shoal.node.common.errors import UnreachableError, UserError
 from shoal.node.common.threads import aside
 from shoal.node.daemon.node_state import NodeState
 from shoal.node.daemon.rounds.slow_members import has_stopped
-from shoal.node.jobs.differences import Summands
-from shoal.node.jobs.exposure import refusal_to_run
-from shoal.node.jobs.places import owner
-from shoal.node.jobs.site import Site, keep_opened_sums, read_opened_sums
 from shoal.node.telemetry.status_client import ask_status
 
 log = structlog.get_logger()

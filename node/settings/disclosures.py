@@ -255,7 +255,7 @@ DISCLOSURES = (
     ),
 )
 
-# What all members of a mesh learn about a job from its records (node/jobs/records.py), even those
+# What all members of a mesh learn about a job from its records (jobs/core/records.py), even those
 # that take no part in it. The entries above then apply only among the sites of the job.
 JOB_DISCLOSURES = (
     "this site's decision with its reason, its policy.min_members and its limits for analyses",

@@ -120,7 +120,7 @@ class Genesis:
     recipe: Recipe
     # None in meshes of older versions, which serve their model to anyone.
     access: Access | None = None
-    # In the mesh of a job, the signed records by which its members agreed to it (node/jobs/).
+    # In the mesh of a job, the signed records by which its members agreed to it.
     job: tuple[Mapping[str, str], ...] = ()
     # The earlier runs that have trained the initial weights.
     origin: Origin = ()

@@ -5,7 +5,7 @@ import re
 from contextlib import suppress
 from pathlib import Path
 
-from shoal.node.jobs.records import id_of
+from shoal.jobs.core.records import id_of
 from shoal.node.verify.agreement import CERTIFICATE
 from shoal.node.verify.compressed import FACTS, Compressed
 from shoal.node.verify.origin import COMPRESSED, Ancestor, Origin

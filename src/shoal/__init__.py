@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from shoal.aggregation.strategies.strategy import Strategy
+    from shoal.jobs.api import Jobs
+    from shoal.jobs.releases.api import Releases
     from shoal.node.common.errors import UserError
     from shoal.node.creation.api import create_mesh
-    from shoal.node.jobs.api import Jobs
-    from shoal.node.jobs.releases.api import Releases
     from shoal.node.telemetry.run_summary import loss_table as losses
     from shoal.serving.open_model import load
     from shoal.training.client.join import join_training
@@ -44,10 +44,10 @@ __all__ = [
 # Where each public name is defined.
 _MODULES = {
     "Cursor": "training.task:Cursor",
-    "Jobs": "node.jobs.api:Jobs",
+    "Jobs": "jobs.api:Jobs",
     "LightningCallback": "training.client.lightning_callback:LightningCallback",
     "MeshCallback": "training.client.trainer_callback:MeshCallback",
-    "Releases": "node.jobs.releases.api:Releases",
+    "Releases": "jobs.releases.api:Releases",
     "Strategy": "aggregation.strategies.strategy:Strategy",
     "Task": "training.task:Task",
     "UserError": "node.common.errors:UserError",

@@ -18,7 +18,7 @@ from shoal.analysis.scoring.request import KEPT, Findings, Scoring
 from shoal.analysis.scoring.result import UNCLEAR, WORSE, ModelId
 from shoal.analysis.scoring.text import evaluation_lines, regression_lines
 from shoal.analysis.union import names_in, table_length, table_of
-from shoal.node.jobs.evaluation.scored_records import ScoredRecords
+from shoal.jobs.kinds.evaluation.scored_records import ScoredRecords
 from shoal.node.settings.node_settings import PolicySettings
 
 MODELS = ModelId("1", "old", "a"), ModelId("2", "new", "b")

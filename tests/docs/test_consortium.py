@@ -10,9 +10,10 @@ from pathlib import Path
 import pytest
 
 import shoal
+from shoal.jobs.core import job, propose, records, scheduling, store
+from shoal.jobs.core.draft import TOKENIZER, read_draft
+from shoal.jobs.kinds.model import model_run
 from shoal.node.common.errors import UserError
-from shoal.node.jobs import job, model_run, propose, records, scheduling, store
-from shoal.node.jobs.draft import TOKENIZER, read_draft
 from shoal.node.settings.node_settings import load_settings
 from tests.docs.blocks import ROOT, read_blocks
 from tests.docs.reader import Reader, Terminal

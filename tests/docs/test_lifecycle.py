@@ -11,8 +11,8 @@ import httpx
 import pytest
 
 import shoal
-from shoal.node.jobs.propose import members_of
-from shoal.node.jobs.releases.facts import not_compared, step_lines
+from shoal.jobs.core.propose import members_of
+from shoal.jobs.releases.facts import not_compared, step_lines
 from shoal.node.settings.node_settings import load_settings
 from tests.docs.blocks import read_blocks
 from tests.docs.reader import Reader

@@ -14,8 +14,8 @@ from playwright.sync_api import Browser, expect
 import shoal
 from shoal.node.settings.node_settings import load_settings
 from tests.analysis.cohort import cohort
+from tests.dashboard.test_dashboard import Page, dashboard
 from tests.integration.watched import Watched
-from tests.node.telemetry.test_dashboard import Page, dashboard
 from tests.support.consortium import PROGRAM, Consortium, say, write_table
 from tests.support.mesh import any_address
 from tests.support.processes import invite

@@ -10,12 +10,12 @@ from playwright.sync_api import Browser, Page, expect
 
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.checkpoint_dirs import name_best
+from tests.dashboard.test_dashboard import dashboard
 from tests.integration.watched import Watched
 from tests.node.chat_model import MODEL, chat_files
 from tests.node.example_runs import keep, whole_run
 from tests.node.fake_node import example_reply, example_validation, fake_node
 from tests.node.serving_fixtures import certify
-from tests.node.telemetry.test_dashboard import dashboard
 from tests.support.mesh import found_mesh
 from tests.support.processes import SLOW, SLOW_STEPS, Process, run_node, status, wait_until
 

@@ -13,12 +13,12 @@ import pytest
 
 import shoal
 from shoal.cli.site_jobs import site_jobs
+from shoal.jobs.core.job_view import job_rows
 from shoal.node.common.addresses import JOIN_PORT_ABOVE
 from shoal.node.common.atomic_files import TEMPORARY
 from shoal.node.common.free_ports import free_ports
 from shoal.node.settings.node_settings import KEPT_NAME, load_settings
 from shoal.node.storage.checkpoint_dirs import CARD
-from shoal.node.telemetry.job_view import job_rows
 from shoal.proto.inspect_pb2 import ListJobsRequest
 from shoal.proto.inspect_pb2_grpc import InspectStub
 from tests.support.consortium import Consortium, say

@@ -14,9 +14,9 @@ import pytest
 import statsmodels.formula.api as smf
 
 import shoal
+from shoal.jobs.core.draft import DRAFT
 from shoal.node.common.errors import UnreachableError
 from shoal.node.identity.certificates import issue_leaf
-from shoal.node.jobs.draft import DRAFT
 from shoal.node.network.channels import open_channel
 from shoal.node.network.checked_stubs import strict_stub
 from shoal.node.network.job_service import JobClient

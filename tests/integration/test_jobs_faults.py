@@ -48,7 +48,11 @@ def test_kills_at_every_stage_lose_no_job_and_repeat_no_decision(sites):
     sites.kill(1)
     sites.until(lambda: not any(it.is_running() and it.status() != "zombie" for it in orphans))
     # A job's own process is killed too.
-    next(it for it in sites.running[2].children() if "shoal.cli.job_node" in it.cmdline()).kill()
+    next(
+        it
+        for it in sites.running[2].children()
+        if "shoal.jobs.kinds.model.job_node" in it.cmdline()
+    ).kill()
     pause.unlink()
     sites.start(1)
     sites.reach("survivor", "finished", 0)

@@ -18,9 +18,9 @@ import transformers as hf
 
 import shoal
 from shoal.cli.main import main
+from shoal.jobs.releases.copies import releases_in
 from shoal.node.common.errors import DAMAGED
 from shoal.node.common.free_ports import free_ports
-from shoal.node.jobs.releases.copies import releases_in
 from shoal.node.membership.contact_mesh import connected
 from shoal.node.membership.invitations import kept_invitation
 from shoal.node.network import transfers

@@ -5,7 +5,7 @@ import json
 import pytest
 import torch
 
-from shoal.serving.scoring.checkpoints import terms_of
+from shoal.jobs.kinds.evaluation.scoring.checkpoints import terms_of
 from shoal.training.items import add_keys, keys_of, read_keys
 from shoal.training.lm.encoding import DocumentEncoder
 from shoal.training.models.inspection import evaluating

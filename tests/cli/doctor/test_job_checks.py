@@ -8,7 +8,7 @@ from shoal.cli.doctor.doctor import examine_files
 from shoal.cli.doctor.findings import Verdict
 from shoal.cli.doctor.job_checks import judge_datasets
 from shoal.cli.doctor.mesh_checks import judge_quorum
-from shoal.node.jobs.datasets import FILE_NAME, add_dataset, new_dataset
+from shoal.jobs.core.datasets import FILE_NAME, add_dataset, new_dataset
 from tests.node.example_jobs import without_model
 from tests.node.fake_node import example_reply
 

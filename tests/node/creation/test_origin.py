@@ -8,16 +8,16 @@ import transformers
 
 import shoal
 from shoal.cli.main import main
+from shoal.jobs.core import consent
 from shoal.node.common.errors import PeerError
 from shoal.node.daemon.model_card import model_card
-from shoal.node.jobs import consent
 from shoal.node.storage.genesis import document_bytes, load_document, parse_document
 from shoal.node.storage.history import as_compressed, history_of
 from shoal.node.verify.origin import HISTORY_FILE, Ancestor, guarantee_of
 from shoal.node.verify.verify import verify_checkpoint
+from tests.jobs.test_consent import jobs, receive  # noqa: F401
 from tests.node.certified import certified_in
 from tests.node.fake_node import example_reply
-from tests.node.jobs.test_consent import jobs, receive  # noqa: F401
 from tests.training.client.models import llama, saved
 
 pytestmark = pytest.mark.filterwarnings("ignore")

@@ -10,13 +10,13 @@ import pytest
 
 from shoal.aggregation.weighting.basis import Weight
 from shoal.cli.main import main
+from shoal.jobs.core.draft import job_address
 from shoal.node.common.errors import PeerError
 from shoal.node.daemon import mesh_validation
 from shoal.node.daemon.best_checkpoint import BestCheckpoint
 from shoal.node.daemon.member_scores import MemberScores, ScoreKey
 from shoal.node.daemon.mesh_validation import recent_drop, shown_checkpoint
 from shoal.node.daemon.node_state import NodeState
-from shoal.node.jobs.draft import job_address
 from shoal.node.network.links import Links
 from shoal.node.storage.checkpoint_dirs import CARD, best_height
 from shoal.node.storage.genesis import Genesis

@@ -345,7 +345,7 @@ def test_only_what_is_declared_leaves_a_member(tmp_path, monkeypatch, child, tas
 
     # Only the sliced rounds of a large model have such a check.
     entries = [n for n in Disclosed(seen.genesis.privacy).entries if "a check" not in n.name]
-    # Only a job states rough sizes (tests/node/jobs/test_consent.py).
+    # Only a job states rough sizes (tests/jobs/test_consent.py).
     entries = [n for n in entries if n.name != "rough dataset size"]
     # Only harm leads to objections (tests/integration/test_harmful_members.py).
     entries = [n for n in entries if n.name != "objections"]

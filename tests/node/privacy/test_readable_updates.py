@@ -16,7 +16,7 @@ from shoal.node.settings.node_settings import PolicySettings, TrainSettings, loa
 from shoal.node.settings.presets import Preset, apply_preset
 from shoal.node.storage.genesis import load_document
 from shoal.training.privacy.settings import Privacy
-from tests.node.jobs.made_up import lone_site
+from tests.jobs.made_up import lone_site
 from tests.support.mesh import any_address, found_mesh, running
 from tests.support.processes import CONSENT
 

@@ -8,12 +8,12 @@ import pytest
 
 import shoal
 from shoal.cli.main import main
+from shoal.jobs.core.records import Accept, End, Start
+from shoal.jobs.kinds.analysis.analysis_run import keep_certificate
 from shoal.node.common.errors import DAMAGED
-from shoal.node.jobs.analysis_run import keep_certificate
-from shoal.node.jobs.records import Accept, End, Start
 from tests.analysis.cohort import cohort, fitted
+from tests.jobs.made_up import lone_site, proposal
 from tests.node.certified import certified_in
-from tests.node.jobs.made_up import lone_site, proposal
 from tests.training.client.models import llama, saved, tokenizer
 
 

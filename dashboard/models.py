@@ -1,0 +1,168 @@
+"""Dashboard routes that try a model, as `shoal serve` does, and export it.
+
+A model takes memory and torch takes seconds, so neither is loaded before the first request.
+"""
+
+import asyncio
+import time
+from collections.abc import AsyncIterator, Callable
+from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from starlette.requests import Request
+from starlette.responses import JSONResponse, Response
+from starlette.routing import Route
+from starlette.types import ASGIApp, Receive, Scope, Send
+
+from shoal.dashboard.server import FAILURES
+from shoal.node.common.errors import UserError
+from shoal.node.common.threads import OneThread
+from shoal.node.storage.base_model import own_base
+from shoal.node.storage.checkpoint_dirs import chosen_checkpoint, reading
+from shoal.serving.model_files import read_configuration
+from shoal.training.process import limit_threads
+from shoal.training.workloads import describe, with_known_loss
+
+if TYPE_CHECKING:
+    from shoal.serving.checkpoint_watcher import Watcher
+    from shoal.serving.predictions import Predictor
+    from shoal.serving.serve import Serving
+
+EXPORTS = "exports"
+PRECISION = "q8_0"
+CHAT = "chat"
+
+
+def use_of(directory: Path) -> str:
+    """Return CHAT or a built-in task, or "" if a directory has no model that can be tried."""
+    with suppress(*FAILURES):
+        found = describe(with_known_loss(read_configuration(chosen_checkpoint(directory))))
+        return CHAT if found.generates_text else found.task * found.predicts
+    return ""
+
+
+class Models:
+    """The API of `shoal serve` for the model of each page. Only one model is in memory."""
+
+    def __init__(self, place_of: Callable[[Request], Path]) -> None:
+        """`place_of` returns the directory that a request is about; it blocks."""
+        self._place_of, self._opened = place_of, AsyncExitStack()
+        self._loaded: tuple[Path, ASGIApp] | None = None
+        self._users, self._changed, self._exporting = 0, asyncio.Condition(), asyncio.Lock()
+
+    def routes(self, prefix: str) -> list[Route]:
+        """Return the routes below a page's path."""
+        return [
+            Route(f"{prefix}/v1/{{rest:path}}", self),
+            Route(f"{prefix}/predict", self),
+            Route(f"{prefix}/export", self._export, methods=["POST"]),
+        ]
+
+    async def aclose(self) -> None:
+        """Unload the model."""
+        self._loaded = None
+        await self._opened.aclose()
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        place = await asyncio.to_thread(self._place_of, Request(scope))
+        rest = scope["path_params"].get("rest")
+        # The dashboard has checked the token, so its page may call an API that has no key.
+        headers = [each for each in scope["headers"] if each[0] != b"origin"]
+        own = {"path": "/predict" if rest is None else f"/v1/{rest}", "headers": headers}
+        async with self._using(place) as app:
+            await app({**scope, **own}, receive, send)
+
+    @asynccontextmanager
+    async def _using(self, place: Path) -> AsyncIterator[ASGIApp]:
+        def loaded() -> ASGIApp | None:
+            return self._loaded[1] if self._loaded and self._loaded[0] == place else None
+
+        async with self._changed:
+            await self._changed.wait_for(lambda: loaded() or not self._users)
+            if (app := loaded()) is None:
+                await self.aclose()
+                self._loaded = place, (app := await self._open(place))
+            self._users += 1
+        try:
+            yield app
+        finally:
+            self._users -= 1
+            async with self._changed:
+                self._changed.notify_all()
+
+    async def _open(self, place: Path) -> ASGIApp:
+        if not (use := await asyncio.to_thread(use_of, place)):
+            raise UserError(f"{place} has no checkpoint of a chat model or of a built-in task")
+        # Leave the other cores to the node's training.
+        limit_threads(1)
+        return await (self._open_chat if use == CHAT else self._open_task)(place)
+
+    async def _open_chat(self, place: Path) -> ASGIApp:
+        serving = await asyncio.to_thread(_serving, place)
+        from shoal.serving.api import make_app
+
+        scheduler = self._opened.enter_context(serving.scheduler())
+        self._opened.callback(asyncio.create_task(serving.follow(), name="follow").cancel)
+        return make_app(scheduler)
+
+    async def _open_task(self, place: Path) -> ASGIApp:
+        watcher = await asyncio.to_thread(_predictors, place)
+        model = await asyncio.to_thread(watcher.first)
+        from shoal.serving.predictions import make_app
+        from shoal.serving.serve import newer_ones
+
+        async def follow() -> None:
+            nonlocal model
+            async for newer in newer_ones(watcher):
+                model = newer
+
+        thread = self._opened.enter_context(closing(OneThread("prediction")))
+        self._opened.callback(asyncio.create_task(follow(), name="follow").cancel)
+        return make_app(lambda: model, thread.run, key="", hosts=(), requests_max=1)
+
+    async def _export(self, request: Request) -> Response:
+        async with self._exporting:
+            lines = await asyncio.to_thread(lambda: _write(self._place_of(request)))
+        return JSONResponse({"lines": lines})
+
+
+def _predictors(place: Path) -> Watcher[Predictor]:
+    from shoal.serving.checkpoint_watcher import Watcher
+    from shoal.serving.serve_task import open_predictor
+    from shoal.training.device import pick_device
+
+    opener = partial(open_predictor, own_base(place, None), pick_device("cpu"))
+    return Watcher(place, trust=None, opener=opener)
+
+
+def _serving(node: Path) -> Serving:
+    from shoal.serving.checkpoint_watcher import CheckpointWatcher
+    from shoal.serving.llama_engine import EngineSettings
+    from shoal.serving.open_text import TextOpener
+    from shoal.serving.serve import Serving
+    from shoal.training.device import pick_device
+
+    base = own_base(node, None)
+    opener = TextOpener(base=base, device=pick_device("cpu"), engine=EngineSettings())
+    watcher = CheckpointWatcher(node, trust=None, open_text=opener, clock=time.time)
+    return Serving(watcher, watcher.first())
+
+
+def _write(node: Path) -> list[str]:
+    """Export the best checkpoint, unless already done; returns instructions for using the file."""
+    from shoal.serving.export.gguf_file import export, how_to_use
+    from shoal.serving.export.modelfile import MODELFILE
+
+    with reading(node) as checkpoint:
+        file = node.absolute() / EXPORTS / checkpoint.name / f"shoal-{checkpoint.name}.gguf"
+        try:
+            if not file.exists():
+                export(checkpoint, file, PRECISION, base=own_base(node, None))
+        finally:
+            # A failed export leaves its folders empty.
+            with suppress(OSError):
+                file.parent.rmdir()
+                file.parent.parent.rmdir()
+    return how_to_use(file, file.with_name(MODELFILE))

@@ -1,0 +1,229 @@
+"""Dashboard routes for a site's jobs. Each calls `shoal.Jobs`, as the command of its name does.
+
+The jobs are on disk, so the node need not be running.
+"""
+
+import asyncio
+import hashlib
+import time
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import aclosing, asynccontextmanager, suppress
+from dataclasses import replace
+from pathlib import Path
+from threading import Lock
+from typing import TYPE_CHECKING, Any
+
+from pydantic import BaseModel, ConfigDict, ValidationError
+from starlette.requests import Request
+from starlette.responses import HTMLResponse, JSONResponse, Response
+from starlette.routing import Route
+
+from shoal.analysis.result_file import is_result
+from shoal.dashboard.job_comparison import RunLogs, comparisons
+from shoal.dashboard.job_page import job_page
+from shoal.dashboard.loss_curves import Point
+from shoal.dashboard.mesh_poller import MeshWatch, Target, find_target
+from shoal.dashboard.models import Models, use_of
+from shoal.dashboard.server import FAILURES, OF_JOB, events, refusal
+from shoal.jobs.core.job_view import ENDED_SHOWN, Facts, current, job_rows, site_names
+from shoal.node.common.errors import UserError
+from shoal.node.membership.readable_updates import NeedsConsent
+from shoal.node.settings.node_settings import CONFIG_NAME
+from shoal.node.storage.checkpoint_dirs import best_height
+from shoal.node.storage.genesis import load_document
+
+if TYPE_CHECKING:
+    from shoal.jobs.api import Jobs
+
+# Only the job's page may frame a report. It stays in that origin, so that the page can measure it.
+REPORT_POLICY = (
+    "default-src 'none'; img-src data:; style-src 'unsafe-inline'; frame-ancestors 'self'; "
+    "sandbox allow-same-origin"
+)
+
+
+class Decision(BaseModel):
+    """The arguments of `Jobs.check`, `Jobs.accept` and `Jobs.decline`."""
+
+    model_config = ConfigDict(extra="forbid", strict=True)
+
+    base: str | None = None
+    task: str | None = None
+    strategy: str | None = None
+    reason: str = ""
+    # To the risk that the page names.
+    agrees: bool = False
+
+
+def open_jobs(
+    directory: Path, notify: Callable[[str], None] = lambda note: None, **consent: bool
+) -> Jobs:
+    """Open a node's jobs with its present policy; raises UserError."""
+    # Most nodes have no jobs, and this is slow to import.
+    from shoal.jobs.api import Jobs
+
+    return Jobs(directory, notify, **consent)
+
+
+@asynccontextmanager
+async def site_routes(
+    node: Path | None, watch: MeshWatch, beside: Sequence[Point]
+) -> AsyncIterator[list[Route]]:
+    """Yield the routes for a node directory. `beside` holds the losses of other runs."""
+    if node is None:
+        yield [Route("/state", lambda _: JSONResponse({}))]
+        return
+    site = _Site(node, watch, beside)
+    async with aclosing(Models(site.place)) as models:
+        yield [
+            Route("/state", site.overview),
+            Route(f"{OF_JOB}/state", site.job),
+            Route(f"{OF_JOB}/events", site.training),
+            Route(f"{OF_JOB}/report", site.report),
+            *(
+                Route(f"{OF_JOB}/{each}", site.decide, methods=["POST"])
+                for each in ("check", "accept", "decline")
+            ),
+            *models.routes(""),
+            *models.routes(OF_JOB),
+        ]
+
+
+class _Site:
+    """The endpoints. Starlette runs those that block in threads."""
+
+    def __init__(self, node: Path, watch: MeshWatch, beside: Sequence[Point]) -> None:
+        self._node, self._watch, self._beside = node, watch, beside
+        # Neither loading a model nor Matplotlib is safe in several threads.
+        self._logs, self._checking, self._drawing = RunLogs(), Lock(), Lock()
+
+    def place(self, request: Request) -> Path:
+        """Return the directory of the job that a request names, or else the node's."""
+        job = request.path_params.get("job")
+        return open_jobs(self._node).directory(job) if job else self._node
+
+    def overview(self, request: Request) -> Response:
+        state: dict[str, Any] = {"use": use_of(self._node)}
+        # The recorded losses are worth showing even if the genesis cannot be read.
+        with suppress(UserError):
+            state["no_model"] = load_document(self._node / "genesis")[0].has_no_model
+        if not (self._node / "jobs.db").is_file():
+            return _state(request, state | {"jobs": []})
+        from shoal.dashboard.releases import releases_view
+
+        try:
+            opened = open_jobs(self._node)
+            jobs = opened.list()
+            state["releases"] = releases_view(opened.site, {it["id"]: it["name"] for it in jobs})
+        except FAILURES as error:
+            return _state(request, state | {"trouble": str(error)})
+        for job in jobs:
+            self._watch.names.update(site_names(job))
+        shown = current(jobs, ENDED_SHOWN)
+        state["jobs"] = job_rows(shown)
+        state["comparisons"] = comparisons(shown, [*map(self._logs.of, shown)])
+        return _state(request, state)
+
+    def _show(self, request: Request) -> Facts:
+        return open_jobs(self._node).show(request.path_params["job"])
+
+    def job(self, request: Request) -> Response:
+        job = self._show(request)
+        place, recorded = Path(job["directory"]), self._logs.of(job)
+        page = job_page(job, recorded.unit) | {
+            "risk": self._risk(job["id"]) if job["state"] == "proposed" else "",
+            "best": best_height(place),
+            "is_live": _is_live(job),
+            "has_losses": bool(recorded.curve),
+            "has_report": job["kind"] == "analysis"
+            and job["state"] == "finished"
+            and is_result(place),
+        }
+        return _state(request, {"job": page, "use": use_of(place)})
+
+    def _risk(self, job: str) -> str:
+        """Return what accepting a job needs the operator's explicit consent to, or ""."""
+        from shoal.jobs.core.consent import require_consent
+
+        site = open_jobs(self._node).site
+        try:
+            checked = site.data_check(found := site.job(job))
+            require_consent(site, found.terms, checked.overlaps if checked else (), job=found)
+        except UserError as error:
+            # The job's description has any other obstacle.
+            return error.risk if isinstance(error, NeedsConsent) else ""
+        return ""
+
+    async def training(self, request: Request) -> Response:
+        def target(job: Facts) -> Target:
+            place = Path(job["directory"])
+            if not _is_live(job):
+                return Target("", records=place, job=job["name"])
+            # A job's process gets other ports whenever it starts, so they are looked up each time.
+            return replace(find_target(str(place)), address=str(place), job=job["name"])
+
+        job = await asyncio.to_thread(self._show, request)
+        watch = MeshWatch(await asyncio.to_thread(target, job), time.time, self._beside)
+        watch.names.update(site_names(job))
+        return events(request, watch, runs_it=True)
+
+    def report(self, request: Request) -> Response:
+        from shoal.jobs.kinds.analysis.analyses import finished
+
+        site = open_jobs(self._node).site
+        done = finished(site, site.job(request.path_params["job"]))
+        with self._drawing:
+            return HTMLResponse(done.report(), headers={"Content-Security-Policy": REPORT_POLICY})
+
+    async def decide(self, request: Request) -> Response:
+        try:
+            decision = Decision.model_validate_json(await request.body())
+        except ValidationError as error:
+            raise UserError(f"the decision is invalid: {error.errors()[0]['msg']}") from None
+        action = request.url.path.rpartition("/")[2]
+        return await asyncio.to_thread(self._decide, request.path_params["job"], action, decision)
+
+    def _decide(self, name: str, action: str, decision: Decision) -> Response:
+        from shoal.node.membership.join import MissingOptionsError
+
+        notes: list[str] = []
+        agrees = decision.agrees
+        jobs = open_jobs(
+            self._node, notes.append, allow_readable_updates=agrees, allow_exact_results=agrees
+        )
+        if action == "decline":
+            jobs.decline(name, decision.reason)
+            return JSONResponse({"lines": notes})
+        act = jobs.accept if action == "accept" else jobs.check
+        try:
+            with self._checking:
+                if action == "accept" and agrees:
+                    _require_seen(jobs, name)
+                facts = act(name, **decision.model_dump(include={"base", "task", "strategy"}))
+        except MissingOptionsError as error:
+            return refusal(error, options=error.options)
+        return JSONResponse({"lines": [*facts["data"], *notes]})
+
+
+def _require_seen(jobs: Jobs, name: str) -> None:
+    """Raise UserError if an analysis has overlaps that its page has not shown."""
+    job = jobs.site.job(name)
+    if job.terms.analysis:
+        shown = jobs.site.data_check(job)
+        jobs.check(name)
+        found = jobs.site.data_check(job)
+        if new := {*(found.overlaps if found else ())} - {*(shown.overlaps if shown else ())}:
+            raise UserError(f"{'; '.join(sorted(new))}. To agree to that too, accept again")
+
+
+def _is_live(job: Facts) -> bool:
+    """Whether this site may have a training process. Another job may get its port afterwards."""
+    return job["state"] in ("running", "waiting") and Path(job["directory"], CONFIG_NAME).exists()
+
+
+def _state(request: Request, content: Facts) -> Response:
+    """Return JSON that a page asks for again and again, unless its browser has it already."""
+    response = JSONResponse(content)
+    response.headers["ETag"] = tag = f'"{hashlib.sha256(response.body).hexdigest()}"'
+    is_known = request.headers.get("if-none-match") == tag
+    return Response(status_code=304, headers={"ETag": tag}) if is_known else response

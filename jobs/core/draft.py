@@ -1,0 +1,125 @@
+"""A job's model: the draft that sites decide on, and the genesis that they derive from it.
+
+A draft is a genesis document without members. Once the job starts, each site adds the same members
+and signed records to it, so the id of the job's mesh also fixes who agreed to the job.
+"""
+
+import hashlib
+import json
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+from typing import Any
+
+from shoal.jobs.core.job import Job
+from shoal.jobs.core.records import Body, Record
+from shoal.jobs.core.scheduling import SMALL_PARAMETERS
+from shoal.node.common.addresses import JOB_HOST_SUFFIX
+from shoal.node.common.errors import PeerError, UserError
+from shoal.node.identity.identity import id_text
+from shoal.node.settings.access import Access
+from shoal.node.storage.genesis import Genesis, document_bytes, parse_document
+from shoal.training.errors import TrainingError
+
+DRAFT, ANCHOR, TOKENIZER = "genesis/draft.json", "genesis/anchor.bin", "genesis/tokenizer"
+TOKENIZER_BYTES_MAX = 64 << 20
+# The [train] settings that a proposal may fix for all sites. None of them names a file or code.
+SHARED_SETTINGS = frozenset(
+    {
+        "augment",
+        "batch",
+        "eval_batches",
+        "max_rounds",
+        "offline_wait_s",
+        "rehearsal",
+        "reserved_share",
+        "seed",
+        "sequence",
+        "slow_wait_s",
+    }
+)
+
+
+def job_address(site: str) -> str:
+    """Return the address of a site in the mesh of a job."""
+    return f"{id_text(bytes.fromhex(site))}{JOB_HOST_SUFFIX}:1"
+
+
+def draft_of(genesis: Genesis, name: str) -> bytes:
+    """Return the draft of a job with the model and the settings of a genesis."""
+    content = json.loads(genesis.document)
+    return document_bytes(
+        {key: it for key, it in content.items() if key != "founders"} | {"name": name}
+    )
+
+
+def facts_of(genesis: Genesis) -> dict[str, Any]:
+    """Return the fields of a proposal that follow from its draft."""
+    kind = "program" if genesis.workload.needs_program else "training"
+    is_large = genesis.lora is not None or genesis.schema.layout.total > SMALL_PARAMETERS
+    return {
+        "kind": kind,
+        "is_secure": genesis.is_secure,
+        "is_large": is_large,
+        "epsilon": float(genesis.budget.epsilon) if genesis.budget else 0.0,
+    }
+
+
+def has_equal_weights(genesis: Genesis) -> bool:
+    """Return that field of a proposal. Stored proposals lack it, so it is not among the facts."""
+    return genesis.privacy is not None and genesis.is_secure and not genesis.privacy.weighted
+
+
+def require_arrived(job: Job, files: Iterable[Path]) -> None:
+    """Raise UserError unless the daemon has fetched these files of a proposal."""
+    if not all(map(Path.is_file, files)):
+        proposer = job.site_name(job.proposal.author)
+        raise UserError(
+            f"the files of job {job.name} have not arrived from {proposer}; try again when both "
+            "nodes are running"
+        )
+
+
+def read_draft(job: Job, place: Path) -> Genesis:
+    """Return a job's genesis, with only its proposer as a member; raises UserError."""
+    require_arrived(job, [place / DRAFT])
+    draft = (place / DRAFT).read_bytes()
+    terms = job.terms
+    try:
+        if hashlib.sha256(draft).hexdigest() != terms.draft:
+            raise ValueError("its draft has another hash than the proposal states")
+        content = json.loads(draft)
+        if document_bytes(content) != draft or content.keys() & {"founders", "job"}:
+            raise ValueError("its draft is not in the canonical form")
+        genesis = _with_members(content, {job.proposal.author: terms.size or 1})
+    except (ValueError, AttributeError, RecursionError, PeerError, TrainingError) as error:
+        raise UserError(f"job {job.name} is invalid: {error}") from None
+    is_consistent = (
+        facts_of(genesis).items() <= dict(terms).items()
+        and genesis.access == Access()
+        and not genesis.has_no_model
+        and (genesis.privacy is None or terms.size > 0)
+        and terms.train.keys() <= SHARED_SETTINGS
+    )
+    if not is_consistent:
+        raise UserError(f"job {job.name} is invalid: its proposal and its draft disagree")
+    return genesis
+
+
+def job_genesis(job: Job, place: Path) -> Genesis:
+    """Return the genesis of a job that has started; raises UserError."""
+    assert job.start is not None
+    content = json.loads(read_draft(job, place).document)
+    records: list[Record[Body]] = [job.proposal, *job.participants.values(), job.start]
+    sizes = {site: each.body.size or job.terms.size for site, each in job.participants.items()}
+    try:
+        return _with_members(content | {"job": [each.to_json() for each in records]}, sizes)
+    except PeerError as error:
+        raise UserError(f"job {job.name} is invalid: {error}") from None
+
+
+def _with_members(content: Mapping[str, Any], sizes: Mapping[str, int]) -> Genesis:
+    members = [
+        {"id": site, "address": job_address(site), "shard_tokens": size, "share_permille": 1000}
+        for site, size in sizes.items()
+    ]
+    return parse_document(document_bytes({**content, "founders": members}))

@@ -1,0 +1,273 @@
+"""A job as its records describe it, and the rules for further records. No I/O."""
+
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from typing import cast
+
+from shoal.aggregation.sums.groups import MEMBERS_MIN, needed
+from shoal.consensus.quorum import quorum
+from shoal.jobs.core.records import Accept, Allow, Body, Decline, End, Propose, Record, Start, Stop
+from shoal.node.common.errors import UserError
+from shoal.node.common.terminal import printable
+
+# The records of one type that a site may add to a job, such as changes of its decision.
+REPEATS_MAX = 8
+# The only refusal that another record can remove.
+INCOMPLETE = "it refers to an acceptance that this node does not know"
+ACCEPTED, DECLINED, UNDECIDED, NOT_ASKED = "accepted", "declined", "undecided", "not asked"
+
+
+@dataclass(frozen=True)
+class Job:
+    """`name` is unique on this node. `records` are in order of arrival, with the proposal first."""
+
+    name: str
+    records: Sequence[Record[Body]]
+
+    @property
+    def proposal(self) -> Record[Propose]:
+        """The record that created the job."""
+        return cast(Record[Propose], self.records[0])
+
+    @property
+    def id(self) -> str:
+        """The id of its proposal."""
+        return self.proposal.id
+
+    @property
+    def terms(self) -> Propose:
+        """What was proposed."""
+        return self.proposal.body
+
+    @property
+    def history(self) -> list[Record[Body]]:
+        """The records in the order that all members agree on."""
+        return sorted(self.records, key=lambda each: (each.order, each.id))
+
+    def _all[B: Body](self, says: type[B]) -> list[Record[B]]:
+        return [cast(Record[B], each) for each in self.records if isinstance(each.body, says)]
+
+    @cached_property
+    def start(self) -> Record[Start] | None:
+        """The first start to arrive, so that a second one cannot change a running job."""
+        return next(iter(self._all(Start)), None)
+
+    @cached_property
+    def stop(self) -> Record[Stop] | None:
+        """The proposer's order to end the job."""
+        return next(iter(self._all(Stop)), None)
+
+    @cached_property
+    def decisions(self) -> dict[str, Record[Body]]:
+        """Each site's latest acceptance or refusal."""
+        return {it.author: it for it in self.history if isinstance(it.body, Accept | Decline)}
+
+    @cached_property
+    def ends(self) -> dict[str, Record[End]]:
+        """How each site's part has ended."""
+        return {each.author: each for each in reversed(self._all(End))}
+
+    @cached_property
+    def participants(self) -> dict[str, Record[Accept]]:
+        """The sites that the job started with, in ascending order, and their acceptances."""
+        chosen = self._acceptances(self.start.body) if self.start else []
+        return {each.author: each for each in sorted(chosen, key=lambda each: each.author)}
+
+    @cached_property
+    def repeats(self) -> str | None:
+        """The id of the job whose result it takes, if all of its sites have named the same."""
+        named = {(it.body.repeats, it.body.repeated_sites) for it in self.participants.values()}
+        job, sites = named.pop() if len(named) == 1 else (None, 0)
+        return job if self.terms.analysis and sites == len(self.participants) else None
+
+    def consents(self, site: str) -> Iterator[tuple[str, int]]:
+        """Yield who has allowed that a site's updates are worked out, and the order of that."""
+        yield from ((it.author, it.order) for it in self._all(Allow) if it.body.site == site)
+        readable = (each for each in self._all(Accept) if each.body.is_readable)
+        yield from ((site, each.order) for each in readable if each.author == site)
+
+    def as_bits(self, sites: Collection[str]) -> int:
+        """Return some participants as an entry of `End.sums`."""
+        return sum(1 << place for place, each in enumerate(self.participants) if each in sites)
+
+    def opened_at(self, site: str) -> list[frozenset[str]]:
+        """Return the sites in each sum that a site has reported at its end."""
+        if site not in self.participants:
+            return []
+        if (sums := self.ends[site].body.sums) is None:
+            return [frozenset(self.participants)]
+        places = [*enumerate(self.participants)]
+        return [frozenset(each for place, each in places if bits >> place & 1) for bits in sums]
+
+    @property
+    def has_reported_sums(self) -> bool:
+        """Whether so many sites have ended that an honest one has reported each opened sum."""
+        return len(self.ends.keys() & self.participants) >= needed(len(self.participants))
+
+    def _acceptances(self, start: Start) -> list[Record[Accept]]:
+        return [each for each in self._all(Accept) if each.id in start.accepted]
+
+    def decision(self, site: str) -> str:
+        """Return a site's decision as a word."""
+        if (record := self.decisions.get(site)) is None:
+            return UNDECIDED if site in self.terms.sites else NOT_ASKED
+        return ACCEPTED if isinstance(record.body, Accept) else DECLINED
+
+    def site_name(self, site: str) -> str:
+        """Return a site's name with the start of its id, since names need not be unique."""
+        own = (each.name for each in self.records if each.author == site)
+        return printable(f"{next(own, self.terms.sites.get(site, ''))} ({site[:8]})".strip())
+
+    def site_names(self, sites: Collection[str]) -> str:
+        """Return the names of several sites as a list for a sentence."""
+        return ", ".join(sorted(map(self.site_name, sites)))
+
+    def participant_named(self, text: str) -> str:
+        """Return the participant with this name or start of an id; raises UserError."""
+        sites = self.participants
+        by_id = [each for each in sites if len(text) >= 4 and each.startswith(text.lower())]
+        # A site chooses its own name, which could imitate an id.
+        found = by_id or [each for each in sites if self.site_name(each) == f"{text} ({each[:8]})"]
+        if len(found) != 1:
+            names = self.site_names(sites)
+            raise UserError(
+                f'"{text}" does not name one site of job {self.name}, which has {names}'
+            )
+        return found[0]
+
+    def refusal(self, record: Record[Body]) -> str:
+        """Return why a record cannot be added to this job, or ""."""
+        body, author = record.body, record.author
+        if author not in self.terms.sites:
+            return "this site was not asked to take part"
+        if record.order <= self.proposal.order:
+            return "it precedes the proposal"
+        # A site may have to consent for each of the others.
+        most = REPEATS_MAX * (len(self.terms.sites) if isinstance(body, Allow) else 1)
+        if sum(each.author == author for each in self._all(type(body))) >= most:
+            return f"a site may add at most {most} such records to a job"
+        if isinstance(body, Start | Stop) and author != self.proposal.author:
+            return f"only the proposer, {self.site_name(self.proposal.author)}, may do that"
+        if isinstance(body, Accept) and self.terms.draft and not (self.terms.size or body.size):
+            return "an acceptance must state the size of the data"
+        return self._start_refusal(body, record.order) if isinstance(body, Start) else ""
+
+    def _start_refusal(self, start: Start, order: int) -> str:
+        chosen = self._acceptances(start)
+        if len(chosen) < len(start.accepted):
+            return INCOMPLETE
+        if len({each.author for each in chosen if each.order < order}) < len(chosen):
+            return "it must follow one acceptance of each site"
+        if not {*self.terms.needed} <= {each.author for each in chosen}:
+            return "a site that trained its model has not accepted"
+        is_enough = len(chosen) >= self._minimum(chosen)
+        return "" if is_enough else "too few sites have accepted"
+
+    def _minimum(self, chosen: Collection[Record[Accept]]) -> int:
+        for_masks = MEMBERS_MIN if self.terms.is_secure else 1
+        return max(self.terms.minimum, for_masks, *(each.body.minimum for each in chosen))
+
+    def ready(self, departed: Collection[str]) -> list[Record[Accept]]:
+        """Return the most acceptances with which the job can start, or none if it cannot yet."""
+        latest = {each.id for site, each in self.decisions.items() if site not in departed}
+        chosen = [each for each in self._all(Accept) if each.id in latest]
+        chosen.sort(key=lambda each: each.body.minimum)
+        while chosen and len(chosen) < self._minimum(chosen):
+            chosen.pop()
+        return chosen if {*self.terms.needed} <= {each.author for each in chosen} else []
+
+    def absences(self) -> list[str]:
+        """Return each site that was asked and has not accepted, with its reason."""
+        absent = (it for it in self.terms.sites if it not in (self.participants or self._willing))
+        return sorted(
+            f"{self.site_name(it)}: {self.reason(it) or self.decision(it)}" for it in absent
+        )
+
+    @property
+    def _willing(self) -> set[str]:
+        return {each for each in self.decisions if self.decision(each) == ACCEPTED}
+
+    def shortfall(self, departed: Collection[str]) -> str:
+        """Return why the proposer should give the job up, or ""."""
+        declined = (each for each in self.decisions.values() if isinstance(each.body, Decline))
+        misfits = sorted(it.author for it in declined if cast(Decline, it.body).is_misfit)
+        # Leaving a site out over a misspelt column would change a study without anyone's decision.
+        if misfits and self.terms.kind == "analysis" and self.terms.wait_s is None:
+            reason = f"{self.site_name(misfits[0])}: {self.reason(misfits[0])}"
+            return f"{reason}. With --min-sites, an analysis runs without such sites"
+        if against := [each for each in self.terms.needed if self.decision(each) == DECLINED]:
+            return f"it needs the consent of {self.site_names(against)}, which has declined"
+        if self.undecided(departed) or self.ready(departed):
+            return ""
+        is_for_masks = self.terms.is_secure and len(self._willing) < MEMBERS_MIN
+        why = f"; secure aggregation needs {MEMBERS_MIN}" * is_for_masks
+        return "; ".join(("too few sites have accepted", *self.absences())) + why
+
+    def undecided(self, departed: Collection[str]) -> list[str]:
+        """Return the members that have not answered."""
+        return [it for it in self.terms.sites if it not in self.decisions and it not in departed]
+
+    def dropouts(self, departed: Collection[str]) -> set[str]:
+        """Return the participants that have withdrawn, failed, or left the mesh before the end."""
+
+        def has_dropped_out(site: str) -> bool:
+            if site in self.ends:
+                return not self.has_finished(site)
+            since = self.participants[site].order
+            has_withdrawn = any(it.author == site and it.order > since for it in self._all(Decline))
+            return has_withdrawn or site in departed
+
+        return set(filter(has_dropped_out, self.participants))
+
+    def obstacle(self, departed: Collection[str]) -> str:
+        """Return why the job cannot start or continue, or ""."""
+        proposer = self.site_name(self.proposal.author)
+        if self.stop:
+            return printable(self.stop.body.reason) or f"{proposer} stopped it"
+        if not self.start:
+            return f"{proposer} has left the mesh" if self.proposal.author in departed else ""
+        dropouts, count = self.dropouts(departed), len(self.participants)
+        # The sums of an analysis are comparable only if they all cover the same rows.
+        spare = 0 if self.terms.is_summed else count - quorum(count)
+        if len(dropouts) <= min(spare, count - self._minimum(self.participants.values())):
+            return ""
+        first = min(dropouts, key=lambda site: (self._last_order(site), site))
+        reason = self.reason(first)
+        if first in self.ends and self.ends[first].body.is_general:
+            return reason
+        is_for_masks = self.terms.is_secure and count - len(dropouts) < MEMBERS_MIN and spare
+        why = f": {reason}" * bool(reason)
+        why += f"; secure aggregation needs {MEMBERS_MIN} sites" if is_for_masks else ""
+        return f"it cannot continue without {self.site_name(first)}{why}"
+
+    def _last_order(self, site: str) -> int:
+        return max(each.order for each in self.records if each.author == site)
+
+    def reason(self, site: str) -> str:
+        """Return the reason that a site gave for declining or failing, or ""."""
+        bodies = (it.body for it in (self.decisions.get(site), self.ends.get(site)) if it)
+        reasons = (each.reason for each in bodies if isinstance(each, Decline | End))
+        return printable(next(filter(None, reasons), ""))
+
+    def has_finished(self, site: str) -> bool:
+        """Whether a site has run the job to its end."""
+        return site in self.ends and self.ends[site].body.outcome == "finished"
+
+    def is_over(self, departed: Collection[str]) -> bool:
+        """Whether no site runs the job, or waits to."""
+        return not any(self.is_active_at(each, departed) for each in self.participants)
+
+    def is_active_at(self, site: str, departed: Collection[str]) -> bool:
+        """Whether the job is running or queued at a site."""
+        if site not in self.participants or site in self.ends:
+            return False
+        return site not in self.dropouts(departed) and not self.obstacle(departed)
+
+    def epsilon_at(self, site: str) -> float:
+        """Return the privacy budget that a site has reserved for the job, or spent on it."""
+        if self.stop and not self.start:
+            return 0.0
+        record = (self.participants if self.start else self.decisions).get(site)
+        is_paying = record and isinstance(record.body, Accept) and not record.body.is_free
+        return self.terms.epsilon if is_paying and not self.repeats else 0.0

@@ -1,0 +1,147 @@
+"""A job's state and result at a site, as `shoal job list --json` prints them. All calls block."""
+
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
+from typing import Any
+
+from shoal.jobs.core.activity import Condition
+from shoal.jobs.core.job import Job
+from shoal.jobs.core.site import FAILURE_FILE, Attendance, Site, read_attendance, read_outcome
+from shoal.jobs.core.state import (
+    Reports,
+    State,
+    by_job,
+    dropout_text,
+    final_state,
+    joined,
+    live_state,
+)
+from shoal.jobs.core.store import Progress
+from shoal.jobs.kinds.evaluation.outcome import evaluation_outcome, with_follow_ups
+from shoal.node.common.clock import time_text
+from shoal.node.network.channels import own_blocking_channel
+from shoal.node.network.job_service import Report, own_reports
+
+# A command that waits asks the daemon no more often than this.
+FRESH_S = 0.5
+_WITHOUT_PROCESS = {
+    Condition.QUEUED,
+    Condition.DOWNLOADING,
+    Condition.DISK,
+    Condition.ERROR,
+    Condition.FINISHED,
+    Condition.REMOVED,
+}
+Facts = dict[str, Any]
+
+
+class Standing:
+    """Derives the states of a site's jobs. It asks the daemon only about those that are open."""
+
+    def __init__(
+        self, site: Site, ask: Callable[[], Iterable[Report] | None] | None = None
+    ) -> None:
+        """`ask` returns the daemon's reports, or None if it is not running.
+
+        It raises TimeoutError if the daemon is too busy.
+        """
+        self.site, self._ask = site, ask or self._ask_daemon
+        self._reports: Mapping[str, Reports] | None = None
+        self._asked_at: float | None = None
+        self._is_overloaded = False
+
+    def _ask_daemon(self) -> list[Report] | None:
+        site = self.site
+        with own_blocking_channel(site.settings.node.listen, site.identity, time.time()) as channel:
+            return own_reports(channel)
+
+    def reports(self, job: Job) -> Reports | None:
+        """Return a job's reports by site, or None if the daemon is not running."""
+        if self._asked_at is None or time.monotonic() - self._asked_at > FRESH_S:
+            try:
+                found, self._is_overloaded = self._ask(), False
+            except TimeoutError:
+                found, self._is_overloaded = [], True
+            self._reports = None if found is None else by_job(found)
+            self._asked_at = time.monotonic()
+        if self._is_overloaded:
+            return {self.site.id: Report(job.id, self.site.id, Condition.OVERLOADED)}
+        return None if self._reports is None else self._reports.get(job.id, {})
+
+    def final(self, job: Job, noted: Progress) -> State | None:
+        """Return the state of a job that has ended here, without asking the daemon."""
+        place, failure = self.site.place(job), ""
+        with suppress(OSError):
+            failure = (place / FAILURE_FILE).read_text("utf-8").strip()
+        return final_state(job, self.site.id, noted, failure, read_attendance(place).dropouts)
+
+    def state(self, job: Job, noted: Progress) -> State:
+        """Return a job's state."""
+        return self.final(job, noted) or live_state(job, self.site.id, noted, self.reports(job))
+
+    def has_process(self, job: Job) -> bool:
+        """Whether this site has started a job's process."""
+        own = (self.reports(job) or {}).get(self.site.id)
+        return own is not None and own.condition not in _WITHOUT_PROCESS
+
+    def facts(self, job: Job, noted: Progress) -> Facts:
+        """Return a job as `shoal job list --json` prints it."""
+        site, state = self.site, self.state(job, noted)
+        advice = state.advice.format(node=site.directory, job=job.name)
+        outcome, attendance = read_outcome(site.place(job)), read_attendance(site.place(job))
+        if notes := [*_dropout_notes(job, attendance)]:
+            summary = outcome.get("summary", [])
+            outcome["summary"] = [*summary[:1], *notes, *summary[1:]]
+        if job.terms.kind == "evaluation":
+            outcome |= evaluation_outcome(site, job)
+        outcome = with_follow_ups(site, job, outcome)
+        return {
+            "id": job.id,
+            "name": job.name,
+            "kind": job.terms.kind,
+            "dataset": job.terms.dataset,
+            "proposer": job.site_name(job.proposal.author),
+            "proposed_at": time_text(job.proposal.time_s),
+            "state": state.name,
+            "detail": joined(state.text, state.cause, advice),
+            "since_s": state.since_s,
+            "progress": state.share,
+            "waiting_for": [
+                {"node_id": each, "name": job.site_name(each), "condition": str(condition)}
+                for each, condition in state.awaited.items()
+            ],
+            "decision": job.decision(site.id),
+            "directory": str(site.place(job)),
+            "sites": [_site_facts(job, it) for it in sorted(job.terms.sites, key=job.site_name)],
+            "outcome": outcome,
+        }
+
+
+def _dropout_notes(job: Job, attendance: Attendance) -> Iterator[str]:
+    left, newest = job.dropouts(()), max(attendance.last.values(), default=0)
+    # The end of a job that is stopped is no dropout, and an analysis with one has no result.
+    if not any(map(job.has_finished, job.ends)):
+        left &= {*attendance.dropouts}
+    for site in sorted({*left, *attendance.dropouts}, key=job.site_name):
+        what = dropout_text(job, site) if site in left else f"{job.site_name(site)} dropped out"
+        if (height := attendance.last.get(site)) is None:
+            yield f"Note: {what}."
+        elif height:
+            yield f"Note: {what}. Its last update is in checkpoint {height} of {newest}."
+        else:
+            yield f"Note: {what}. The model has none of its updates."
+
+
+def _site_facts(job: Job, site: str) -> Facts:
+    end = job.ends[site].body if site in job.ends else None
+    return {
+        "node_id": site,
+        "name": job.site_name(site),
+        "decision": job.decision(site),
+        "takes_part": site in job.participants,
+        "outcome": end.outcome if end else "",
+        "reason": job.reason(site),
+        "height": end.height if end else 0,
+        "root": (end.root if end else None) or "",
+    }

@@ -1,0 +1,198 @@
+"""`shoal.Releases`: the named models of a node, as the commands and programs use them."""
+
+import re
+import time
+import warnings
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from shoal.jobs.core.propose import wake_daemon
+from shoal.jobs.core.records import NAME_PATTERN, NAME_RULE, REASON_MAX, Refuse, Sign, StepTerms
+from shoal.jobs.core.site import Site
+from shoal.jobs.core.store import Store
+from shoal.jobs.releases.copies import keep_copies, model_of, place_of, releases_in
+from shoal.jobs.releases.facts import Facts, list_releases, release_facts, summary
+from shoal.jobs.releases.release import OPEN, Release
+from shoal.node.common.errors import UserError
+from shoal.node.common.grpc_environment import configure_grpc
+from shoal.node.common.terminal import printable
+from shoal.node.storage.releases import Reference
+from shoal.node.verify.release import Step, step_id
+
+POLL_S = 0.2
+Listing = list[Facts]
+
+
+def _warn(message: str) -> None:
+    warnings.warn(message, stacklevel=4)
+
+
+class Releases:
+    """The releases of one node. Each method does what `shoal release` does with that name.
+
+    A release is returned as the dictionary that `--json` prints. Methods raise `shoal.UserError`.
+
+    Args:
+        directory: The node directory.
+        notify: Receives notes for the user. The default issues them as warnings.
+    """
+
+    def __init__(self, directory: str | Path, notify: Callable[[str], None] = _warn) -> None:
+        configure_grpc()
+        self.site, self._notify = Site.load(Path(directory)), notify
+
+    def list(self) -> Listing:
+        """Return the releases, by name."""
+        return list_releases(self.site)
+
+    def show(self, name: str) -> Facts:
+        """Return a release with its history, its evaluations and its proposals."""
+        with self.site.store() as store:
+            release = self._known(store, name)
+        keep_copies(self.site)
+        return release_facts(self.site, release)
+
+    def propose(
+        self,
+        name: str,
+        *,
+        job: str,
+        checkpoint: int | None = None,
+        followers: bool | None = None,
+        note: str = "",
+    ) -> Facts:
+        """Propose a job's model as the next version of a name, and sign that.
+
+        `checkpoint` defaults to the best one. `followers` lets followers get the version once all
+        of its sites have signed, and defaults to the choice for the current version.
+        """
+        if not re.fullmatch(NAME_PATTERN, name):
+            raise UserError(f"{name!r} cannot be the name of a release; {NAME_RULE}")
+        model = model_of(self.site, self.site.job(job), checkpoint)
+        return self._propose(name, lambda release: model, followers, note)
+
+    def rollback(self, name: str, *, to: int | None = None, note: str = "") -> Facts:
+        """Propose to return to an earlier version, by default the one before the current one."""
+
+        def model(release: Release) -> Mapping[str, Any]:
+            if not release.history:
+                raise UserError(f"release {name} has no version yet")
+            if to is not None:
+                return Reference(place_of(self.site, name), to).step(release.history).model
+            if (previous := release.previous()) is None:
+                raise UserError(f"release {name} has no version before its current one")
+            return previous.model
+
+        return self._propose(name, model, None, note)
+
+    def _propose(
+        self,
+        name: str,
+        model: Callable[[Release], Mapping[str, Any]],
+        followers: bool | None,
+        note: str,
+    ) -> Facts:
+        with self.site.store(writes=True) as store:
+            release = releases_in(store, self.site).get(name) or Release(name, (), self.site.id)
+            current = release.history[-1] if release.history else None
+            if followers is None:
+                followers = bool(current and current.terms["followers"])
+            fields = release.next_terms(model(release))
+            terms = StepTerms(**fields, followers=followers, note=note[:REASON_MAX])
+            if current and (current.version, current.terms["followers"]) == (
+                terms.version,
+                followers,
+            ):
+                raise UserError(f"that is already the current version of {name}, {current.version}")
+            content = terms.model_dump(mode="json")
+            self._sign(
+                store, release, Step(step_id(self.site.mesh, content), self.site.mesh, content, {})
+            )
+        return self._changed(name)
+
+    def accept(self, name: str, *, proposal: str = "") -> Facts:
+        """Sign a proposal. `proposal` is the start of its id, if there are several."""
+        with self.site.store(writes=True) as store:
+            release = self._known(store, name)
+            # A site may change its mind, or sign what a quorum has signed without it.
+            others = [it for it in release.proposals if release.state(it) == OPEN or proposal]
+            step = self._one(release, proposal, release.awaiting(), others, release.history[-1:])
+            if self.site.id not in step.signatures:
+                self._sign(store, release, step)
+        return self._changed(name)
+
+    def decline(self, name: str, reason: str = "", *, proposal: str = "") -> Facts:
+        """Refuse a proposal, or withdraw one that this site has signed and that is still open."""
+        with self.site.store(writes=True) as store:
+            release = self._known(store, name)
+            step = self._one(release, proposal, release.awaiting(), release.open)
+            if self.site.id not in release.voters(step):
+                raise UserError(printable(f"release {name}: {release.obstacle(step)}"))
+            body = Refuse(name=name, step=step.id, reason=reason[:REASON_MAX])
+            self.site.say(store, None, body)
+        return self._changed(name)
+
+    def wait(self, name: str, *, timeout: float | None = None) -> Facts:
+        """Wait until no proposal is open, and this site has its copy of the current version.
+
+        Raises UserError if the newest proposal has failed.
+        """
+        deadline = time.monotonic() + (float("inf") if timeout is None else timeout)
+        if not wake_daemon(self.site):
+            self._notify(
+                f"the node is not running; start it with `shoal run {self.site.directory}`"
+            )
+        while True:
+            facts = self.show(name)
+            states = [each["state"] for each in facts["proposals"]]
+            if OPEN not in states and states and not _is_last(facts):
+                raise UserError(f"the last proposal for {name} was {states[-1]}", 1)
+            if OPEN not in states and (facts["history"][-1]["is_here"] or not facts["is_yours"]):
+                return facts
+            if time.monotonic() > deadline:
+                raise UserError(f"after {timeout:g} s, {summary(facts)}", 1)
+            time.sleep(POLL_S)
+
+    def _known(self, store: Store, name: str) -> Release:
+        found = releases_in(store, self.site).get(name)
+        if found is None or not (found.history or found.proposals):
+            directory = self.site.directory
+            raise UserError(
+                f"{directory} knows no release {name}; see `shoal release list {directory}`"
+            )
+        return found
+
+    def _one(self, release: Release, proposal: str, *choices: Sequence[Step]) -> Step:
+        """Return the step that the user means, from the first of the choices that has any."""
+        for steps in choices:
+            found = [each for each in steps if each.id.startswith(proposal)]
+            if len(found) == 1:
+                return found[0]
+            if found:
+                ids = " or ".join(each.id[:8] for each in found)
+                raise UserError(
+                    f"release {release.name} has several proposals; add --proposal {ids}"
+                )
+        raise UserError(
+            f"release {release.name} has no open proposal{f' {proposal}' * bool(proposal)}; see "
+            f"`shoal release show {self.site.directory} {release.name}`"
+        )
+
+    def _sign(self, store: Store, release: Release, step: Step) -> None:
+        if why := release.obstacle(step):
+            raise UserError(
+                printable(f"version {step.version} of {release.name} cannot be signed: {why}")
+            )
+        self.site.say(store, None, Sign(step=StepTerms(**step.terms)))
+
+    def _changed(self, name: str) -> Facts:
+        if not wake_daemon(self.site):
+            self._notify("the node is not running, so the other sites learn of this when it starts")
+        return self.show(name)
+
+
+def _is_last(facts: Facts) -> bool:
+    """Whether the newest step of a release is one that has taken effect."""
+    newest = max(each["number"] for each in facts["proposals"])
+    return any(each["number"] >= newest for each in facts["history"])

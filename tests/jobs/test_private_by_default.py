@@ -1,0 +1,147 @@
+"""Between operators an analysis has noise, unless each site has consented to exact results."""
+
+import io
+
+import pytest
+
+import shoal
+from shoal.analysis.request import Request
+from shoal.cli.main import main
+from shoal.jobs.core import consent
+from shoal.jobs.core.budgets import overdraft
+from shoal.jobs.core.propose import cost_of
+from shoal.jobs.core.records import Accept, Start
+from shoal.node.membership.readable_updates import NeedsConsent
+from tests.jobs.made_up import IDS, accepted, after, lone_site, proposal
+from tests.jobs.test_consent import receive, with_policy
+from tests.jobs.test_dataset_log import ran
+from tests.jobs.test_protection import analysis, ask
+from tests.support.consortium import write_table
+
+BY_FLAG = ("--set", "policy.allow_exact_results=true")
+
+
+@pytest.fixture
+def jobs(tmp_path):
+    found = lone_site(tmp_path / "mesh", agrees=False)
+    found.add_dataset("table", write_table(tmp_path / "table.csv", 0))
+    return found
+
+
+def asked(jobs, name, epsilon=0.0, others=IDS[:2], **options):
+    """Store another member's proposal of a summary."""
+    request = Request("stats", columns=("a",), epsilon=epsilon, **options).to_json()
+    terms = {"kind": "analysis", "draft": None, "analysis": request, **cost_of(epsilon)}
+    sites = dict.fromkeys([*others, jobs.site.id], "other")
+    with jobs.site.store(writes=True) as store:
+        order, is_secure = store.last_order() + 1, len(sites) > 2
+        store.add(proposal(order=order, name=name, sites=sites, is_secure=is_secure, **terms))
+    return jobs.site.job(name)
+
+
+@pytest.mark.parametrize(
+    ("others", "options", "epsilon"),
+    [(2, {}, 2), (1, {}, 2), (0, {}, 0), (2, {"exact": True}, 0), (0, {"epsilon": 5}, 5)],
+)
+def test_the_default_has_noise_unless_there_is_one_operator(jobs, others, options, epsilon):
+    terms = analysis(ask(jobs, IDS[:others]), **options)
+    assert terms.epsilon == terms.analysis["epsilon"] == epsilon
+    assert terms.analysis["header"] == (["a", "b", "sex", "y"] if epsilon else [])
+
+
+def test_an_option_without_a_private_form_points_to_exact(jobs):
+    options = {"formula": "y ~ a", "family": "binomial", "robust": True, "dataset": "table"}
+    with pytest.raises(shoal.UserError, match="--robust has no private form; pass --exact"):
+        ask(jobs, IDS[:2]).propose_analysis("fit", **options)
+    with pytest.raises(shoal.UserError, match="contradict"):
+        jobs.propose_analysis("fit", exact=True, epsilon=1, **options)
+
+
+@pytest.mark.parametrize("epsilon", [0.0, 50.0])
+def test_no_site_accepts_exact_results_automatically_by_default(jobs, epsilon):
+    job = asked(jobs, "first", epsilon)
+    assert "only the operator can accept it" in consent.decide(jobs.site, job)
+    with pytest.raises(NeedsConsent, match="allow_exact_results"):
+        jobs.accept("first")
+    with pytest.raises(NeedsConsent):
+        shoal.Jobs(jobs.site.directory, allow_readable_updates=True).accept("first")
+    assert jobs.show("first")["decision"] == "undecided"
+
+
+def test_a_table_that_does_not_fit_is_not_reported_before_the_consent(jobs):
+    job = asked(jobs, "first", where=("a > 1000",))
+    assert "only the operator" in consent.decide(jobs.site, job, consent.Unacceptable("", "few"))
+    assert jobs.show("first")["decision"] == "undecided"
+
+
+@pytest.fixture
+def nearly_all(tmp_path, jobs):
+    """A condition that leaves out one person."""
+    lines = (tmp_path / "table.csv").read_text().splitlines()[1:]
+    return (f"a < {max(float(each.split(',')[0]) for each in lines)}",)
+
+
+def test_a_standing_consent_does_not_cover_an_overlap(jobs, nearly_all):
+    site = with_policy(jobs, allow_exact_results=True)
+    assert consent.decide(site, asked(jobs, "first")) == ""
+    why = consent.decide(site, asked(jobs, "second", where=nearly_all))
+    assert "together with job first, this reveals the values of 1 person" in why
+    assert "together with job first" in " ".join(jobs.show("second")["description"])
+    assert jobs.show("second")["decision"] == "undecided"
+
+
+@pytest.mark.parametrize(
+    ("answer", "words", "decision"),
+    [
+        ("y", (), "accepted"),
+        ("n", (), "undecided"),
+        (None, (), "undecided"),
+        (None, BY_FLAG, "accepted"),
+    ],
+)
+def test_one_consent_covers_a_list(jobs, nearly_all, monkeypatch, capsys, answer, words, decision):
+    asked(jobs, "first")
+    asked(jobs, "second", where=nearly_all)
+    monkeypatch.setattr("sys.stdin", typed := io.StringIO(answer or ""))
+    typed.isatty = lambda: answer is not None
+    main(["job", "accept", str(jobs.site.directory), "first", "second", *words])
+    text = "".join(capsys.readouterr())
+    assert [jobs.show(each)["decision"] for each in ("first", "second")] == [decision] * 2
+    assert text.count("Do you agree?") == (answer is not None)
+    assert "together with job first, this reveals the values of 1 person" in text
+
+
+def test_the_approver_is_told_of_a_job_with_one_site_less(jobs):
+    ran(jobs, "first", kind="analysis", draft=None, analysis={"kind": "stats"})
+    asked(jobs, "second")
+    assert (
+        "together with job first, this can reveal the own sums of other"
+        in jobs.check("second")["data"]
+    )
+
+
+def test_a_site_accepts_automatically_up_to_a_total_of_ten(jobs):
+    reasons = [consent.decide(jobs.site, asked(jobs, f"job{it}", 6.0)) for it in range(3)]
+    assert reasons[:2] == ["", ""] and "above 10 only a site's operator can accept" in reasons[2]
+    assert "brings the dataset's total to 11." in " ".join(jobs.show("job2")["description"])
+    assert jobs.accept("job2")["decision"] == "accepted"
+
+
+def test_analyses_do_not_use_up_the_one_private_model_of_a_dataset_without_a_budget(jobs):
+    assert consent.decide(jobs.site, asked(jobs, "first", 2.0)) == ""
+    terms = receive(jobs, epsilon=1.0).terms
+    with jobs.site.store() as store:
+        assert not overdraft(store, jobs.site, terms)
+
+
+def test_a_job_is_free_only_if_all_of_its_sites_name_the_same_answer():
+    def started_with(*acceptances):
+        job = accepted(kind="analysis", draft=None, analysis={"kind": "stats"}, epsilon=2.0)
+        for site, each in enumerate(acceptances):
+            job = after(job, site, each)
+        return after(job, 0, Start(accepted=[each.id for each in job.ready(())]))
+
+    same = Accept(repeats="ab" * 32, repeated_sites=3)
+    assert started_with(same, same, same).epsilon_at(IDS[0]) == 0
+    for job in (started_with(same, same, Accept()), started_with(same, same)):
+        assert job.repeats is None and job.epsilon_at(IDS[0]) == 2

@@ -1,0 +1,95 @@
+"""What a private evaluation tells other sites, and what it tells the operator about that."""
+
+import json
+
+import pytest
+
+from shoal.analysis.scoring.request import FAILED, KEPT, ONLY_EXACT, OPEN, Findings
+from shoal.cli.main import main
+from shoal.jobs.core.job import Job
+from shoal.jobs.core.site import DataCheck
+from shoal.jobs.kinds.evaluation.outcome import FINDINGS_FILE
+from shoal.jobs.kinds.evaluation.scoring import process
+from shoal.jobs.kinds.evaluation.terms import training_lines
+from tests.jobs.made_up import lone_site, proposal
+from tests.jobs.test_dataset_log import ran
+from tests.jobs.test_evaluation_consent import evaluation
+from tests.training.tasks.tiny import PHRASES, pretrained
+
+UNUSABLE = ["", "text,label\n", "text,label\nmy tent,unheard\n", "other\n1\n"]
+
+
+@pytest.fixture
+def jobs(tmp_path):
+    found = lone_site(tmp_path / "mesh")
+    (tmp_path / "table.csv").touch()
+    found.add_dataset("table", tmp_path / "table.csv")
+    return found
+
+
+@pytest.fixture(scope="module")
+def classifier(tmp_path_factory):
+    """A folder with the genesis and the tokenizer of a text classifier."""
+    home = tmp_path_factory.mktemp("classifier")
+    rows = (f"{' '.join(each)},{each[1]}" for each in PHRASES)
+    (home / "data.csv").write_text("\n".join(["text,label", *rows]))
+    words = home / "mesh", "--nodes", 1, "--model", pretrained(home / "encoder", "bert")
+    assert main(["init", *map(str, words), "--data", str(home / "data.csv")]) == 0
+    folder = home / "mesh/node0/genesis"
+    for each in (folder / "tokenizer").iterdir():
+        each.copy_into(folder)
+    return folder
+
+
+def findings(jobs, name, epsilon, *models, **fields):
+    terms = evaluation(*models, scorers=[jobs.site.id], epsilon=epsilon, **fields)
+    ran(jobs, name, None, epsilon=epsilon, **terms)
+    checked = DataCheck(jobs.site.dataset("table"))
+    return process.findings_of(jobs.site, jobs.site.job(name), checked)
+
+
+@pytest.mark.parametrize("content", UNUSABLE)
+def test_unusable_data_looks_like_no_records(jobs, tmp_path, monkeypatch, classifier, content):
+    ran(jobs, "model", kind="training")
+    monkeypatch.setattr(process, "verified_copy", lambda *_: classifier)
+    monkeypatch.setattr(
+        "shoal.jobs.kinds.evaluation.scoring.checkpoints._trained", lambda *_: set()
+    )
+    (tmp_path / "table.csv").write_text(content)
+    model = jobs.site.job("model")
+    for found, records in (
+        findings(jobs, "scores", 2.0, model),
+        findings(jobs, "labels", 2.0, task="text-classification"),
+    ):
+        assert (found.stance, len(records)) == (OPEN, 0)
+        assert "could not be used" in found.notes[0]
+    assert findings(jobs, "exact", 0.0, model)[0].stance == FAILED
+    jobs.add_dataset("table", tmp_path / "table.csv", epsilon=8)
+    assert findings(jobs, "kept", 2.0, model)[0].stance == KEPT
+
+
+def test_a_program_sends_nothing_whether_or_not_it_works(jobs, tmp_path, monkeypatch):
+    ran(jobs, "model")
+    monkeypatch.setattr(process, "verified_copy", lambda *_: tmp_path)
+    found, _ = findings(jobs, "scores", 2.0, jobs.site.job("model"))
+    assert found.stance == ONLY_EXACT and "could not be used" in found.notes[0]
+
+
+@pytest.mark.parametrize(
+    ("stance", "released"), [(ONLY_EXACT, "nothing"), (OPEN, "at most metrics, with noise")]
+)
+def test_the_log_says_when_nothing_was_sent(jobs, stance, released):
+    ran(jobs, "model")
+    ran(jobs, "scores", epsilon=2.0, **evaluation(jobs.site.job("model"), epsilon=2.0))
+    jobs.directory("scores").mkdir(parents=True)
+    (jobs.directory("scores") / FINDINGS_FILE).write_text(json.dumps(Findings(stance).to_json()))
+    entries = {each["job"]: each for each in jobs.dataset_log()}
+    assert entries["scores"]["released"] == [released]
+
+
+def test_a_comparison_is_private_if_the_parent_had_another_operator(jobs):
+    ran(jobs, "first")
+    site = jobs.site
+    terms = {"sites": {site.id: ""}, "parent": site.job("first").id, "parent_height": 1}
+    lines = training_lines(site, Job("second", [proposal(**terms)]), site.settings.policy)
+    assert "epsilon" in dict(lines)["they then see"]
