@@ -242,9 +242,12 @@ def join(
         if child is not None:
             trainer = child.prepare_for(loaded.train)
             with loading():
+                from shoal.jobs.site_extension import SiteExtension
                 from shoal.node.daemon.daemon import run as run_daemon
 
-            raise typer.Exit(run_daemon(loaded, trainer, until_done=until_done))
+            raise typer.Exit(
+                run_daemon(loaded, trainer, extension=SiteExtension, until_done=until_done)
+            )
 
 
 def _answers(missing: MissingOptionsError, arguments: Sequence[str]) -> dict[str, object]:

@@ -18,9 +18,9 @@ from multiprocessing.process import BaseProcess
 from pathlib import Path
 from typing import NoReturn, cast
 
-from shoal.cli.exit_codes import exit_code_of
 from shoal.node.common.addresses import is_loopback, split_address
 from shoal.node.common.errors import INTERNAL, OK, UserError
+from shoal.node.common.exit_codes import exit_code_of
 from shoal.node.settings.node_settings import Settings
 from shoal.training.process import limit_threads, loading
 
@@ -81,6 +81,7 @@ def _prepare_fork(nodes: Collection[Settings]) -> bool:
         load_libraries()
     with loading():
         import_module("shoal.node.daemon.daemon")
+        import_module("shoal.jobs.site_extension")
     return True
 
 

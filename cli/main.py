@@ -43,13 +43,14 @@ from shoal.cli import (
 )
 from shoal.cli.demo import command as demo
 from shoal.cli.doctor import command as doctor
-from shoal.cli.exit_codes import exit_code_of
 from shoal.cli.help import Commands
 from shoal.cli.job_option import add_job_option
 from shoal.cli.options import AdaptersBase, AsJson, Device, Target, answer
 from shoal.cli.site_jobs import node_of_job, site_jobs
+from shoal.cli.usage_errors import usage_errors
 from shoal.node.common import errors
 from shoal.node.common.addresses import DEFAULT_INSPECT
+from shoal.node.common.exit_codes import exit_code_of
 from shoal.node.common.grpc_environment import configure_grpc
 from shoal.node.common.progress import progress_bar
 
@@ -307,7 +308,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
         elif sys.stdout.errors == "strict":
             sys.stdout.reconfigure(errors="backslashreplace")
     words = list(sys.argv[1:] if arguments is None else arguments)
-    # `shoal join` needs the arguments to suggest a corrected command.
-    return exit_code_of(
-        lambda: app(args=words or ["--help"], prog_name="shoal", standalone_mode=False, obj=words)
-    )
+
+    def command() -> object:
+        with usage_errors():
+            # `shoal join` needs the arguments to suggest a corrected command.
+            return app(
+                args=words or ["--help"], prog_name="shoal", standalone_mode=False, obj=words
+            )
+
+    return exit_code_of(command)

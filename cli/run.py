@@ -103,11 +103,17 @@ def _run_node(
         with training_child(loaded.train) as child:
             after_fork()
             with loading():
+                from shoal.jobs.site_extension import SiteExtension
                 from shoal.node.daemon.daemon import run as run_daemon
 
             with _running_program(loaded.node.directory, program) as process:
                 return run_daemon(
-                    loaded, child, until_done=until_done, epochs=epochs, program=process
+                    loaded,
+                    child,
+                    extension=SiteExtension,
+                    until_done=until_done,
+                    epochs=epochs,
+                    program=process,
                 )
 
 

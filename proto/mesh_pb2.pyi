@@ -474,7 +474,7 @@ class FetchRequest(_message.Message):
     HOLDINGS_FIELD_NUMBER: _builtins.int
     CONTACTS_FIELD_NUMBER: _builtins.int
     EPOCHS_FIELD_NUMBER: _builtins.int
-    JOB_FILE_FIELD_NUMBER: _builtins.int
+    FILE_FIELD_NUMBER: _builtins.int
     PIECE_BYTES_FIELD_NUMBER: _builtins.int
     OFFSET_FIELD_NUMBER: _builtins.int
     mesh_id: _builtins.bytes
@@ -506,8 +506,8 @@ class FetchRequest(_message.Message):
         """the chain of epochs as far as it is known, as data; at most 4 MiB"""
 
     @_builtins.property
-    def job_file(self) -> Global___JobFile:
-        """only on the member port, for a site that may have it"""
+    def file(self) -> Global___FileReference:
+        """a file of the layer above the node (node/network/services.py)"""
 
     def __init__(
         self,
@@ -521,44 +521,46 @@ class FetchRequest(_message.Message):
         holdings: _builtins.int = ...,
         contacts: Global___Nothing | None = ...,
         epochs: Global___Nothing | None = ...,
-        job_file: Global___JobFile | None = ...,
+        file: Global___FileReference | None = ...,
         piece_bytes: _builtins.int = ...,
         offset: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["chunk", b"chunk", "contacts", b"contacts", "delta", b"delta", "delta_log", b"delta_log", "describe", b"describe", "epochs", b"epochs", "genesis", b"genesis", "holdings", b"holdings", "job_file", b"job_file", "what", b"what"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["chunk", b"chunk", "contacts", b"contacts", "delta", b"delta", "delta_log", b"delta_log", "describe", b"describe", "epochs", b"epochs", "file", b"file", "genesis", b"genesis", "holdings", b"holdings", "what", b"what"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunk", b"chunk", "contacts", b"contacts", "delta", b"delta", "delta_log", b"delta_log", "describe", b"describe", "epochs", b"epochs", "genesis", b"genesis", "holdings", b"holdings", "job_file", b"job_file", "mesh_id", b"mesh_id", "offset", b"offset", "piece_bytes", b"piece_bytes", "what", b"what"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunk", b"chunk", "contacts", b"contacts", "delta", b"delta", "delta_log", b"delta_log", "describe", b"describe", "epochs", b"epochs", "file", b"file", "genesis", b"genesis", "holdings", b"holdings", "mesh_id", b"mesh_id", "offset", b"offset", "piece_bytes", b"piece_bytes", "what", b"what"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_what: _TypeAlias = _typing.Literal["delta", "genesis", "describe", "chunk", "delta_log", "holdings", "contacts", "epochs", "job_file"]  # noqa: Y015
+    _WhichOneofReturnType_what: _TypeAlias = _typing.Literal["delta", "genesis", "describe", "chunk", "delta_log", "holdings", "contacts", "epochs", "file"]  # noqa: Y015
     _WhichOneofArgType_what: _TypeAlias = _typing.Literal["what", b"what"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_what) -> _WhichOneofReturnType_what | None: ...
 
 Global___FetchRequest: _TypeAlias = FetchRequest  # noqa: Y015
 
 @_typing.final
-class JobFile(_message.Message):
-    """A summand is followed by all later ones of its site as they appear (jobs/core/files.py)."""
+class FileReference(_message.Message):
+    """A file of a job or of a release. The reply may stay open while the file grows: a summand is
+    followed by all later ones of its site as they appear (jobs/core/files.py).
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
-    JOB_FIELD_NUMBER: _builtins.int
+    COLLECTION_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
-    job: _builtins.str
-    """hex of the proposal's hash"""
+    collection: _builtins.str
+    """the id of a job or of a release's step; for a follower, a release's name"""
     name: _builtins.str
     def __init__(
         self,
         *,
-        job: _builtins.str = ...,
+        collection: _builtins.str = ...,
         name: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["job", b"job", "name", b"name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["collection", b"collection", "name", b"name"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___JobFile: _TypeAlias = JobFile  # noqa: Y015
+Global___FileReference: _TypeAlias = FileReference  # noqa: Y015
 
 @_typing.final
 class ChunkReference(_message.Message):

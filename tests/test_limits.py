@@ -73,7 +73,6 @@ READERS = {
         "network/server",
         "settings/toml_file",
         "network/link_messages",
-        "network/job_messages",
         "jobs/draft",
         "jobs/job",
         "jobs/records",

@@ -8,7 +8,7 @@ from collections import deque
 from enum import StrEnum
 from typing import NamedTuple
 
-from shoal.node.network.job_service import Report
+from shoal.jobs.network.service import Report
 from shoal.node.telemetry.status_client import StatusReply, newest_height
 from shoal.node.telemetry.validation_text import SCORING
 from shoal.recipe.recipe import DELTA_LOG

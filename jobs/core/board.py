@@ -15,11 +15,11 @@ from shoal.jobs.core.records import Body, Start, Stop
 from shoal.jobs.core.scheduling import Turn
 from shoal.jobs.core.site import Site
 from shoal.jobs.core.store import Progress, Store
+from shoal.jobs.network.service import JobClient
 from shoal.node.common.disk_fault import disk_fault
 from shoal.node.common.errors import UserError
 from shoal.node.common.signals import Signal, Watch
 from shoal.node.common.threads import aside
-from shoal.node.network.job_service import JobClient
 from shoal.node.network.links import Links
 from shoal.node.storage.checkpoint_heights import last_written_s
 

@@ -12,10 +12,10 @@ import structlog
 from shoal.jobs.core.board import Board
 from shoal.jobs.core.records import id_of, parse_record
 from shoal.jobs.core.store import Refused, Store
+from shoal.jobs.network.messages import RECORDS_MAX
+from shoal.jobs.network.service import Pushed, Signed
 from shoal.node.common.errors import PeerError, UnreachableError, UserError
 from shoal.node.common.signals import Watch
-from shoal.node.network.job_messages import RECORDS_MAX
-from shoal.node.network.job_service import Pushed, Signed
 
 log = structlog.get_logger()
 

@@ -20,14 +20,14 @@ from shoal.jobs.core.job import Job
 from shoal.jobs.kinds.analysis.summands import BYTES_MAX, SUMS_MAX, file_name
 from shoal.jobs.kinds.evaluation.models import MODEL_FILE
 from shoal.jobs.kinds.model.slow_sites import await_downloads
+from shoal.jobs.network.messages import DATA_BYTES_MAX
 from shoal.node.common.atomic_files import TEMPORARY, settle, sync
 from shoal.node.common.errors import PeerError
 from shoal.node.common.signals import Watch
 from shoal.node.common.threads import aside
 from shoal.node.network.checked_stubs import strict_stub
-from shoal.node.network.job_messages import DATA_BYTES_MAX
-from shoal.node.network.transfer_messages import WantJobFile
-from shoal.node.network.transfers import FILE_WAIT_S, FetchFailed, fetch_job_file
+from shoal.node.network.transfer_messages import WantFile
+from shoal.node.network.transfers import FILE_WAIT_S, FetchFailed, download_file
 from shoal.node.storage.genesis import DOCUMENT_BYTES_MAX, Genesis
 
 PAUSE_S, PAUSE_MAX_S = 0.05, 10.0
@@ -100,7 +100,7 @@ async def follow_summands(
     while True:
         pending.clear()
         with suppress(FetchFailed, PeerError):
-            want = WantJobFile(job.id, file_name(number, place))
+            want = WantFile(job.id, file_name(number, place))
             await fetch_file(board, site, want, take, SUMS_MAX * (_SIZE_BYTES + BYTES_MAX))
         await asyncio.sleep(min(PAUSE_S * 2 ** min(failures, 8), PAUSE_MAX_S))
         failures += 1
@@ -109,14 +109,14 @@ async def follow_summands(
 async def fetch_file(
     board: Board,
     site: str,
-    want: WantJobFile,
+    want: WantFile,
     take: Callable[[bytes], object],
     bytes_max: int,
     offset: int = 0,
 ) -> None:
     """Pass the pieces of another site's file to `take`; raises FetchFailed or PeerError."""
     stub, mesh = strict_stub(board.channel(site, is_bulk=True)), bytes.fromhex(board.site.mesh)
-    await fetch_job_file(stub, mesh, want, take, limit_bytes=bytes_max, offset=offset)
+    await download_file(stub, mesh, want, take, limit_bytes=bytes_max, offset=offset)
 
 
 def _is_private(name: str) -> bool:
@@ -158,7 +158,7 @@ async def download(
         if path.exists():
             return
         path.parent.mkdir(parents=True, exist_ok=True)
-        source, want = sources[attempt % len(sources)], WantJobFile(job.id, name)
+        source, want = sources[attempt % len(sources)], WantFile(job.id, name)
         try:
             with partial_file.open("ab" if begun_at else "wb") as file:
                 offset = size if source == begun_at else 0

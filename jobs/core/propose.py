@@ -39,11 +39,11 @@ from shoal.jobs.core.records import SITES_MAX, Propose
 from shoal.jobs.core.site import DataCheck, Site, keep_data_check
 from shoal.jobs.core.store import Store
 from shoal.jobs.kinds.evaluation.lineage import owners_needed
+from shoal.jobs.network.service import JobClient, MemberSite
 from shoal.node.common.atomic_files import settle, write_durably
 from shoal.node.common.errors import UnreachableError, UserError
 from shoal.node.common.memory import needed_bytes
 from shoal.node.network.channels import own_channel
-from shoal.node.network.job_service import JobClient, MemberSite
 from shoal.node.settings.access import Access
 from shoal.node.settings.hub import PREFIX
 from shoal.node.settings.node_settings import CONFIG_NAME

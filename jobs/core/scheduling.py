@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterable, Mapping
 
 from shoal.jobs.core.activity import BUSY, Condition
 from shoal.jobs.core.job import Job
-from shoal.node.network.job_service import Report
+from shoal.jobs.network.service import Report
 
 # A model is small up to this many parameters, unless it adapts a base model.
 SMALL_PARAMETERS = 1_000_000

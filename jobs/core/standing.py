@@ -19,9 +19,9 @@ from shoal.jobs.core.state import (
 )
 from shoal.jobs.core.store import Progress
 from shoal.jobs.kinds.evaluation.outcome import evaluation_outcome, with_follow_ups
+from shoal.jobs.network.service import Report, own_reports
 from shoal.node.common.clock import time_text
 from shoal.node.network.channels import own_blocking_channel
-from shoal.node.network.job_service import Report, own_reports
 
 # A command that waits asks the daemon no more often than this.
 FRESH_S = 0.5

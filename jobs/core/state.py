@@ -14,8 +14,8 @@ from shoal.jobs.core.activity import BUSY, Condition
 from shoal.jobs.core.job import ACCEPTED, UNDECIDED, Job
 from shoal.jobs.core.records import Decline
 from shoal.jobs.core.store import Progress
+from shoal.jobs.network.service import Report
 from shoal.node.common.clock import time_text
-from shoal.node.network.job_service import Report
 from shoal.node.telemetry.learning_state import CAUSES, RUINED
 
 # A job's reports by site.

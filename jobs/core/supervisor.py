@@ -37,15 +37,15 @@ from shoal.jobs.kinds.evaluation.follow_ups import is_agreed
 from shoal.jobs.kinds.evaluation.proposing import propose_follow_ups
 from shoal.jobs.kinds.evaluation.run import run_evaluation
 from shoal.jobs.kinds.model.model_run import ModelRun, last_checkpoint
+from shoal.jobs.network.inspection import ListJobs
+from shoal.jobs.network.service import CALL_S, MemberSite, Pushed, Report, Signed, Streams
 from shoal.jobs.releases.host import ReleaseHost
 from shoal.node.common.addresses import split_address
 from shoal.node.common.clock import now_ms
 from shoal.node.common.errors import PeerError, UserError
 from shoal.node.common.signals import Signal, Watch
 from shoal.node.common.threads import aside
-from shoal.node.network.job_service import CALL_S, MemberSite, Pushed, Report, Signed, Streams
 from shoal.node.network.links import Links
-from shoal.node.network.status_service import ListJobs
 from shoal.training.process import release_memory
 
 log = structlog.get_logger()
@@ -338,7 +338,7 @@ class Supervisor:
         finally:
             del self._runs[job.id]
 
-    # --- what other sites ask for (job_service.JobHost) -------------------------------------------
+    # --- what other sites ask for (network/service.py) --------------------------------------------
 
     async def receive(self, caller: bytes, records: Sequence[Signed]) -> Pushed:
         """Store the records that are new and valid."""

@@ -15,9 +15,9 @@ from shoal.jobs.core.scheduling import Turn, blockers, last_turn, patience_s
 from shoal.jobs.core.site import DATA_CHECK_FILE
 from shoal.jobs.core.state import State, by_job, live_state
 from shoal.jobs.core.store import Progress
+from shoal.jobs.network.service import Report
 from shoal.node.common.errors import UserError
 from shoal.node.common.signals import Signal, Watch, scaled
-from shoal.node.network.job_service import Report
 
 log = structlog.get_logger()
 

@@ -17,6 +17,7 @@ from shoal.jobs.core.board import Board, logged
 from shoal.jobs.core.files import fetch_file
 from shoal.jobs.core.job import Job
 from shoal.jobs.core.store import Store
+from shoal.jobs.network.messages import DATA_BYTES_MAX
 from shoal.jobs.releases.copies import keep_copies, place_of, releases_in
 from shoal.jobs.releases.release import Release
 from shoal.node.common.clock import now_ms
@@ -24,8 +25,7 @@ from shoal.node.common.errors import PeerError, UserError
 from shoal.node.common.signals import Watch
 from shoal.node.common.threads import aside
 from shoal.node.membership.submit_operation import bearer_refusal
-from shoal.node.network.job_messages import DATA_BYTES_MAX
-from shoal.node.network.transfer_messages import WantJobFile
+from shoal.node.network.transfer_messages import WantFile
 from shoal.node.network.transfers import FetchFailed
 from shoal.node.replication.release_download import download_version
 from shoal.node.storage.releases import LISTING, read_listing
@@ -90,7 +90,7 @@ class ReleaseHost:
     async def _fetch(
         self, site: str, step: Step, name: str, take: Callable[[bytes], object], bytes_max: int
     ) -> None:
-        await fetch_file(self._board, site, WantJobFile(step.id, name), take, bytes_max)
+        await fetch_file(self._board, site, WantFile(step.id, name), take, bytes_max)
 
     def knows(self, step: str) -> bool:
         """Whether an id is that of a step."""

@@ -28,8 +28,6 @@ from shoal.consensus.ledger.members import MemberRecord
 from shoal.gossip.anchor import Anchor
 from shoal.gossip.delta import COUNTER_MAX
 from shoal.gossip.relay.settled import SettledState
-from shoal.jobs.core.places import owner, trained_rows
-from shoal.jobs.core.site import keep_outcome
 from shoal.node.common.addresses import is_loopback
 from shoal.node.common.disk_fault import disk_fault
 from shoal.node.common.errors import NO_SPACE, OK, UserError
@@ -41,15 +39,16 @@ from shoal.node.common.signals import Watch
 from shoal.node.common.threads import aside
 from shoal.node.creation.machine import workload_values
 from shoal.node.daemon import until_done as run_end
+from shoal.node.daemon.extension import Extension, ProgramEnded
 from shoal.node.daemon.node import Node, Stored
 from shoal.node.daemon.recorder import recording
 from shoal.node.daemon.round_facts import RoundFacts
 from shoal.node.daemon.rounds.privacy_spent import SPENT
 from shoal.node.daemon.shared_model import INLINE_BYTES, SharedModel
+from shoal.node.daemon.status import key_warnings
 from shoal.node.daemon.trainer import TrainerProcess
 from shoal.node.daemon.trainer_process import ProgramThread, Trainer, TrainerChild
 from shoal.node.identity.identity import Identity, short
-from shoal.node.identity.key_backup import backup_warnings
 from shoal.node.member.member import restore_replica
 from shoal.node.membership.membership import MembershipEnded
 from shoal.node.network.public_replies import public
@@ -69,12 +68,9 @@ from shoal.node.storage.frame_files import FILE_BYTES_MIN, FrameFiles
 from shoal.node.storage.genesis import Genesis, load_genesis
 from shoal.node.stored.older_archive import migrate_archive
 from shoal.node.stored.older_data import with_migrated_data
-from shoal.node.telemetry.learning_state import RUINED, ruin
 from shoal.node.telemetry.prometheus import MetricsServer, serve_metrics
 from shoal.node.telemetry.run_events import Tracker
-from shoal.node.telemetry.status_client import as_plain
 from shoal.node.telemetry.trackers import open_trackers
-from shoal.training.client.command import INTERRUPTED
 from shoal.training.process import release_memory, return_large_blocks
 from shoal.training.settings import TrainingOptions
 from shoal.training.worker.program_session import serve_program
@@ -94,6 +90,7 @@ def run(
     settings: Settings,
     child: TrainerChild | None,
     *,
+    extension: type[Extension] = Extension,
     until_done: bool = False,
     epochs: float | None = None,
     program: Popen[bytes] | None = None,
@@ -102,6 +99,7 @@ def run(
 
     Args:
         child: The training process, or None if a user program trains or nothing does.
+        extension: What a layer above adds to the node.
         until_done: Also stop when the run has finished.
         epochs: Vote to change the length of the run to this many epochs.
         program: The process that runs a training command. The node stops if it fails.
@@ -117,7 +115,13 @@ def run(
     with closing(ProgramThread(serve_program)) if has_program else nullcontext(child) as trainer:
         return uvloop.run(
             run_node(
-                settings, trainer, trackers, until_done=until_done, epochs=epochs, program=program
+                settings,
+                trainer,
+                trackers,
+                extension=extension,
+                until_done=until_done,
+                epochs=epochs,
+                program=program,
             )
         )
 
@@ -133,7 +137,7 @@ class Opened:
     spent: Mapping[str, Any]
 
 
-async def open_node(settings: Settings) -> Opened:
+async def open_node(settings: Settings, extension: type[Extension] = Extension) -> Opened:
     """Build a node from its directory; raises UserError and leaves nothing open."""
     directory = settings.node.directory
     identity = Identity.load(directory / "identity.key")
@@ -182,7 +186,7 @@ async def open_node(settings: Settings) -> Opened:
             model=model,
             facts=facts,
         )
-        node = Node(settings, stored)
+        node = Node(settings, stored, extension)
         await model.restore_pending()
     except BaseException:
         await database.close()
@@ -220,12 +224,13 @@ async def run_node(
     child: Trainer | None,
     trackers: Mapping[str, Tracker] | None = None,
     *,
+    extension: type[Extension] = Extension,
     until_done: bool = False,
     epochs: float | None = None,
     program: Popen[bytes] | None = None,
 ) -> int:
     """Build a node from its directory, run it, and close everything in order."""
-    opened = await open_node(settings)
+    opened = await open_node(settings, extension)
     node, database, state = opened.node, opened.database, opened.node.state
     genesis, model = state.genesis, opened.model
     try:
@@ -241,9 +246,8 @@ async def run_node(
             boot=database.boots,
             byzantine_tolerance=node.member.replica.inspect().faults_tolerated,
         )
-        if not genesis.job:
-            for warning in backup_warnings(settings.node.directory, state.node_id):
-                log.warning("identity.no-backup", why=warning)
+        for warning in key_warnings(state):
+            log.warning("identity.no-backup", why=warning)
         # Exclude loaded modules from collection: scanning them would block the loop.
         gc.freeze()
         gc.set_threshold(COLLECTED_AFTER)
@@ -256,9 +260,11 @@ async def run_node(
             mu = model.rule.proximal_mu
             prepare = partial(worker_configuration, settings, genesis, steps, mu)
             configuration = await aside(prepare, None)
+            if not settings.train.program:
+                configuration = {**configuration, **node.extension.observer.training_options()}
             if genesis.budget is not None:
                 configuration = {**configuration, "account": _account(node, trainer)}
-        ends = [partial(_reach_end, node, epochs, program, until_done=until_done)]
+        ends = [partial(_reach_end, node, epochs, until_done=until_done)]
         if program is not None:
             ends.append(partial(_watch, program, node))
         async with recording(state, database.boots, trackers or {}) as recorder:
@@ -310,8 +316,6 @@ def worker_configuration(
     if train.program:
         return {"program": {**_program(settings, genesis), "proximal_mu": proximal_mu}}
     sizes = [member.shard_tokens for member in genesis.initial_members]
-    place = settings.node.directory
-    job = genesis.job and owner(place)
     return {
         **train.model_dump(include=set(TrainingOptions.model_fields)),
         **workload_values(genesis, train, settings.node.directory),
@@ -328,7 +332,6 @@ def worker_configuration(
         "schedule_tokens": mesh.schedule_tokens,
         "residual": place_of_residual(train, genesis),
         "spent": list(spent),
-        "trained_rows": str(trained_rows(place.absolute().parents[1], job)) if job else "",
     }
 
 
@@ -340,8 +343,8 @@ def _account(node: Node, trainer: TrainerProcess) -> list[object]:
         trainer.fallbacks.append(BUDGET_IN_NODE)
         log.warning("training.fallback", what=BUDGET_IN_NODE)
     mesh, me = node.mesh_id.hex(), node.state.node_id.hex()
-    # One key runs many jobs, and each of them needs its own entry.
-    entry = f"{me}-{mesh[:16]}" if node.state.genesis.job else me
+    # A key that is lent to several meshes needs an entry for each of them.
+    entry = me if node.state.owns_identity else f"{me}-{mesh[:16]}"
     return [str(directory), mesh, entry, settings.policy.max_epsilon]
 
 
@@ -383,10 +386,9 @@ async def _serve(
     ends: Sequence[Callable[[], Awaitable[object]]],
 ) -> None:
     """Listen and work until a signal, an error, or the return of one of `ends`."""
-    list_jobs = node.jobs.listing(asyncio.get_running_loop()) if node.jobs else None
     places = node.state.settings.node
     token = renew_token(places.directory)
-    server = Server(node, node.links, node.meters, node.jobs, list_jobs, token)
+    server = Server(node, node.links, node.meters, node.extension.services, token)
     join, inspect, prometheus = places.join_listen, places.inspect_listen, places.metrics_listen
     await server.start(places.listen, join=join, inspect=inspect)
     metrics: MetricsServer | None = None
@@ -398,7 +400,7 @@ async def _serve(
     try:
         if prometheus:
             shown = node.status if is_loopback(prometheus) else node.status_for_others
-            metrics = serve_metrics(prometheus, lambda: public(shown()), list_jobs)
+            metrics = serve_metrics(prometheus, lambda: public(shown()), node.extension.metrics)
         log.info(
             "node.listening",
             address=places.listen,
@@ -433,22 +435,19 @@ async def _serve(
         await node.stop()
 
 
-async def _reach_end(
-    node: Node, epochs: float | None, program: Popen[bytes] | None, *, until_done: bool
-) -> None:
+async def _reach_end(node: Node, epochs: float | None, *, until_done: bool) -> None:
     """Return when the node should stop by itself, which is never without `until_done`."""
     if epochs is not None:
         await node.set_epochs(epochs)
     if not until_done:
         await asyncio.Event().wait()
     checkpoints = Watch(node.state.checkpoint_written)
-    is_job, directory = bool(node.state.genesis.job), node.state.settings.node.directory
+    observer, directory = node.extension.observer, node.state.settings.node.directory
     reply = await run_end.until_done(
         node.status,
         checkpoints,
         others_train=node.state.has_training_neighbour,
-        # A site that misses the end of a job can still get it later (jobs/supervisor.py).
-        may_hurry=lambda: is_job and program is not None and program.poll() is not None,
+        may_hurry=observer.may_hurry,
     )
     lines = run_end.run_summary(
         reply,
@@ -456,32 +455,12 @@ async def _reach_end(
         generates_text=node.state.genesis.workload.generates_text,
         problems=node.state.facts.problems,
     )
-    if is_job:
-        keep_outcome(directory, [*lines], as_plain(reply.validation), ruin(reply))
-        return
-    print("\n".join(lines), flush=True)
-    if ruin(reply):
-        raise UserError(f"training failed, since {RUINED}")
-
-
-class ProgramEnded(UserError):
-    """The training command has failed, or has ended although its job needs it."""
-
-    def __init__(self) -> None:
-        super().__init__(
-            "the training command failed, so the node has stopped; the cause is printed above"
-        )
+    observer.finished(reply, [*lines])
 
 
 async def _watch(program: Popen[bytes], node: Node) -> None:
-    """Raise ProgramEnded if that happens. Never returns."""
-    code, state = await aside(program.wait, None), node.state
-    # A program gets an error at the end of a failed run, but the others may still need this node.
-    if code in (0, INTERRUPTED) or (state.genesis.job and ruin(node.status())):
-        # The operator of a mesh can start another program, but nobody attends to a job.
-        if not state.genesis.job:
-            await asyncio.Event().wait()
-        await run_end.until_needed(state)
+    """Raise ProgramEnded if the node cannot go on without its training command. Never returns."""
+    await node.extension.observer.program_exited(await aside(program.wait, None))
     raise ProgramEnded
 
 

@@ -7,15 +7,13 @@ mesh has not certified. Cards get published, so a card is built from the declare
 
 import json
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import structlog
 
-from shoal.jobs.core.site import Attendance
 from shoal.node.common.signals import Watch
 from shoal.node.common.terminal import printable
-from shoal.node.daemon.attendance import attendance
 from shoal.node.daemon.disclosed_status import disclosed_status
 from shoal.node.daemon.node_state import NodeState
 from shoal.node.daemon.status import status_reply
@@ -48,21 +46,20 @@ TEXT_MAX = 120
 HUB_PIPELINES = {"text2text-generation": "text-generation"}
 
 
-async def keep_model_card(state: NodeState) -> None:
+async def keep_model_card(state: NodeState, notes: Callable[[], Sequence[str]]) -> None:
     """Keep the card up to date until cancelled, and update it once more then."""
     watch = Watch(state.checkpoint_written, state.validation_changed, state.ledger_changed)
     try:
         while True:
             await watch.wait(settle_s=state.scaled(UPDATE_S))
-            _update(state)
+            _update(state, notes())
     finally:
-        _update(state)
+        _update(state, notes())
 
 
-def _update(state: NodeState) -> None:
+def _update(state: NodeState, notes: Sequence[str]) -> None:
     reply = status_reply(state, brief=True)
-    sites = attendance(state) if state.genesis.job else Attendance()
-    text = model_card(state.genesis, reply, [*state.shards().values()], state.disclosed, sites)
+    text = model_card(state.genesis, reply, [*state.shards().values()], state.disclosed, notes)
     path = state.settings.node.directory / CARD
     try:
         if text and not (path.is_file() and path.read_bytes() == text.encode()):
@@ -83,14 +80,14 @@ def model_card(
     status: StatusReply,
     sizes: Sequence[int],
     disclosed: Disclosed | None = None,
-    sites: Attendance = Attendance(),  # noqa: B008 - it is immutable
+    notes: Sequence[str] = (),
 ) -> str:
     """Return the card, or "" before the first trained checkpoint.
 
     Args:
         sizes: The amount of training data that each member has declared.
         disclosed: What this node discloses; by default, all that its privacy mode allows.
-        sites: Who has taken part, in the mesh of a job.
+        notes: Further paragraphs on the training data.
     """
     disclosed = disclosed or Disclosed(genesis.privacy)
     reply = disclosed_status(of_best(status), disclosed, ("status", "card"))
@@ -105,7 +102,7 @@ def model_card(
     for section in (
         _overview(genesis, reply, checkpoint),
         _data(genesis, reply, checkpoint, sizes, disclosed),
-        _dropouts(sites),
+        notes,
         _oversight(reply),
         _evaluation(genesis, reply),
         _privacy(genesis),
@@ -176,16 +173,8 @@ def _data(
         )
     # The single output of a regression model is not a label.
     if len(labels := genesis.workload.labels) > 1 and "card.labels" in disclosed:
-        more = f", and {len(labels) - LABELS_SHOWN:,} more" * (len(labels) > LABELS_SHOWN)
+        more = f", and {len(labels) - LABELS_SHOWN:,} more" if len(labels) > LABELS_SHOWN else ""
         yield f"Labels: {', '.join(map(_code, labels[:LABELS_SHOWN]))}{more}."
-
-
-def _dropouts(sites: Attendance) -> Iterator[str]:
-    if heights := sorted(sites.last[each] for each in sites.dropouts):
-        when = (
-            f"one after checkpoint {it}" if it else "one before its first update" for it in heights
-        )
-        yield f"{len(heights)} of the {len(sites.last)} sites dropped out: {', '.join(when)}."
 
 
 def _oversight(reply: StatusReply) -> Iterator[str]:

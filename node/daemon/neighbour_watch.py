@@ -53,7 +53,7 @@ async def watch_neighbours(state: NodeState) -> None:
         namesakes = [
             f'member {short(peer)} is also named "{name}"; set node.name in node.toml'
             for peer in state.neighbours
-            if state.names.get(peer) == name and not state.genesis.job
+            if state.names.get(peer) == name and state.owns_identity
         ]
         if namesakes and namesakes[0] not in state.warnings:
             log.warning("name.taken", why=namesakes[0])

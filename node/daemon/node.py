@@ -26,24 +26,21 @@ from shoal.consensus.replica import Replica
 from shoal.gossip.delta import DeltaHeader, DeltaReference
 from shoal.gossip.relay.relay_events import Held, LinkDown, LinkUp
 from shoal.gossip.terms import Stage
-from shoal.jobs.core.site import Site
-from shoal.jobs.core.supervisor import Supervisor
 from shoal.node.common.addresses import split_peer
 from shoal.node.common.clock import now_ms
 from shoal.node.common.counters import LoopLag, Meters
 from shoal.node.common.errors import UserError
 from shoal.node.common.signals import Watch
-from shoal.node.daemon.attendance import record_attendance
 from shoal.node.daemon.best_checkpoint import BestCheckpoint
 from shoal.node.daemon.disclosed_status import disclosed_status
 from shoal.node.daemon.driver import Driver
 from shoal.node.daemon.explain_reply import explain_reply
+from shoal.node.daemon.extension import Extension
 from shoal.node.daemon.mesh_validation import STORED, MeshValidation
 from shoal.node.daemon.message_capture import open_capture
 from shoal.node.daemon.model_card import keep_model_card
 from shoal.node.daemon.neighbour_watch import watch_neighbours
 from shoal.node.daemon.node_state import CHECKPOINTS_SHOWN, NodeState
-from shoal.node.daemon.opened_sums import OpenedSums
 from shoal.node.daemon.peer_selection import PeerSelection, contacts, ledger_version
 from shoal.node.daemon.publisher import Publisher
 from shoal.node.daemon.pushing import push
@@ -110,7 +107,7 @@ class Stored:
 class Node:
     """A running node, except for its listener and signal handling."""
 
-    def __init__(self, settings: Settings, stored: Stored) -> None:
+    def __init__(self, settings: Settings, stored: Stored, extension: type[Extension]) -> None:
         identity, genesis = stored.identity, stored.genesis
         database, model = stored.database, stored.model
         self._settings, self._identity, self._genesis = settings, identity, genesis
@@ -119,8 +116,9 @@ class Node:
         self.mesh_id, self.rows, self.meters = genesis.mesh_id, Rows(), Meters()
 
         self.member = self._make_member(stored)
-        self.links = self._make_links()
-        self.state = self._make_state(stored)
+        self.links = self._make_links(extension)
+        self.state = self._make_state(stored, extension)
+        self.extension = extension(self.state)
         self._worker = NodeWorker(
             self.state, database, stored.tokenizer, on_written=self._on_written, tell=self.rows.tell
         )
@@ -134,12 +132,11 @@ class Node:
         )
         model.on_pending.append(self._on_pending)
 
-        self._opened_sums = OpenedSums(settings.node.directory, lambda: model.terms)
         secrets = masking.Masker(
             identity.node_id,
             draw=os.urandom,
             shared_with=identity.shared_with,
-            allows=self._opened_sums.allows,
+            allows=self.extension.observer.allows_sum,
         )
         sender = model.tally.sender(secrets, stored.facts.sequence, self._weight)
         self.publisher = Publisher(
@@ -172,14 +169,6 @@ class Node:
         )
         self._tokenizer = stored.tokenizer
         self.genesis = ServedGenesis(genesis, stored.tokenizer, anchor=first, meters=self.meters)
-        self.jobs = None if genesis.job else self._make_supervisor()
-
-    def _make_supervisor(self) -> Supervisor:
-        site = Site(self._settings, self._identity, self.mesh_id.hex())
-        state = self.state
-        return Supervisor(
-            site, self.links, lambda: self._replica.ledger, state.ledger_changed, state.names
-        )
 
     def _on_pending(self, header: DeltaHeader) -> None:
         if header.sender == self._identity.node_id:
@@ -236,7 +225,7 @@ class Node:
             rng=random.Random(),
         )
 
-    def _make_links(self) -> Links:
+    def _make_links(self, extension: type[Extension]) -> Links:
         addresses = self._settings.node
         selection = PeerSelection(
             self._replica, me=self._identity.node_id, told=self._configured_peers
@@ -257,11 +246,10 @@ class Node:
             on_down=lambda peer: self.driver.feed(LinkDown(peer)),
             on_message=lambda peer, message: self.driver.received(peer, message),
             load_delta=self.delta_blob,
-            # The daemons carry a job's connections, through their own relays if need be.
-            uses_relays=not self._genesis.job,
+            uses_relays=extension.uses_relays,
         )
 
-    def _make_state(self, stored: Stored) -> NodeState:
+    def _make_state(self, stored: Stored, extension: type[Extension]) -> NodeState:
         settings, me = self._settings, self._identity.node_id
 
         def stage() -> Stage:
@@ -296,6 +284,7 @@ class Node:
             facts=stored.facts,
             best=best,
             questions=Questions(self._database.put_meta),
+            owns_identity=extension.owns_identity,
             applicants=lambda: self._submissions.applicants(now_ms()),
         )
 
@@ -343,7 +332,7 @@ class Node:
 
     @property
     def is_guarded(self) -> bool:
-        return self._opened_sums.is_guarded
+        return self.extension.observer.guards_sums
 
     @property
     def stopped_members(self) -> frozenset[bytes]:
@@ -399,7 +388,7 @@ class Node:
             self._validation.secure.run(),
             self._screening.run(),
             self._restores.run(),
-            keep_model_card(self.state),
+            keep_model_card(self.state, self.extension.observer.card_notes),
             self._join_and_train(trainer),
             self.publisher.send_keys(
                 trains=self._settings.train.enabled, length=self.state.run_tokens
@@ -407,8 +396,7 @@ class Node:
             watch_neighbours(self.state),
             self._submissions.share_applicants(self.links),
             log_state(self.status),
-            self.jobs.run() if self.jobs else record_attendance(self.state),
-            self._opened_sums.hold_updates(self.state),
+            self.extension.run(),
         ]
         async with asyncio.TaskGroup() as group:
             for coroutine in coroutines:

@@ -69,6 +69,8 @@ class NodeState:
     inbox: Callable[[], int]
     best: BestCheckpoint
     questions: Questions
+    # Whether the key and the name are this node's to look after (extension.py).
+    owns_identity: bool = True
     # Returns the newcomers that await approval.
     applicants: Callable[[], list[Join]] = list
     # What screening.py has found, and whether restores.py expects a restore.
@@ -96,8 +98,8 @@ class NodeState:
     checkpoints: dict[int, CheckpointFacts] = field(default_factory=dict)
     # The newest checkpoint with a delta of each member.
     last_updates: dict[bytes, int] = field(default_factory=dict)
-    # Why the first sum of a job cannot be unmasked with the sites that train (opened_sums.py).
-    held_for_sites: str = ""
+    # Why an extension keeps this node from sending updates at the moment (extension.py).
+    held_back: str = ""
     # In event loop time; 0 if nothing was committed since this node started.
     committed_at: float = 0.0
     # Seconds between the last checkpoints.
@@ -129,8 +131,8 @@ class NodeState:
         """Return why this node may send no update at the moment, or ""."""
         if self.is_suspended:
             return SUSPENDED
-        if self.held_for_sites:
-            return self.held_for_sites
+        if self.held_back:
+            return self.held_back
         is_listed = self.node_id in self.model.terms.members
         if self.facts.is_withheld and not is_listed and self.node_id in self.shards():
             return "waiting for membership"

@@ -5,6 +5,7 @@ Reads only and never waits, since it runs on the event loop.
 
 import asyncio
 import math
+from collections.abc import Sequence
 from dataclasses import asdict
 from statistics import median
 
@@ -80,7 +81,7 @@ def status_reply(state: NodeState, *, brief: bool = False) -> StatusReply:
         address=settings.node.advertised,
         warnings=[
             *filter(None, ["" if member else state.facts.approval]),
-            *(() if state.genesis.job else backup_warnings(settings.node.directory, state.node_id)),
+            *key_warnings(state),
             *mode_warnings(settings.node.directory),
             *(_awaiting(each) for each in state.applicants()[:1] if validator),
             *state.warnings,
@@ -131,6 +132,13 @@ def status_reply(state: NodeState, *, brief: bool = False) -> StatusReply:
             for member, eviction in sorted(replica.ledger.evictions().items())
         ],
     )
+
+
+def key_warnings(state: NodeState) -> Sequence[str]:
+    """Return a warning if this node has a key of its own without a backup."""
+    if not state.owns_identity:
+        return ()
+    return backup_warnings(state.settings.node.directory, state.node_id)
 
 
 def _awaiting(join: Join) -> str:

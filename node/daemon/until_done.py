@@ -42,8 +42,6 @@ STALLED_S = 60.0
 COLLECT_S = 60.0
 # Once every member has every score, only `shoal status --watch` and dashboards need to catch up.
 LINGER_S = 1.5
-# A program may exit a moment before the node learns that the run is complete.
-OWED_CHECKS = 4
 ENDLESS = (
     "--until-done needs a run with an end, but this mesh trains until it is "
     "stopped. Start the node without it, or create a mesh with `shoal init "
@@ -85,21 +83,6 @@ async def until_done(
         elif loop.time() - since >= wait_s(reply, may_hurry=may_hurry()):
             return reply
         await asyncio.sleep(scaled(CHECK_S, members))
-
-
-async def until_needed(state: NodeState) -> None:
-    """After a user program has exited, return if the run turns out to need more of it."""
-    checks = 0
-    while checks < OWED_CHECKS:
-        await asyncio.sleep(CHECK_S)
-        is_owed = state.trainer is not None and state.trainer.rounds_owed > 0
-        is_exact, model = state.genesis.recipe.is_exact, state.model
-        is_complete = 0 < state.run_tokens() <= (model.terms.tokens if is_exact else model.tokens)
-        # With delta-log, a fast member may have done its share before the others.
-        has_done_its_share = (
-            not is_exact and state.facts.steps > 0 and state.has_training_neighbour()
-        )
-        checks = checks + 1 if is_owed and not (is_complete or has_done_its_share) else 0
 
 
 async def await_failure(state: NodeState, status: Callable[[], StatusReply]) -> str:

@@ -60,7 +60,7 @@ class Training(Protocol):
 
     @property
     def is_guarded(self) -> bool:
-        """Whether it trains in a job whose secure sums alone hide it from other operators."""
+        """Whether a secure sum that lacks a member could reveal an update to another operator."""
 
     @property
     def has_budget(self) -> bool:

@@ -28,7 +28,7 @@ from shoal.node.membership.invitations import (
     refusal_error,
 )
 from shoal.node.network import transfers
-from shoal.node.network.transfer_messages import WantJobFile
+from shoal.node.network.transfer_messages import WantFile
 from shoal.node.replication.release_download import download_version, fetch_bytes
 from shoal.node.storage.releases import discard, is_release
 from shoal.node.verify.formats import Refused
@@ -60,7 +60,7 @@ REFUSED_S = 60.0
 async def _fetch(
     stub: Stub, mesh: bytes, release: str, name: str, take: Callable[[bytes], object], limit: int
 ) -> None:
-    await transfers.fetch_job_file(stub, mesh, WantJobFile(release, name), take, limit_bytes=limit)
+    await transfers.download_file(stub, mesh, WantFile(release, name), take, limit_bytes=limit)
 
 
 async def begin_following_release(

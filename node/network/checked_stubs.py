@@ -5,11 +5,11 @@ transfer_messages.py replace its deserialisers: with an interceptor in the serve
 channel in the client. A refused message is delivered as a PeerError, which `sound` raises.
 """
 
+from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 
 import grpc
 
-from shoal.node.network import job_messages
 from shoal.node.network.dial_back_messages import LOOKS
 from shoal.node.network.limited_channel import method_at, screened
 from shoal.node.network.link_messages import FRAMES
@@ -29,17 +29,21 @@ if TYPE_CHECKING:
     from shoal.proto.mesh_pb2_grpc import MeshAsyncStub
 
 _OF_MESH: tuple[Screen[Any], ...] = FRAMES, FETCHES, JOINS, FAREWELLS, RECALLS
-_SCREENS: tuple[Screen[Any], ...] = (*_OF_MESH, LOOKS, PIECES, WAITS, *job_messages.REQUESTS)
-_REQUESTS = {each.descriptor: each for each in _SCREENS}
+_SCREENS: tuple[Screen[Any], ...] = (*_OF_MESH, LOOKS, PIECES, WAITS)
 
 
 class StrictServer(grpc.aio.ServerInterceptor):
-    """Validates the requests to the services Mesh, Look, Carry and Jobs."""
+    """Validates the requests to the services Mesh, Look and Carry, and to those of `added`."""
+
+    def __init__(self, added: Iterable[Screen[Any]] = ()) -> None:
+        self._screens = {each.descriptor: each for each in (*_SCREENS, *added)}
 
     async def intercept_service(self, continuation: Any, details: Any) -> Any:
         """Return the method's handler with another deserialiser."""
         handler = await continuation(details)
-        if handler is not None and (screen := _REQUESTS.get(method_at(details.method).input_type)):
+        if handler is None:
+            return None
+        if screen := self._screens.get(method_at(details.method).input_type):
             return handler._replace(request_deserializer=screen.receive)
         return handler
 

@@ -4,12 +4,14 @@ Numbers pass. Any text or nested message is removed unless it is listed here, so
 cannot show a cell, a path or an error by accident.
 """
 
+from collections.abc import Mapping
+
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
 from shoal.proto.inspect_pb2 import Metric, Training
 
-# Ids, addresses, names of nodes and jobs, and words that the code chooses, by message.
+# Ids, addresses, names of nodes, and words that the code chooses, by message.
 PUBLIC = {
     "StatusReply": "node node_id mesh_id version address role training gossip consensus "
     "checkpoints peers event_loop rejected sent_bytes received_bytes mesh_parameters "
@@ -26,10 +28,6 @@ PUBLIC = {
     "Harm": "node_id name",
     "ExplainReply": "due_why proposer members",
     "Waited": "node_id liveness",
-    "ListJobsReply": "jobs",
-    "Job": "id name kind dataset proposer state decision sites waiting_for",
-    "AwaitedSite": "node_id name condition",
-    "JobSite": "node_id name decision outcome root",
 }
 _NOT_NUMBERS = (
     FieldDescriptor.TYPE_STRING,
@@ -38,18 +36,18 @@ _NOT_NUMBERS = (
 )
 
 
-def public[M: Message](reply: M) -> M:
+def public[M: Message](reply: M, listed: Mapping[str, str] = PUBLIC) -> M:
     """Remove from a reply everything that is only for the node's owner, and return it."""
-    allowed = PUBLIC.get(reply.DESCRIPTOR.name, "").split()
+    allowed = listed.get(reply.DESCRIPTOR.name, "").split()
     for field, value in reply.ListFields():
         if field.type in _NOT_NUMBERS and field.name not in allowed:
             reply.ClearField(field.name)
         elif isinstance(value, Message):
-            public(value)
+            public(value, listed)
         elif field.message_type and not field.message_type.GetOptions().map_entry:
             for index in reversed(range(len(value))):
                 # A metric such as f1/LABEL is named after a value in the data.
-                if isinstance(each := public(value[index]), Metric) and "/" in each.name:
+                if isinstance(each := public(value[index], listed), Metric) and "/" in each.name:
                     del value[index]
     if isinstance(reply, Training):
         # What follows a colon is an error message or advice.

@@ -27,14 +27,14 @@ from shoal.node.network.address_limits import Admission
 from shoal.node.network.authorization import Gate
 from shoal.node.network.checked_stubs import StrictServer
 from shoal.node.network.dial_back import LookServicer
-from shoal.node.network.job_service import JobHost, JobsServicer
 from shoal.node.network.link_messages import MESSAGE_BYTES_MAX
 from shoal.node.network.links import Links
 from shoal.node.network.message_screen import sound
 from shoal.node.network.nat_relay import CarryServicer
 from shoal.node.network.pace import Pace, longest_s, piece_within_limits
 from shoal.node.network.server_backend import Backend
-from shoal.node.network.status_service import InspectServicer, ListJobs
+from shoal.node.network.services import Files, Services
+from shoal.node.network.status_service import InspectServicer
 from shoal.node.network.transfer_messages import (
     DATA_BYTES_MAX,
     HeldChunks,
@@ -45,9 +45,9 @@ from shoal.node.network.transfer_messages import (
     WantDeltaLog,
     WantDescription,
     WantEpochs,
+    WantFile,
     WantGenesis,
     WantHoldings,
-    WantJobFile,
     make_contacts,
     make_description,
     make_genesis_header,
@@ -59,7 +59,6 @@ from shoal.node.network.transfers import BEST_METADATA, INVITATION_METADATA
 from shoal.proto import inspect_pb2, mesh_pb2, mesh_pb2_grpc
 from shoal.proto.carry_pb2_grpc import add_CarryServicer_to_server
 from shoal.proto.inspect_pb2_grpc import add_InspectServicer_to_server
-from shoal.proto.jobs_pb2_grpc import add_JobsServicer_to_server
 from shoal.proto.look_pb2_grpc import add_LookServicer_to_server
 
 log = structlog.get_logger()
@@ -144,13 +143,13 @@ class MeshServicer(mesh_pb2_grpc.MeshServicer):
         links: Links,
         meters: Meters,
         gate: Gate,
-        jobs: JobHost | None = None,
+        files: Files | None = None,
     ) -> None:
         self._backend = backend
         self._links = links
         self._meters = meters
         self._gate = gate
-        self._jobs = jobs
+        self._files = files
         self._admission = Admission()
 
     async def Link(self, request_iterator: Any, context: Any) -> None:  # type: ignore[override]
@@ -174,13 +173,13 @@ class MeshServicer(mesh_pb2_grpc.MeshServicer):
     async def Fetch(
         self, request: mesh_pb2.FetchRequest, context: Any
     ) -> AsyncIterator[mesh_pb2.Chunk]:
-        """Stream a delta, a chunk of a checkpoint, the genesis or a job's file."""
-        # A stream of summands stays open for a whole analysis. Like the other calls of a job, it is
-        # not counted, so that it takes no place from deltas and chunks.
-        is_for_a_job = not isinstance(request, PeerError) and request.HasField("job_file")
+        """Stream a delta, a chunk of a checkpoint, the genesis or a file."""
+        # The stream of a growing file may stay open for hours. Like the calls of added services, it
+        # is not counted, so that it takes no place from deltas and chunks.
+        is_for_a_file = not isinstance(request, PeerError) and request.HasField("file")
         with ExitStack() as call:
             try:
-                if self._jobs is None or not is_for_a_job:
+                if self._files is None or not is_for_a_file:
                     await self._admit(call, "fetch", context)
                 want = parse_fetch(sound(request))
             except PeerError as error:
@@ -258,9 +257,11 @@ class MeshServicer(mesh_pb2_grpc.MeshServicer):
                 pieces = pieces_of(blob, DATA_BYTES_MAX)
                 while piece := await asyncio.to_thread(next, pieces, None):
                     yield piece
-            case WantJobFile(job, name):
-                file = _found(self._jobs).read_file(self._gate.caller(context).node_id, job, name)
-                async with aclosing(file):
+            case WantFile(collection, name):
+                caller = self._gate.caller(context).node_id
+                async with aclosing(
+                    _found(self._files).read_file(caller, collection, name)
+                ) as file:
                     async for data in file:
                         yield data
 
@@ -320,7 +321,7 @@ class JoinServicer(MeshServicer):
     """The service for joining nodes and followers."""
 
     def __init__(
-        self, backend: Backend, links: Links, meters: Meters, gate: Gate, releases: JobHost | None
+        self, backend: Backend, links: Links, meters: Meters, gate: Gate, releases: Files | None
     ) -> None:
         super().__init__(backend, links, meters, gate)
         self._releases = releases
@@ -345,8 +346,8 @@ class JoinServicer(MeshServicer):
 
     async def _answer(self, want: Want, context: Any) -> AsyncIterator[_Part]:
         invitation = bytes(dict(context.invocation_metadata()).get(INVITATION_METADATA, b""))
-        if self._releases is not None and isinstance(want, WantJobFile | WantContacts):
-            release = want.job if isinstance(want, WantJobFile) else ""
+        if self._releases is not None and isinstance(want, WantFile | WantContacts):
+            release = want.collection if isinstance(want, WantFile) else ""
             if refusal := self._releases.follower_refusal(invitation, release):
                 self._refuse("not-invited")
                 await _abort(context, grpc.StatusCode.PERMISSION_DENIED, refusal)
@@ -355,7 +356,7 @@ class JoinServicer(MeshServicer):
                     yield chunk
                 return
         # These are for members. Deltas of committed cuts are also for holders of an invitation.
-        if isinstance(want, WantDelta | WantJobFile):
+        if isinstance(want, WantDelta | WantFile):
             raise _NotHereError
         with_deltas = isinstance(want, WantDeltaLog)
         if reason := self._backend.download_refusal(invitation, with_deltas=with_deltas):
@@ -370,7 +371,7 @@ class JoinServicer(MeshServicer):
             yield chunk
 
     async def _for_follower(self, want: Want, invitation: bytes) -> AsyncIterator[_Part]:
-        if not isinstance(want, WantJobFile):
+        if not isinstance(want, WantFile):
             yield make_contacts(self._backend.contacts())
             return
         try:
@@ -389,17 +390,17 @@ class Server:
         backend: Backend,
         links: Links,
         meters: Meters,
-        jobs: JobHost | None = None,
-        list_jobs: ListJobs | None = None,
+        services: Services | None = None,
         token: str = "",
     ) -> None:
         """`token` gives a caller of the inspection port whole replies."""
+        services = services or Services()
         self._admitted = links.admitted
         self.gate = gate = Gate(links.admitted, meters)
         self._members = grpc.aio.server(
             options=SERVER_OPTIONS,
             maximum_concurrent_rpcs=CONCURRENT_CALLS_MAX,
-            interceptors=(gate, StrictServer()),
+            interceptors=(gate, StrictServer(services.screens)),
         )
         self._newcomers = grpc.aio.server(
             options=JOIN_OPTIONS,
@@ -409,21 +410,19 @@ class Server:
         self._local = grpc.aio.server(
             options=SERVER_OPTIONS, maximum_concurrent_rpcs=CONCURRENT_CALLS_MAX
         )
-        mesh = MeshServicer(backend, links, meters, gate, jobs)
+        mesh = MeshServicer(backend, links, meters, gate, services.files)
         mesh_pb2_grpc.add_MeshServicer_to_server(mesh, self._members)
-        join = JoinServicer(backend, links, meters, gate, jobs)
+        join = JoinServicer(backend, links, meters, gate, services.files)
         mesh_pb2_grpc.add_MeshServicer_to_server(join, self._newcomers)
         look = LookServicer(backend.address_of, links.admitted, gate, links.proxy)
         add_LookServicer_to_server(look, self._members)
         add_CarryServicer_to_server(CarryServicer(links.nat_relay, gate), self._members)
-        if jobs is not None:
-            add_JobsServicer_to_server(JobsServicer(jobs, gate), self._members)
-        for server, status, brief, listing, needed in (
-            (self._members, backend.status_for_others, backend.brief_status, None, None),
-            (self._local, backend.status, backend.status, list_jobs, token),
-        ):
-            inspect = InspectServicer(status, brief, backend.explain, listing, needed)
-            add_InspectServicer_to_server(inspect, server)
+        services.add_to(self._members, gate)
+        for_members = InspectServicer(
+            backend.status_for_others, backend.brief_status, backend.explain
+        )
+        add_InspectServicer_to_server(for_members, self._members)
+        add_InspectServicer_to_server(services.inspector(backend, token), self._local)
         self._health = HealthServicer()
         health_pb2_grpc.add_HealthServicer_to_server(self._health, self._local)
         self._inspect = inspect_pb2.DESCRIPTOR.services_by_name["Inspect"].full_name

@@ -1,17 +1,13 @@
 """The service Inspect: a node's status, for its operator and for members."""
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from functools import partial
+from collections.abc import AsyncIterator, Callable
 from typing import Any
 
 import grpc
-from google.protobuf.json_format import ParseDict
 from google.protobuf.message import Message
 
-from shoal.node.common.errors import UserError
 from shoal.node.common.owner import is_token
-from shoal.node.common.threads import aside
 from shoal.node.network.public_replies import public
 from shoal.proto import inspect_pb2, inspect_pb2_grpc
 
@@ -20,8 +16,6 @@ WATCH_INTERVAL_MS_MIN = 100
 BRIEF_METADATA = "shoal-brief"
 # Carries "Bearer TOKEN", with the token in the node's directory.
 TOKEN_METADATA, BEARER = "authorization", "Bearer "
-# Returns the JSON of the job with a name, or of the newest jobs for "". It blocks.
-ListJobs = Callable[[str], Sequence[Mapping[str, Any]]]
 
 
 class InspectServicer(inspect_pb2_grpc.InspectServicer):
@@ -32,7 +26,6 @@ class InspectServicer(inspect_pb2_grpc.InspectServicer):
         status: Callable[[], inspect_pb2.StatusReply],
         brief: Callable[[], inspect_pb2.StatusReply],
         explain: Callable[[int], inspect_pb2.ExplainReply],
-        list_jobs: ListJobs | None = None,
         token: str | None = None,
     ) -> None:
         """`token` is what a caller needs for whole replies; None where a gate checks callers."""
@@ -40,14 +33,14 @@ class InspectServicer(inspect_pb2_grpc.InspectServicer):
         self._status = status
         self._brief = brief
         self._explain = explain
-        self._list_jobs = list_jobs
 
-    def _may_see_all(self, context: Any) -> bool:
+    def may_see_all(self, context: Any) -> bool:
+        """Whether the caller gets whole replies."""
         given = dict(context.invocation_metadata()).get(TOKEN_METADATA, "")
         return self._token is None or is_token(given.removeprefix(BEARER), self._token)
 
     def _shown[M: Message](self, reply: M, context: Any) -> M:
-        return reply if self._may_see_all(context) else public(reply)
+        return reply if self.may_see_all(context) else public(reply)
 
     async def Status(
         self, request: inspect_pb2.StatusRequest, context: Any
@@ -74,16 +67,6 @@ class InspectServicer(inspect_pb2_grpc.InspectServicer):
     async def ListJobs(
         self, request: inspect_pb2.ListJobsRequest, context: Any
     ) -> inspect_pb2.ListJobsReply:
-        """List the jobs, for this machine only."""
-        reply = inspect_pb2.ListJobsReply()
-        if self._list_jobs is None:
-            await context.abort(grpc.StatusCode.PERMISSION_DENIED, "this port lists no jobs")
-            return reply
-        try:
-            jobs = await aside(partial(self._list_jobs, request.job), None)
-        except UserError as error:
-            why = str(error) if self._may_see_all(context) else "no such job can be listed"
-            await context.abort(grpc.StatusCode.NOT_FOUND, why)
-        for facts in jobs:
-            ParseDict(dict(facts), reply.jobs.add(), ignore_unknown_fields=True)
-        return self._shown(reply, context)
+        """Refuse. Only a servicer of the layer above answers this (services.py)."""
+        await context.abort(grpc.StatusCode.PERMISSION_DENIED, "this port lists no jobs")
+        raise AssertionError("abort always raises")

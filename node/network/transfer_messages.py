@@ -31,7 +31,7 @@ CONTACTS_MAX = 16
 DATA_BYTES_MAX = CHUNK_BYTES
 GENESIS_FILES_MAX = 16
 GENESIS_FILE_BYTES_MAX = 64 << 20
-# The longest request has the name of a job's file.
+# The longest request has the name of a file.
 FETCH_BYTES_MAX = 1024
 JOIN_BYTES_MAX = OPERATION_BYTES_MAX + 16
 # One vote of each kind, of which only a VIEW-CHANGE is long (consensus/recall.py).
@@ -129,10 +129,10 @@ class WantEpochs:
 
 
 @dataclass(frozen=True, slots=True)
-class WantJobFile:
-    """Request for a file of a job."""
+class WantFile:
+    """Request for a file that the layer above the node serves (services.py)."""
 
-    job: str
+    collection: str
     name: str
 
 
@@ -145,7 +145,7 @@ type Want = (
     | WantHoldings
     | WantContacts
     | WantEpochs
-    | WantJobFile
+    | WantFile
 )
 
 
@@ -225,9 +225,9 @@ def make_fetch(mesh_id: bytes, want: Want) -> mesh_pb2.FetchRequest:
             return mesh_pb2.FetchRequest(mesh_id=mesh_id, contacts=mesh_pb2.Nothing())
         case WantEpochs():
             return mesh_pb2.FetchRequest(mesh_id=mesh_id, epochs=mesh_pb2.Nothing())
-        case WantJobFile(job, name):
-            file = mesh_pb2.JobFile(job=job, name=name)
-            return mesh_pb2.FetchRequest(mesh_id=mesh_id, job_file=file)
+        case WantFile(collection, name):
+            file = mesh_pb2.FileReference(collection=collection, name=name)
+            return mesh_pb2.FetchRequest(mesh_id=mesh_id, file=file)
 
 
 def parse_fetch(request: mesh_pb2.FetchRequest) -> Want:
@@ -251,8 +251,8 @@ def parse_fetch(request: mesh_pb2.FetchRequest) -> Want:
         return WantContacts()
     if kind == "epochs":
         return WantEpochs()
-    if kind == "job_file":
-        return WantJobFile(request.job_file.job, request.job_file.name)
+    if kind == "file":
+        return WantFile(request.file.collection, request.file.name)
     raise PeerError("malformed-message", "the download request does not say what to download")
 
 

@@ -1,4 +1,4 @@
-"""Bulk transfers of deltas, chunks, the genesis and job files: streams with a size limit.
+"""Bulk transfers of deltas, chunks, the genesis and other files: streams with a size limit.
 
 The receiver fixes the maximum size before the first byte, and cancels on more. Nothing is trusted
 here: the caller checks the data by its hash or certificate. A transfer may take any time while its
@@ -36,9 +36,9 @@ from shoal.node.network.transfer_messages import (
     WantDeltaLog,
     WantDescription,
     WantEpochs,
+    WantFile,
     WantGenesis,
     WantHoldings,
-    WantJobFile,
     make_fetch,
     parse_contacts,
     parse_description,
@@ -56,7 +56,7 @@ if TYPE_CHECKING:
 
 # The time for a short reply. A piece of data also gets the time that it takes on a slow link.
 STALL_TIMEOUT_S = 10.0
-# A job's file may be awaited this long.
+# A file that does not exist yet may be awaited this long.
 FILE_WAIT_S = 20.0
 # The invitation of a joining node or a follower, sent with each request to a join port.
 INVITATION_METADATA = "shoal-invitation-bin"
@@ -321,16 +321,16 @@ async def fetch_delta_log(
     return totals[-1]
 
 
-async def fetch_job_file(
+async def download_file(
     stub: MeshAsyncStub,
     mesh_id: bytes,
-    want: WantJobFile,
+    want: WantFile,
     take: Callable[[bytes], object],
     *,
     limit_bytes: int,
     offset: int = 0,
 ) -> None:
-    """Pass the pieces of a job's file to `take`, on the loop; raises FetchFailed, PeerError."""
+    """Pass the pieces of a file to `take`, on the loop; raises FetchFailed, PeerError."""
     pieces = _download(
         stub, mesh_id, want, limit_bytes=limit_bytes, offset=offset, wait_s=2 * FILE_WAIT_S
     )

@@ -1,27 +1,14 @@
-"""Identify the jobs and exported models of earlier releases, which have no file that names them."""
+"""Identify the exported models of earlier releases, which have no file that names them."""
 
-import json
 import re
-from contextlib import suppress
 from pathlib import Path
 
-from shoal.jobs.core.records import id_of
-from shoal.node.verify.agreement import CERTIFICATE
 from shoal.node.verify.compressed import FACTS, Compressed
 from shoal.node.verify.origin import COMPRESSED, Ancestor, Origin
 
 _CARD = re.compile(
     rb"^# Checkpoint (\d{1,18}) of mesh .*?^- Mesh id: `([0-9a-f]{64})`", re.M | re.S
 )
-
-
-def unmarked_job(place: Path) -> str | None:
-    """Return the id of a directory's job, whose result begins with the signed proposal, or None."""
-    for file, key in ((CERTIFICATE, None), ("genesis/genesis.json", "job")):
-        with suppress(OSError, ValueError, LookupError, TypeError):
-            content = json.loads((place / file).read_bytes())
-            return id_of((content[key] if key else content)[0]["text"])
-    return None
 
 
 def unmarked_export(directory: Path) -> Origin:

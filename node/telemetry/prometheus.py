@@ -8,8 +8,7 @@ sample, since a loss of 0 would distort averages.
 import asyncio
 import socket
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from socketserver import ThreadingMixIn
 from wsgiref.simple_server import WSGIRequestHandler, WSGIServer
 
@@ -18,11 +17,9 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, InfoM
 from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
-from shoal.jobs.core.job_view import ENDED_SHOWN, Facts, current
 from shoal.node.common.addresses import split_address
 from shoal.node.common.errors import UserError
 from shoal.node.common.terminal import printable
-from shoal.node.network.status_service import ListJobs
 from shoal.node.telemetry.mesh_state import mesh_state
 from shoal.node.telemetry.status_client import StatusReply, newest_height
 
@@ -195,43 +192,20 @@ def families(reply: StatusReply) -> Iterator[Metric]:
     yield traffic
 
 
-def job_families(jobs: Sequence[Facts]) -> Iterator[Metric]:
-    """The states of a site's jobs. Prometheus reserves the label `job` for itself."""
-
-    def gauge(name: str, text: str, *labels: str) -> GaugeMetricFamily:
-        return GaugeMetricFamily(f"shoal_job_{name}", text, labels=("name", *labels))
-
-    state = gauge("state", "1 for the state that `shoal job list` shows.", "kind", "state")
-    since = gauge("since_seconds", "When the job last advanced or ended, in seconds since 1970.")
-    progress = gauge("progress_ratio", "The completed share of a job that has an end.")
-    awaited = gauge("waiting_for", "1 for each site that holds the job up.", "site", "condition")
-    for job in current(jobs, ENDED_SHOWN):
-        name = job["name"]
-        state.add_metric((name, job["kind"], job["state"]), 1)
-        since.add_metric((name,), job["since_s"])
-        if job["progress"]:
-            progress.add_metric((name,), job["progress"])
-        for site in job["waiting_for"]:
-            awaited.add_metric((name, site["name"], site["condition"]), 1)
-    yield from (state, since, progress, awaited) if jobs else ()
-
-
 class _Scrape(Collector):
     def __init__(
         self,
         status: Callable[[], StatusReply],
-        list_jobs: ListJobs | None,
+        added: Callable[[], Iterable[Metric]],
         loop: asyncio.AbstractEventLoop,
     ) -> None:
-        self._status, self._list_jobs = status, list_jobs
+        self._status, self._added = status, added
         self._loop = loop
 
     def collect(self) -> Iterator[Metric]:
         reply = asyncio.run_coroutine_threadsafe(self._ask(), self._loop).result(ANSWER_S)
         yield from families(reply)
-        # A damaged jobs.db must not hide the node's other metrics.
-        with suppress(UserError):
-            yield from job_families(self._list_jobs("") if self._list_jobs else ())
+        yield from self._added()
 
     async def _ask(self) -> StatusReply:
         return self._status()
@@ -261,11 +235,14 @@ class MetricsServer(ThreadingMixIn, WSGIServer):
 
 
 def serve_metrics(
-    address: str, status: Callable[[], StatusReply], list_jobs: ListJobs | None = None
+    address: str, status: Callable[[], StatusReply], added: Callable[[], Iterable[Metric]] = tuple
 ) -> MetricsServer:
-    """Serve the reply of `status`, which runs on this event loop; raises UserError."""
+    """Serve the reply of `status` and further metrics; raises UserError.
+
+    `status` runs on this event loop, and `added` in the thread of a scrape.
+    """
     registry = CollectorRegistry()
-    registry.register(_Scrape(status, list_jobs, asyncio.get_running_loop()))
+    registry.register(_Scrape(status, added, asyncio.get_running_loop()))
     ProcessCollector(registry=registry)
     host, port = split_address(address)
     try:

@@ -62,9 +62,9 @@ from shoal.node.network.transfer_messages import (
     WantDelta,
     WantDeltaLog,
     WantDescription,
+    WantFile,
     WantGenesis,
     WantHoldings,
-    WantJobFile,
     make_description,
     make_fetch,
     make_genesis_header,
@@ -163,7 +163,7 @@ def bulk_seeds() -> list[bytes]:
         WantChunk(4, member(4)),
         WantDeltaLog(4),
         WantHoldings(4),
-        WantJobFile(member(5).hex(), "sums/0-1"),
+        WantFile(member(5).hex(), "sums/0-1"),
     ]
     described = Description(4, b"operation", b"certificate", b"settled", 4096, ADDRESSES[:1], b"")
     held = HeldChunks(frozenset(ADDRESSES[::2]), True)

@@ -15,13 +15,13 @@ import statsmodels.formula.api as smf
 
 import shoal
 from shoal.jobs.core.draft import DRAFT
+from shoal.jobs.network.service import JobClient
 from shoal.node.common.errors import UnreachableError
 from shoal.node.identity.certificates import issue_leaf
 from shoal.node.network.channels import open_channel
 from shoal.node.network.checked_stubs import strict_stub
-from shoal.node.network.job_service import JobClient
-from shoal.node.network.transfer_messages import WantJobFile
-from shoal.node.network.transfers import FetchFailed, NotHeld, fetch_job_file
+from shoal.node.network.transfer_messages import WantFile
+from shoal.node.network.transfers import FetchFailed, NotHeld, download_file
 from shoal.node.telemetry.status_client import credentials
 from shoal.node.verify.agreement import agreement_in
 from shoal.node.verify.formats import Refused
@@ -65,9 +65,9 @@ def call_as(sites, caller, callee, call):
 
 
 async def read(sites, channel, job, name):
-    pieces, want = [], WantJobFile(job, name)
+    pieces, want = [], WantFile(job, name)
     mesh_id = bytes.fromhex(sites.jobs[0].site.mesh)
-    await fetch_job_file(strict_stub(channel), mesh_id, want, pieces.append, limit_bytes=1 << 20)
+    await download_file(strict_stub(channel), mesh_id, want, pieces.append, limit_bytes=1 << 20)
     return b"".join(pieces)
 
 

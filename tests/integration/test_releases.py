@@ -24,7 +24,7 @@ from shoal.node.common.free_ports import free_ports
 from shoal.node.membership.contact_mesh import connected
 from shoal.node.membership.invitations import kept_invitation
 from shoal.node.network import transfers
-from shoal.node.network.transfer_messages import WantJobFile
+from shoal.node.network.transfer_messages import WantFile
 from shoal.node.storage.releases import LISTING, file_facts
 from shoal.node.verify.release import HISTORY, history_bytes, read_history
 from shoal.serving.release_watcher import ReleaseWatcher
@@ -216,9 +216,9 @@ async def require_only_its_release(ward, other_version):
             (transfers.NotHeld, "risk", f"{other_version}/result.json"),
             (transfers.NotHeld, "risk", "../../node.toml"),
         ):
-            want = WantJobFile(release, name)
+            want = WantFile(release, name)
             with pytest.raises(refusal):
-                await transfers.fetch_job_file(stub, mesh, want, len, limit_bytes=1 << 20)
+                await transfers.download_file(stub, mesh, want, len, limit_bytes=1 << 20)
         with pytest.raises(transfers.NotInvited):
             await transfers.fetch_genesis(stub)
 

@@ -14,8 +14,8 @@ from shoal.jobs.core import consent, propose
 from shoal.jobs.core.draft import DRAFT, draft_of, facts_of
 from shoal.jobs.core.records import Propose, Stop
 from shoal.jobs.core.site import DataCheck
+from shoal.jobs.network.service import MemberSite
 from shoal.node.common.errors import UnreachableError
-from shoal.node.network.job_service import MemberSite
 from shoal.node.storage.genesis import Genesis, document_bytes, load_document
 from shoal.training.privacy.settings import Privacy
 from tests.jobs.made_up import IDS, WEIGHTS, lone_site, proposal, record

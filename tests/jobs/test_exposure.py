@@ -11,7 +11,7 @@ from shoal.gossip.terms import Restored
 from shoal.jobs.core import consent, exposure
 from shoal.jobs.core.records import Accept, Allow, Decline, End, Start
 from shoal.jobs.core.site import DataCheck, keep_data_check, read_opened_sums
-from shoal.node.daemon.opened_sums import OpenedSums
+from shoal.jobs.kinds.model.opened_sums import OpenedSums
 from shoal.node.membership.readable_updates import NeedsConsent
 from tests.jobs.made_up import IDS, WEIGHTS, lone_site, proposal, record
 from tests.jobs.test_protection import ask

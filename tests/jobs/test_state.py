@@ -13,7 +13,7 @@ from shoal.jobs.core.standing import Standing
 from shoal.jobs.core.state import FAULTS, final_state, live_state
 from shoal.jobs.core.store import Progress
 from shoal.jobs.kinds.model.slow_sites import is_awaited
-from shoal.node.network.job_service import Report
+from shoal.jobs.network.service import Report
 from shoal.node.telemetry.learning_state import RUINED
 from tests.jobs.made_up import IDS, accepted, after, started
 

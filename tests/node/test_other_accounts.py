@@ -7,6 +7,7 @@ from contextlib import aclosing
 import pytest
 from google.protobuf.descriptor import FieldDescriptor
 
+from shoal.jobs.network import inspection
 from shoal.node.common.owner import TOKEN_NAME, make_private, mode_warnings
 from shoal.node.network.public_replies import PUBLIC, public
 from shoal.node.telemetry.status_client import fetch_status, watch_status
@@ -36,11 +37,14 @@ def test_no_reply_keeps_a_cell_a_path_or_an_error():
     status.training.state, status.training.loss = f"failed: {CANARY}", 2.0
     for each in (status.training, status.validation, status.validation.by_member[0]):
         each.metrics.add(name=f"f1/{CANARY}")
-    for reply in (status, filled(inspect_pb2.ListJobsReply())):
-        assert CANARY in str(reply) and CANARY not in str(public(reply))
+    for reply, listed in (
+        (status, PUBLIC),
+        (filled(inspect_pb2.ListJobsReply()), inspection.PUBLIC),
+    ):
+        assert CANARY in str(reply) and CANARY not in str(public(reply, listed))
     assert (status.training.state, status.training.loss) == ("failed", 2.0)
     assert [each.name for each in status.validation.metrics] == [status.peers[0].name] == ["word"]
-    for name, fields in PUBLIC.items():
+    for name, fields in (PUBLIC | inspection.PUBLIC).items():
         assert {*fields.split()} <= {*getattr(inspect_pb2, name).DESCRIPTOR.fields_by_name}
 
 

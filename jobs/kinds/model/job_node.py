@@ -15,10 +15,10 @@ from pathlib import Path
 
 import structlog
 
-from shoal.cli.exit_codes import exit_code_of
 from shoal.jobs.core.processes import exit_text, when_input_closes
 from shoal.jobs.core.site import OUTCOME_FILE, read_data_check
 from shoal.node.common.errors import UserError
+from shoal.node.common.exit_codes import exit_code_of
 from shoal.node.common.grpc_environment import configure_grpc
 from shoal.node.common.refusal import forget, keep
 from shoal.node.daemon.trainer_process import training_child
@@ -34,7 +34,7 @@ TAIL_BYTES, TAIL_S = 4096, 1.0
 @contextmanager
 def _program(settings: Settings) -> Iterator[subprocess.Popen[bytes] | None]:
     """Run the command that the site has registered with its dataset, if the job needs one."""
-    from shoal.node.daemon.daemon import ProgramEnded
+    from shoal.node.daemon.extension import ProgramEnded
 
     place, train = settings.node.directory, settings.train
     checked = read_data_check(place)
@@ -60,9 +60,12 @@ def _program(settings: Settings) -> Iterator[subprocess.Popen[bytes] | None]:
     try:
         yield program
     except ProgramEnded:
-        how = exit_text(program.wait()) + " before the end of the job" * (not program.returncode)
-        why = last_line() if program.returncode else "it must train until mesh.done is true"
-        raise UserError(f"the program `{name}` {how}{f': {why}' * bool(why)}") from None
+        what = f"the program `{name}` {exit_text(program.wait())}"
+        if not program.returncode:
+            what += " before the end of the job: it must train until mesh.done is true"
+        elif why := last_line():
+            what += f": {why}"
+        raise UserError(what) from None
     finally:
         program.terminate()
         program.wait()
@@ -98,13 +101,16 @@ def _run(place: Path) -> int:
     with training_child(settings.train) as child:
         when_input_closes(lambda: os.kill(os.getpid(), signal.SIGTERM))
         with loading():
+            from shoal.jobs.kinds.model.job_extension import JobExtension
             from shoal.node.daemon.daemon import run
 
         mesh = genesis.parameters
         has_end = bool(mesh.ends or mesh.rounds or genesis.budget)
         until_done = has_end and not (place / OUTCOME_FILE).exists()
         with _program(settings) as program:
-            return run(settings, child, until_done=until_done, program=program)
+            return run(
+                settings, child, extension=JobExtension, until_done=until_done, program=program
+            )
 
 
 def main() -> int:

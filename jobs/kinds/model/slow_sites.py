@@ -10,8 +10,8 @@ from shoal.gossip.relay.relay import SLOW_BYTES_PER_S
 from shoal.jobs.core.activity import Condition
 from shoal.jobs.core.board import Board
 from shoal.jobs.core.job import Job
+from shoal.jobs.network.service import Report
 from shoal.node.common.errors import UserError
-from shoal.node.network.job_service import Report
 
 PAUSE_S, PAUSE_MAX_S = 0.02, 5.0
 ANSWER_S = 5.0

@@ -17,9 +17,9 @@ from shoal.node.network.transfer_messages import (
     WantDelta,
     WantDeltaLog,
     WantDescription,
+    WantFile,
     WantGenesis,
     WantHoldings,
-    WantJobFile,
     make_description,
     make_fetch,
     make_genesis_header,
@@ -40,7 +40,7 @@ wants = st.one_of(
     st.builds(WantDeltaLog, heights),
     st.builds(WantHoldings, st.integers(0, 2**62)),
     st.just(WantGenesis()),
-    st.builds(WantJobFile, ids.map(bytes.hex), st.text(max_size=50)),
+    st.builds(WantFile, ids.map(bytes.hex), st.text(max_size=50)),
 )
 
 

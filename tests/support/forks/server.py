@@ -35,6 +35,7 @@ LOADED = (
     "dp_accounting",
     "shoal.cli.entry",
     "shoal.node.daemon.daemon",
+    "shoal.jobs.site_extension",
     "shoal.training.session",
 )
 # Shoal sets these before it loads the libraries that read them.

@@ -1,6 +1,6 @@
 """In the mesh of a job, decides which sums this site helps to unmask, and records them.
 
-The sites have checked the job for all of its participants (jobs/exposure.py). A sum that lacks one
+The sites have checked the job for all of its participants (core/exposure.py). A sum that lacks one
 of them may reveal more, so the first round's sum is checked again. That one matters most, because
 the proposer chooses the weights that it starts from. The updates of a refused sum are sent again.
 """
@@ -89,9 +89,9 @@ class OpenedSums:
             if present != everyone:
                 with suppress(UserError):
                     why = await aside(partial(self._refusal, present, everyone), None)
-            state.held_for_sites = why
+            state.held_back = why
             await asyncio.sleep(LOOK_S)
-        state.held_for_sites = ""
+        state.held_back = ""
 
     async def _training(self, state: NodeState) -> set[bytes]:
         members = state.member.replica.ledger.contributors.keys() - state.member.liveness.dead

@@ -28,6 +28,14 @@ def attendance(state: NodeState) -> Attendance:
     return Attendance(last, [it for it in last if it in missed and last[it] < max(last.values())])
 
 
+def dropout_notes(sites: Attendance) -> list[str]:
+    """Return the paragraph of the model card on the sites that have dropped out, if any have."""
+    if not (heights := sorted(sites.last[each] for each in sites.dropouts)):
+        return []
+    when = (f"one after checkpoint {it}" if it else "one before its first update" for it in heights)
+    return [f"{len(heights)} of the {len(sites.last)} sites dropped out: {', '.join(when)}."]
+
+
 async def record_attendance(state: NodeState) -> None:
     """Keep the file up to date until cancelled, and update it once more then."""
     watch = Watch(state.checkpoint_written)

@@ -1,18 +1,21 @@
 """The service `Jobs` (proto/jobs.proto): its servicer and its client, with checked messages."""
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, contextmanager, suppress
 from typing import Any, NamedTuple, Protocol
 
 import grpc
 
 from shoal.consensus.ledger.ledger import MEMBERS_MAX
+from shoal.jobs.network.inspection import JobsInspector, ListJobs
+from shoal.jobs.network.messages import DATA_BYTES_MAX, REPORTS_MAX, REQUESTS, jobs_stub
 from shoal.node.common.cancellation import cancel_and_wait, raise_if_cancelled
 from shoal.node.common.errors import PeerError, UnreachableError
 from shoal.node.network.authorization import Gate
-from shoal.node.network.job_messages import DATA_BYTES_MAX, REPORTS_MAX, jobs_stub
 from shoal.node.network.message_screen import sound
+from shoal.node.network.server_backend import Backend
+from shoal.node.network.services import Files, Services
 from shoal.proto import jobs_pb2_grpc
 from shoal.proto.jobs_pb2 import (
     JobBytes,
@@ -64,7 +67,7 @@ class Report(NamedTuple):
     updates_min: int = 0
 
 
-class JobHost(Protocol):
+class JobHost(Files, Protocol):
     """What the servicers need of a node. Methods raise PeerError to refuse a caller."""
 
     async def receive(self, caller: bytes, records: Sequence[Signed]) -> Pushed:
@@ -76,20 +79,26 @@ class JobHost(Protocol):
     def reports(self, caller: bytes) -> Sequence[Report]:
         """Return what the open jobs are doing."""
 
-    def read_file(self, caller: bytes, job: str, name: str) -> AsyncGenerator[bytes]:
-        """Yield a job's file in pieces."""
-
-    def follower_refusal(self, invitation: bytes, release: str) -> str | None:
-        """Return why an invitation does not let its bearer follow a release, or "".
-
-        Returns None if it is not for any release. Without a name, its own release is meant.
-        """
-
-    def read_release(self, invitation: bytes, name: str) -> AsyncGenerator[bytes]:
-        """Yield a file in pieces, for a follower that has not been refused."""
-
     def connection(self, caller: bytes, job: str) -> AbstractAsyncContextManager[Streams]:
         """Connect to this node's process for a job."""
+
+
+class JobServices(Services):
+    """All that a site serves on its node's ports."""
+
+    screens = REQUESTS
+
+    def __init__(self, host: JobHost, list_jobs: ListJobs) -> None:
+        self.files = self._host = host
+        self._list_jobs = list_jobs
+
+    def add_to(self, members: grpc.aio.Server, gate: Gate) -> None:
+        """Add the service `Jobs`."""
+        jobs_pb2_grpc.add_JobsServicer_to_server(JobsServicer(self._host, gate), members)
+
+    def inspector(self, backend: Backend, token: str) -> JobsInspector:
+        """Return a servicer that also lists the jobs."""
+        return JobsInspector(backend, token, self._list_jobs)
 
 
 class JobsServicer(jobs_pb2_grpc.JobsServicer):

@@ -7,9 +7,7 @@ import tempfile
 import traceback
 import warnings
 from collections.abc import Callable
-from typing import Any, NamedTuple, cast
-
-import typer
+from typing import Any, NamedTuple
 
 import shoal
 from shoal.node.common import errors
@@ -17,9 +15,6 @@ from shoal.node.common.disk_fault import disk_fault
 from shoal.node.common.errors import UserError
 from shoal.node.common.proxy import without_passwords
 from shoal.tables.errors import InputError, TableError
-
-# Newer versions of typer bundle their own click, so its usage errors have no stable import path.
-_USAGE_ERROR = cast(type[Exception], typer.BadParameter.__mro__[1])
 
 _OF_STATS = ("matplotlib", "onnx", "pandas", "scipy")
 
@@ -59,9 +54,7 @@ def _outcome(command: Callable[[], object]) -> int | _Failure:
         return result if isinstance(result, int) else errors.OK
     except UserError as error:
         return _Failure(str(error), error.exit_code)
-    except _USAGE_ERROR as error:
-        return _Failure(_usage_message(error), errors.BAD_INPUT)
-    except KeyboardInterrupt, typer.Abort, asyncio.CancelledError:
+    except KeyboardInterrupt, asyncio.CancelledError:
         return errors.INTERRUPTED
     except ModuleNotFoundError as error:
         if error.name is None or error.name.startswith("shoal"):
@@ -107,12 +100,3 @@ def _write_traceback(text: str) -> str:
     ) as file:
         file.write(f"shoal {shoal.__version__}\n{' '.join(without_passwords(sys.argv))}\n{text}")
     return file.name
-
-
-def _usage_message(error: Any) -> str:
-    context = error.ctx
-    command = context.command_path if context is not None else "shoal"
-    if type(error).__name__ == "NoArgsIsHelpError":
-        verbs = ", ".join(context.command.list_commands(context))
-        return f"`{command}` needs a subcommand: {verbs}; see `{command} --help`"
-    return f"{error.format_message().rstrip('.')}; see `{command} --help`"
