@@ -167,8 +167,8 @@ def init(
     flags = parse_overrides(settings)
     avoid_spinning()
     with progress_bar("loading"):
+        from shoal.jobs.consortium import consortium_summary, create_consortium
         from shoal.jobs.trial import TRIAL_NOTE, set_up_trial, trial_datasets
-        from shoal.node.creation.no_model import create_without_model, no_model_summary
         from shoal.node.creation.request import request_with
 
         datasets = trial_datasets(dataset, nodes)
@@ -196,8 +196,8 @@ def init(
         if no_model or (dataset and data == "builtin" and model is None):
             if partition is not None:
                 raise UserError("--partition splits --data, which a mesh without a model lacks")
-            created = create_without_model(request, dry_run=dry_run)
-            facts, lines = no_model_summary(created)
+            created = create_consortium(request, dry_run=dry_run)
+            facts, lines = consortium_summary(created)
         else:
             created, facts, lines = _create(request, partition, dry_run=dry_run)
     if dataset and created.genesis:

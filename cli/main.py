@@ -139,12 +139,12 @@ def checkpoints(address: Target = DEFAULT_INSPECT, as_json: AsJson = False) -> N
     """
     from shoal.cli.status_view import checkpoints_table
     from shoal.node.common.terminal import make_console
-    from shoal.node.telemetry.learning_state import has_no_model
+    from shoal.node.telemetry.learning_state import has_run
     from shoal.node.telemetry.status_client import as_plain, fetch_status
     from shoal.node.telemetry.validation_text import unit_of
 
     reply = asyncio.run(fetch_status(address))
-    if has_no_model(reply):
+    if not has_run(reply):
         raise errors.UserError(
             "this mesh has no model; for the checkpoints of a job, pass a node directory and --job"
         )

@@ -4,7 +4,7 @@ Nothing here queries a node, measures or decides. Colour marks what needs attent
 if the output is not a terminal.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 from rich.console import Group, RenderableType
@@ -16,7 +16,7 @@ from shoal.node.common.addresses import is_job_address, without_job_addresses
 from shoal.node.common.terminal import duration, loss, new_table, printable, size
 from shoal.node.telemetry.harm_text import harm_lines
 from shoal.node.telemetry.learning_state import (
-    has_no_model,
+    has_run,
     is_untrained,
     metrics_state,
     skipped_text,
@@ -60,7 +60,7 @@ def status_view(reply: StatusReply, jobs: Sequence[Facts] = ()) -> RenderableTyp
     for part in (
         _facts(reply),
         *([jobs_table(jobs)] if jobs else []),
-        *([] if has_no_model(reply) else _model_tables(reply)),
+        *(_model_tables(reply) if has_run(reply) else []),
         peers_table(reply.peers),
         _bytes_table(reply),
         _rejected_line(reply),
@@ -194,22 +194,26 @@ def _headline(reply: StatusReply) -> Text:
     return Text.assemble(text, printable(facts))
 
 
+def _run_facts(reply: StatusReply) -> Iterator[tuple[str, RenderableType]]:
+    yield "training", _training_facts(reply)
+    if validation := validation_state(reply):
+        yield "validation", Text(printable(validation))
+    if metrics := metrics_state(reply):
+        yield "this node", Text(printable(metrics))
+    if reply.HasField("privacy"):
+        yield "privacy", _privacy_facts(reply)
+    yield "gossip", _gossip_facts(reply)
+
+
 def _facts(reply: StatusReply) -> RenderableType:
     grid = Table.grid(padding=(0, 2))
     grid.add_column(style="dim")
     grid.add_column(overflow="fold")
-    if has_no_model(reply):
-        grid.add_row("model", "none of its own; `shoal job list DIR` lists the mesh's jobs")
+    if has_run(reply):
+        for row in _run_facts(reply):
+            grid.add_row(*row)
     else:
-        grid.add_row("training", _training_facts(reply))
-    if validation := validation_state(reply):
-        grid.add_row("validation", Text(printable(validation)))
-    if metrics := metrics_state(reply):
-        grid.add_row("this node", Text(printable(metrics)))
-    if reply.HasField("privacy"):
-        grid.add_row("privacy", _privacy_facts(reply))
-    if not has_no_model(reply):
-        grid.add_row("gossip", _gossip_facts(reply))
+        grid.add_row("model", "none of its own; `shoal job list DIR` lists the mesh's jobs")
     grid.add_row("consensus", _consensus_facts(reply))
     grid.add_row("event loop", _loop_facts(reply))
     if reply.carried_connections or reply.reached_through:

@@ -106,7 +106,7 @@ class _Site:
         state: dict[str, Any] = {"use": use_of(self._node)}
         # The recorded losses are worth showing even if the genesis cannot be read.
         with suppress(UserError):
-            state["no_model"] = load_document(self._node / "genesis")[0].has_no_model
+            state["no_model"] = not load_document(self._node / "genesis")[0].has_run
         if not (self._node / "jobs.db").is_file():
             return _state(request, state | {"jobs": []})
         from shoal.dashboard.releases import releases_view

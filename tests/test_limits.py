@@ -80,7 +80,7 @@ READERS = {
         "kinds/analysis/summands",
         "network/messages",
     ),
-    "dashboard": ("mesh_poller", "site"),
+    "dashboard": ("mesh_poller", "server"),
     "training": ("models/weights_file",),
 }
 

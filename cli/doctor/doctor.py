@@ -95,9 +95,9 @@ class Target:
         return self.genesis is not None and bool(self.genesis.workload.task)
 
     @property
-    def has_no_model(self) -> bool:
-        """Whether its mesh only runs jobs."""
-        return self.genesis is not None and self.genesis.has_no_model
+    def only_runs_jobs(self) -> bool:
+        """Whether its mesh is known to have no run of its own."""
+        return self.genesis is not None and not self.genesis.has_run
 
     @property
     def parameters(self) -> int:
@@ -134,7 +134,7 @@ async def examine(
     if not target.configured:
         target.running = None
         findings = [_without_settings(each) for each in findings]
-    if target.has_no_model:
+    if target.only_runs_jobs:
         findings = [job_checks.without_model(each) for each in findings]
     if target.node is not None:
         findings = [job_checks.within_job(each, target.node) for each in findings]
@@ -287,13 +287,15 @@ async def _disk(target: Target) -> list[Finding]:
 async def _datasets(target: Target) -> list[Finding]:
     if (home := target.node or target.directory) is None:
         return [not_checked("datasets", target.unknown)]
-    return [await aside(lambda: job_checks.judge_datasets(home, needed=target.has_no_model), None)]
+    return [
+        await aside(lambda: job_checks.judge_datasets(home, needed=target.only_runs_jobs), None)
+    ]
 
 
 async def _torch(target: Target, limit_s: float) -> list[Finding]:
     facts = await aside(lambda: torch_checks.torch_facts(limit_s), None)
     # Jobs train on the device that their node names.
-    device, trains = target.settings.train.device, target.trains or target.has_no_model
+    device, trains = target.settings.train.device, target.trains or target.only_runs_jobs
     return [
         torch_checks.judge_torch(facts),
         torch_checks.judge_device(facts, device, target.parameters, trains=trains),

@@ -6,7 +6,7 @@ from pathlib import Path
 from shoal.cli.doctor.findings import Finding, fine, problem, warning
 from shoal.node.common.addresses import is_job_address
 from shoal.node.storage.recovery_advice import new_mesh
-from shoal.node.telemetry.learning_state import has_no_model
+from shoal.node.telemetry.learning_state import has_run
 from shoal.node.telemetry.mesh_state import why_late
 from shoal.node.telemetry.status_client import StatusReply
 from shoal.node.telemetry.voters import Voters, voters
@@ -46,7 +46,7 @@ def judge_quorum(reply: StatusReply, directory: Path, silent: Collection[str] = 
         )
     if is_job_address(reply.address):
         return _judge_sites(validators, what, names)
-    if validators.spare < 0 and has_no_model(reply):
+    if validators.spare < 0 and not has_run(reply):
         return problem(
             "quorum",
             f"{what}: without a quorum, nobody can join or be expelled",

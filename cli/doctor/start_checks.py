@@ -30,7 +30,7 @@ def judge_genesis(directory: Path) -> Finding:
     except UserError as error:
         return from_error("genesis", error, "copy the genesis directory of another member")
     size = genesis.schema.layout.total
-    model = "without a model" if genesis.has_no_model else f"a model of {size:,} parameters"
+    model = f"a model of {size:,} parameters" if genesis.has_run else "without a model"
     return fine("genesis", f"mesh {genesis.mesh_id.hex()[:16]}, {model}")
 
 

@@ -96,7 +96,7 @@ def read_draft(job: Job, place: Path) -> Genesis:
     is_consistent = (
         facts_of(genesis).items() <= dict(terms).items()
         and genesis.access == Access()
-        and not genesis.has_no_model
+        and genesis.has_run
         and (genesis.privacy is None or terms.size > 0)
         and terms.train.keys() <= SHARED_SETTINGS
     )

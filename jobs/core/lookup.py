@@ -28,7 +28,7 @@ def chosen_job(directory: Path, name: str | None, *, only_if_sole: bool = False)
 
     With `only_if_sole`, several jobs or none give None instead of an error.
     """
-    if name is None and not load_document(directory / "genesis")[0].has_no_model:
+    if name is None and load_document(directory / "genesis")[0].has_run:
         return None
     site = Site.load(directory)
     if name is not None:

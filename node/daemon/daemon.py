@@ -41,7 +41,6 @@ from shoal.node.creation.machine import workload_values
 from shoal.node.daemon import until_done as run_end
 from shoal.node.daemon.extension import Extension, ProgramEnded
 from shoal.node.daemon.node import Node, Stored
-from shoal.node.daemon.recorder import recording
 from shoal.node.daemon.round_facts import RoundFacts
 from shoal.node.daemon.rounds.privacy_spent import SPENT
 from shoal.node.daemon.shared_model import INLINE_BYTES, SharedModel
@@ -55,7 +54,6 @@ from shoal.node.network.public_replies import public
 from shoal.node.network.server import Server
 from shoal.node.replication.damage import find_newest, repair_shared
 from shoal.node.replication.retention import THINNING
-from shoal.node.settings.access import approval_rule
 from shoal.node.settings.data_sources import budget_directory
 from shoal.node.settings.hub import base_setting, local_data
 from shoal.node.settings.node_settings import Settings, TrainSettings, keep_settings
@@ -127,7 +125,7 @@ def run(
 
 
 @dataclass(frozen=True, slots=True)
-class Opened:
+class OpenedNode:
     """A node built from its directory, not running yet; the owner must close its database."""
 
     node: Node
@@ -137,13 +135,13 @@ class Opened:
     spent: Mapping[str, Any]
 
 
-async def open_node(settings: Settings, extension: type[Extension] = Extension) -> Opened:
+async def open_node(settings: Settings, extension: type[Extension] = Extension) -> OpenedNode:
     """Build a node from its directory; raises UserError and leaves nothing open."""
     directory = settings.node.directory
     identity = Identity.load(directory / "identity.key")
     make_private(directory)
     genesis, genesis_anchor, tokenizer = load_genesis(directory / "genesis")
-    if not genesis.has_no_model:
+    if genesis.has_run:
         require_policy(settings.policy, genesis.privacy, genesis.access)
     rule = genesis.rule_with_weights(directory / "genesis", settings.train.strategy)
     settings = _with_retention(settings, genesis)
@@ -191,7 +189,7 @@ async def open_node(settings: Settings, extension: type[Extension] = Extension) 
     except BaseException:
         await database.close()
         raise
-    return Opened(node, model, database, spent)
+    return OpenedNode(node, model, database, spent)
 
 
 def _first_ledger(genesis: Genesis) -> Ledger:
@@ -203,7 +201,7 @@ def _first_ledger(genesis: Genesis) -> Ledger:
         genesis.mesh_id,
         initial_members,
         genesis.validators,
-        approval=approval_rule(genesis.access, genesis.privacy, for_jobs=genesis.has_no_model),
+        approval=genesis.approval,
         # Before genesis format 8, the ledger began without it.
         has_oversight=genesis.access is not None,
     )
@@ -252,29 +250,38 @@ async def run_node(
         gc.freeze()
         gc.set_threshold(COLLECTED_AFTER)
         release_memory()
+        ends = [partial(_reach_end, node, epochs, until_done=until_done)]
+        if program is not None:
+            ends.append(partial(_watch, program, node))
+        if node.training_run is None:
+            await _serve(node, None, {}, ends)
+            return OK
         trainer = None
         configuration: Mapping[str, Any] = {}
         if child is not None:
             trainer = TrainerProcess(child, model.schema.weights.layout.total)
-            steps = opened.spent.get("steps", [])
-            mu = model.rule.proximal_mu
-            prepare = partial(worker_configuration, settings, genesis, steps, mu)
-            configuration = await aside(prepare, None)
-            if not settings.train.program:
-                configuration = {**configuration, **node.extension.observer.training_options()}
-            if genesis.budget is not None:
-                configuration = {**configuration, "account": _account(node, trainer)}
-        ends = [partial(_reach_end, node, epochs, until_done=until_done)]
-        if program is not None:
-            ends.append(partial(_watch, program, node))
-        async with recording(state, database.boots, trackers or {}) as recorder:
-            node.rows.readers.append(recorder.tell)
+            configuration = await _configuration(settings, opened, trainer)
+        async with node.training_run.recorded(trackers or {}):
             await _serve(node, trainer, configuration, ends)
         if run_end.has_ended(node.status()):
             await _trim(model, database)
     finally:
         await database.close()
     return OK
+
+
+async def _configuration(
+    settings: Settings, opened: OpenedNode, trainer: TrainerProcess
+) -> dict[str, Any]:
+    """Return `worker_configuration` together with what only a running node knows."""
+    node, genesis = opened.node, opened.node.state.genesis
+    steps, mu = opened.spent.get("steps", []), opened.model.rule.proximal_mu
+    found = dict(await aside(partial(worker_configuration, settings, genesis, steps, mu), None))
+    if not settings.train.program:
+        found |= node.extension.observer.training_options()
+    if genesis.budget is not None:
+        found["account"] = _account(node, trainer)
+    return found
 
 
 async def _trim(model: SharedModel, database: Database) -> None:

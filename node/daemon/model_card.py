@@ -16,7 +16,7 @@ from shoal.node.common.signals import Watch
 from shoal.node.common.terminal import printable
 from shoal.node.daemon.disclosed_status import disclosed_status
 from shoal.node.daemon.node_state import NodeState
-from shoal.node.daemon.status import status_reply
+from shoal.node.daemon.run_status import run_status
 from shoal.node.settings.disclosures import Disclosed
 from shoal.node.storage.checkpoint_dirs import CARD
 from shoal.node.storage.genesis import Genesis
@@ -58,7 +58,7 @@ async def keep_model_card(state: NodeState, notes: Callable[[], Sequence[str]]) 
 
 
 def _update(state: NodeState, notes: Sequence[str]) -> None:
-    reply = status_reply(state, brief=True)
+    reply = run_status(state, brief=True)
     text = model_card(state.genesis, reply, [*state.shards().values()], state.disclosed, notes)
     path = state.settings.node.directory / CARD
     try:

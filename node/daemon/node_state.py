@@ -67,8 +67,9 @@ class NodeState:
     member: Member
     # Returns the number of queued consensus events.
     inbox: Callable[[], int]
-    best: BestCheckpoint
-    questions: Questions
+    # Only a node with a run has these two (training_run.py).
+    best: BestCheckpoint = field(init=False, repr=False)
+    questions: Questions = field(init=False, repr=False)
     # Whether the key and the name are this node's to look after (extension.py).
     owns_identity: bool = True
     # Returns the newcomers that await approval.
@@ -100,6 +101,8 @@ class NodeState:
     last_updates: dict[bytes, int] = field(default_factory=dict)
     # Why an extension keeps this node from sending updates at the moment (extension.py).
     held_back: str = ""
+    # Whether it also wants rounds to wait longer, since a sum without a member is unsafe.
+    guards_sums: bool = False
     # In event loop time; 0 if nothing was committed since this node started.
     committed_at: float = 0.0
     # Seconds between the last checkpoints.

@@ -78,7 +78,7 @@ def join_and_configure(
         given = stored if data is None else stored | {"train.data": data}
         planned = load_settings(None, with_preset(chosen, given, flags))
         policy = planned.policy
-        if genesis.has_no_model:
+        if not genesis.has_run:
             report([NO_MODEL_STATEMENT, *_unused(chosen)])
             if data is not None:
                 raise UserError(

@@ -23,7 +23,6 @@ from shoal.node.identity.identity import Identity
 from shoal.node.membership.governance import own_node
 from shoal.node.membership.invitations import as_line, expiry_text, sign_invitation
 from shoal.node.membership.readable_updates import has_own_data, require_mesh_consent
-from shoal.node.settings.access import approval_rule
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.genesis import load_document
 from shoal.node.telemetry.mesh_state import members_down
@@ -151,8 +150,7 @@ def risk_of_forgetting(status: StatusReply, directory: Path) -> str:
 def _approval_note(status: StatusReply, directory: Path) -> str:
     """Say so if an invitation may not be enough."""
     genesis, _ = load_document(directory / "genesis")
-    rule = approval_rule(genesis.access, genesis.privacy, for_jobs=genesis.has_no_model)
-    consensus = status.consensus
+    rule, consensus = genesis.approval, status.consensus
     if rule is Approval.NEVER or (rule is Approval.LIMITED and consensus.validators == 1):
         return ""
     is_sure = rule is Approval.ALWAYS or sponsored_max(consensus.members + 1) == 1
@@ -186,7 +184,7 @@ def invite(
         )
         if release is not None:
             return _for_release(made, identity, directory, release)
-        if role is InvitedRole.FOLLOWER and load_document(directory / "genesis")[0].has_no_model:
+        if role is InvitedRole.FOLLOWER and not load_document(directory / "genesis")[0].has_run:
             raise UserError(
                 "this mesh has no model of its own; add --release NAME, with a name from "
                 f"`shoal release list {directory}`"

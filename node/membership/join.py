@@ -61,7 +61,7 @@ def require_options(genesis: Genesis, chosen: Mapping[str, Any], *, of: str = "m
                 {"--strategy": strategy},
             )
         installed_strategy(genesis.recipe, chosen["train.strategy"])
-    if genesis.has_no_model or not chosen.get("train.enabled", True):
+    if not (genesis.has_run and chosen.get("train.enabled", True)):
         return
     needs, options = [], {}
     has_program = bool(chosen.get("train.program"))
@@ -192,7 +192,7 @@ def training_settings(
     trained here or the data is unusable.
     """
     train = train_settings(chosen)
-    if genesis.has_no_model:
+    if not genesis.has_run:
         return {"train.enabled": False}, ()
     # The code of a custom task first runs in the training process.
     if not train.enabled or genesis.workload.runs_user_code:

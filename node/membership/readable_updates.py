@@ -34,7 +34,7 @@ def require_mesh_consent(policy: PolicySettings, genesis: Genesis, who_reads: st
     """Raise NeedsConsent unless a mesh protects its updates, or the policy does without that."""
     budget = genesis.budget
     is_noisy = budget is not None and budget.epsilon <= (policy.max_epsilon or EPSILON_MAX)
-    if genesis.has_no_model or genesis.is_secure or is_noisy or policy.allow_readable_updates:
+    if not genesis.has_run or genesis.is_secure or is_noisy or policy.allow_readable_updates:
         return
     noise = f"a weak epsilon of {budget.epsilon:g}" if budget else "no differential privacy"
     raise NeedsConsent(

@@ -6,7 +6,6 @@ from typing import Any, Self
 
 from shoal.consensus.ledger.admission import Approval
 from shoal.recipe.checked import checked
-from shoal.training.privacy.settings import Privacy
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -33,13 +32,10 @@ def is_public(access: Access | None) -> bool:
     return access is None or access.public_model
 
 
-def approval_rule(
-    access: Access | None, privacy: Privacy | None, *, for_jobs: bool = False
-) -> Approval:
-    """Return which newcomers need a quorum's approval. Any job may use secure aggregation."""
+def approval_rule(access: Access | None, *, has_sums: bool) -> Approval:
+    """Return which newcomers need a quorum's approval. `has_sums`: members add up secure sums."""
     if access is None:
         return Approval.NEVER
     if access.require_approval:
         return Approval.ALWAYS
-    has_sums = for_jobs or (privacy is not None and privacy.secure_aggregation)
     return Approval.LIMITED if has_sums else Approval.NEVER

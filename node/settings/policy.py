@@ -115,9 +115,9 @@ def require_same_plan(table: Mapping[str, Any], privacy: Privacy | None) -> None
             )
 
 
-def admission_text(access: Access) -> str:
-    """Return who can join a mesh without a model, as a sentence."""
-    return _ADMISSION[approval_rule(access, None, for_jobs=True)]
+def admission_text(access: Access | None, *, has_sums: bool) -> str:
+    """Return who can join a mesh, as a sentence."""
+    return _ADMISSION[approval_rule(access, has_sums=has_sums)]
 
 
 def access_text(access: Access | None, privacy: Privacy | None) -> str:
@@ -125,7 +125,8 @@ def access_text(access: Access | None, privacy: Privacy | None) -> str:
     readers = "only members and holders of an invitation can download the model"
     if is_public(access):
         readers = "anyone who can reach a member's join port can download the model"
-    return f"{readers}; {_ADMISSION[approval_rule(access, privacy)]}"
+    has_sums = privacy is not None and privacy.secure_aggregation
+    return f"{readers}; {admission_text(access, has_sums=has_sums)}"
 
 
 def statement(

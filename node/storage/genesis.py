@@ -31,6 +31,7 @@ from shoal.aggregation.rules.sliced_clear import ClearSlicedRule
 from shoal.aggregation.strategies.built_in import BUILT_IN
 from shoal.aggregation.strategies.strategy import Strategy, needs_only_sum
 from shoal.aggregation.weighting import sample
+from shoal.consensus.ledger.admission import Approval
 from shoal.consensus.ledger.epochs import EpochRecord, first_epoch
 from shoal.gossip.anchor import STATE_PREFIX, Anchor
 from shoal.gossip.delta import BLOB_OVERHEAD_BYTES
@@ -41,7 +42,7 @@ from shoal.gossip.terms import DeltaTerms
 from shoal.node.common.atomic_files import write_durably
 from shoal.node.common.errors import DamagedError, PeerError, UserError
 from shoal.node.identity.identity import verify
-from shoal.node.settings.access import Access
+from shoal.node.settings.access import Access, approval_rule
 from shoal.node.settings.strategies import NEEDS_UPDATES, STATES_MAX, NotAllowed, installed_strategy
 from shoal.node.storage.checkpoints import OWN_NAMES
 from shoal.node.storage.recovery_advice import new_mesh
@@ -69,7 +70,7 @@ TOKENIZER_FILES_MAX = 16
 FRAME_BYTES_MAX = (1 << 32) - 1 - BLOB_OVERHEAD_BYTES
 VALIDATORS_MAX = 31
 # The key that marks the placeholder model of `shoal init --no-model`.
-NO_MODEL = "shoal_no_model"
+PLACEHOLDER = "shoal_no_model"
 _Hex = Annotated[bytes, BeforeValidator(lambda text: bytes.fromhex(text))]
 
 
@@ -126,9 +127,15 @@ class Genesis:
     origin: Origin = ()
 
     @property
-    def has_no_model(self) -> bool:
-        """Whether the mesh exists only to run jobs."""
-        return NO_MODEL in self.model_config
+    def has_run(self) -> bool:
+        """Whether the mesh trains a model. If not, its weights are a placeholder."""
+        return PLACEHOLDER not in self.model_config
+
+    @property
+    def approval(self) -> Approval:
+        """Which newcomers need a quorum's approval."""
+        # A mesh without a run exists for the secure sums of a layer above.
+        return approval_rule(self.access, has_sums=self.is_secure or not self.has_run)
 
     @cached_property
     def mesh_id(self) -> bytes:

@@ -29,7 +29,7 @@ def starting_model(path: Path) -> Path:
     """Return the model that `--model` names. That of a node or a job is its best checkpoint."""
     if not (path / GENESIS).is_file():
         return complete_checkpoint(path)
-    if load_document(path / "genesis")[0].has_no_model:
+    if not load_document(path / "genesis")[0].has_run:
         raise UserError(
             f"{path} has no model of its own; name one of its jobs, as {path}/jobs/NAME"
         )

@@ -26,7 +26,7 @@ STEADY = 0.01
 # The prefix of validation metrics in a status.
 HELD_OUT = "held_out_"
 AWAITING_MEMBERS = "waiting for members to join"
-# The training state in a mesh that only runs jobs.
+# The training state of a node without a run.
 NO_MODEL = "no model"
 # In the state of a node that waits for more members than the mesh requires.
 BY_POLICY = "by policy.min_members"
@@ -36,9 +36,9 @@ WAIT_SETTINGS = (
 )
 
 
-def has_no_model(reply: StatusReply) -> bool:
-    """Whether the node's mesh only runs jobs. Its checkpoints then hold a placeholder."""
-    return reply.training.state == NO_MODEL
+def has_run(reply: StatusReply) -> bool:
+    """Whether the node has a training run. If not, its checkpoints hold a placeholder."""
+    return reply.training.state != NO_MODEL
 
 
 def loss_state(reply: StatusReply) -> str:

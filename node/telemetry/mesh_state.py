@@ -13,7 +13,7 @@ from shoal.node.telemetry.harm_text import harm_summary
 from shoal.node.telemetry.learning_state import (
     AWAITING_MEMBERS,
     best_state,
-    has_no_model,
+    has_run,
     is_untrained,
     learning_state,
     loss_state,
@@ -63,7 +63,7 @@ def _progress(reply: StatusReply, names: Mapping[str, str] | None) -> MeshState:
     if reply.role == "joining":
         joining = f"joining for {duration(reply.uptime_seconds)}: not a member yet"
         return MeshState(False, joining, "bad" if is_late(reply.uptime_seconds, 0) else "plain")
-    if has_no_model(reply):
+    if not has_run(reply):
         return _readiness(reply, names or {})
     if training.state.startswith(AWAITING_MEMBERS) and voters(reply).spare >= 0:
         return MeshState(False, training.state, "plain")
@@ -153,7 +153,7 @@ def why_late(reply: StatusReply) -> str:
     # were. That wait begins with the first delta, which may itself be slow to come.
     is_planned = pending and reply.run.checkpoint_seconds
     is_early = is_planned or (reply.run.length and silent_s <= CHECKPOINT_S + LATE_S)
-    if is_done or is_early or has_no_model(reply):
+    if is_done or is_early or not has_run(reply):
         return ""
     if not is_late(silent_s, consensus.commit_interval_seconds):
         return ""

@@ -15,7 +15,7 @@ from typing import Any
 
 from shoal.node.common.terminal import printable
 from shoal.node.telemetry.harm_text import harm_lines
-from shoal.node.telemetry.learning_state import has_no_model, metrics_state
+from shoal.node.telemetry.learning_state import has_run, metrics_state
 from shoal.node.telemetry.mesh_state import mesh_state
 from shoal.node.telemetry.status_client import CheckpointReply, PeerReply, StatusReply
 from shoal.node.telemetry.validation_text import (
@@ -81,7 +81,7 @@ def snapshot(
         return {"trouble": "no node answers"}
     replies = [fresh[node] for node in sorted(fresh, key=lambda node: (node != home, node))]
     source = replies[0]
-    height = 0 if has_no_model(source) else _height(replies)
+    height = _height(replies) if has_run(source) else 0
     checkpoints = list(_checkpoints(replies, height))
     names = {**(names or {}), **{node: clean(each.reply.node) for node, each in answers.items()}}
     state = mesh_state(source, names)
@@ -91,7 +91,7 @@ def snapshot(
         "id": clean(source.mesh_id),
         "version": clean(source.version),
         "parameters": source.training.parameters,
-        "no_model": has_no_model(source),
+        "no_model": not has_run(source),
         "rounds_per_checkpoint": max(1, source.training.rounds_per_checkpoint),
         "epoch": source.consensus.epoch,
         "view": source.consensus.view,

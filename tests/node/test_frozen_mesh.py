@@ -198,7 +198,9 @@ def test_a_finished_run_with_secure_aggregation_continues_with_more_epochs(tmp_p
 
         await until(lambda: all(map(is_summed, nodes)), nodes)
         # Once a node may sign, its keys announce that it no longer trains.
-        await until(lambda: all(each.node.publisher.certain.is_set() for each in nodes), nodes)
+        await until(
+            lambda: all(each.node.training_run.publisher.certain.is_set() for each in nodes), nodes
+        )
         return nodes[0].node.status()
 
     async def extend(nodes):

@@ -77,7 +77,7 @@ def test_wrong_shares_close_a_sum_and_not_the_mesh(tmp_path, monkeypatch) -> Non
         ) as nodes:
             sums = sums_at(nodes[0])
             await until(lambda: len(sums) >= 1, nodes)
-            attacker = nodes[3].node.publisher.sender.member
+            attacker = nodes[3].node.training_run.publisher.sender.member
             honest = attacker.keys
             monkeypatch.setattr(
                 attacker, "keys", lambda *given: replace(honest(*given), seed_print=bytes(32))

@@ -271,8 +271,8 @@ def test_a_long_first_round_lengthens_the_pause_that_causes_a_checkpoint(tmp_pat
 
     async def story() -> None:
         async with running(found_mesh(tmp_path, nodes=1), rounds=0) as nodes:
-            await until(lambda: nodes[0].node.round_s > 0.5, nodes)
-            assert nodes[0].node.sequence == 0
+            await until(lambda: nodes[0].node.training_view.round_s > 0.5, nodes)
+            assert nodes[0].node.training_view.sequence == 0
 
     asyncio.run(story())
 

@@ -10,7 +10,7 @@ from shoal.jobs.kinds.model.attendance import attendance, dropout_notes, record_
 from shoal.jobs.kinds.model.opened_sums import OpenedSums
 from shoal.node.daemon.extension import Extension, RunObserver
 from shoal.node.daemon.node_state import NodeState
-from shoal.node.daemon.status import status_reply
+from shoal.node.daemon.run_status import run_status
 from shoal.node.daemon.until_done import CHECK_S
 from shoal.node.telemetry.learning_state import ruin
 from shoal.node.telemetry.status_client import StatusReply, as_plain
@@ -71,7 +71,7 @@ class JobObserver(RunObserver):
         """Return once the job needs the program, since nobody will start another one."""
         self._has_program_exited = True
         # A program gets an error at the end of a failed run, but others may still need this node.
-        if code in (0, INTERRUPTED) or ruin(status_reply(self._state)):
+        if code in (0, INTERRUPTED) or ruin(run_status(self._state)):
             await _until_needed(self._state)
 
     def may_hurry(self) -> bool:

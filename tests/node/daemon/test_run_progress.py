@@ -12,7 +12,7 @@ from shoal.consensus.ledger.ledger import Ledger
 from shoal.consensus.replica import Replica
 from shoal.gossip.terms import DeltaTerms
 from shoal.node.common.free_ports import free_ports
-from shoal.node.daemon import status
+from shoal.node.daemon import run_status
 from shoal.node.daemon.node_state import NodeState
 from shoal.node.daemon.round_facts import RoundFacts
 from shoal.node.daemon.shared_model import SharedModel
@@ -54,7 +54,7 @@ def run_in_first_round(
         state.model.mesh_now = mock(MeshParameters, local_steps=5, epochs=10, rounds=3)
         state.model.rule = mock(Rule, is_open=not is_secure)
         state.genesis = mock(Genesis, is_secure=is_secure)
-        return status._run(state, 0.0)
+        return run_status._run(state, 0.0)
 
     return asyncio.run(estimate())
 

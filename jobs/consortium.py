@@ -1,4 +1,4 @@
-"""`shoal init --no-model`: a mesh that only runs jobs.
+"""`shoal init --no-model`: the mesh of a consortium, which has no run of its own.
 
 Its genesis has a placeholder with one weight, which nobody trains. Its members therefore join,
 vote and reach each other as in any other mesh.
@@ -17,21 +17,22 @@ from shoal.node.creation.plan import Measurements, plan_mesh
 from shoal.node.creation.request import MeshRequest
 from shoal.node.settings.policy import admission_text
 from shoal.node.settings.presets import Preset, with_preset
-from shoal.node.storage.genesis import NO_MODEL
+from shoal.node.storage.genesis import PLACEHOLDER
 from shoal.training.models.config import BY_PROGRAMS
 from shoal.training.settings import Defaults
 
 _SCHEMA = ModelSchema((TensorSchema("placeholder", (1,), 24),))
 
 
-def create_without_model(request: MeshRequest, *, dry_run: bool = False) -> CreatedMesh:
+def create_consortium(request: MeshRequest, *, dry_run: bool = False) -> CreatedMesh:
     """Raises UserError for an option that concerns a model, before anything is written."""
     require_new(request)
     plain = MeshRequest(request.directory)
     names = ("data", "model", "task", "lora", "labels", "layers", "language", "seed", "budget")
     given = [f"--{it}" for it in names if getattr(request, it) not in ([], getattr(plain, it))]
     given += [it for it in request.flags.keys() - request.node_flags.keys() if it[:7] != "access."]
-    given += ["[privacy]"] * bool(request.preset.privacy)
+    if request.preset.privacy:
+        given.append("[privacy]")
     if given:
         raise UserError(
             f"{min(given)} concerns a model, so it has no effect with --no-model; pass it to "
@@ -40,7 +41,7 @@ def create_without_model(request: MeshRequest, *, dry_run: bool = False) -> Crea
     # Nodes on one machine share its cores.
     shares = {"threads": this_machine(request.nodes).threads} if request.nodes > 1 else {}
     measured = Measurements(
-        config={BY_PROGRAMS: True, NO_MODEL: True},
+        config={BY_PROGRAMS: True, PLACEHOLDER: True},
         schema=_SCHEMA,
         files={},
         lora=None,
@@ -60,12 +61,12 @@ def create_without_model(request: MeshRequest, *, dry_run: bool = False) -> Crea
     return CreatedMesh(plan, None if dry_run else write_mesh(plan, Anchor.zeros(_SCHEMA)))
 
 
-def no_model_summary(created: CreatedMesh) -> tuple[dict[str, Any], list[str]]:
+def consortium_summary(created: CreatedMesh) -> tuple[dict[str, Any], list[str]]:
     """Return what `shoal init` prints, as JSON and as text."""
     plan, genesis = created
     nodes = created.nodes
     facts = {"mesh_id": genesis and genesis.mesh_id.hex(), "nodes": nodes}
-    facts["access"], first = admission_text(plan.access), plan.nodes[0].directory
+    facts["access"], first = admission_text(plan.access, has_sums=True), plan.nodes[0].directory
     lines = [
         *([f"mesh {genesis.mesh_id.hex()}"] if genesis else []),
         *(f"{each['name']} {each['node_id'] or ''} at {each['address']}" for each in nodes),
