@@ -57,7 +57,7 @@ def forget(
 
     Example: shoal dataset forget runs/study/node0 stats-1 --yes
     """
-    from shoal.jobs.core.dataset_log import remembered
+    from shoal.jobs.dataset_log import remembered
 
     jobs = jobs_of(directory)
     if not yes:

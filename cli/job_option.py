@@ -126,7 +126,7 @@ def _resolve(given: str | Path, name: str | None, command: str) -> str | Path:
         return given
     if not Path(given).is_dir():
         raise UserError(f"--job needs a node directory, but {given or 'none was given'} is not one")
-    from shoal.jobs.core.lookup import chosen_job
+    from shoal.jobs.lookup import chosen_job
 
     found = chosen_job(Path(given), name, only_if_sole=command == "status")
     if found is None:

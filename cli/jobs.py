@@ -130,7 +130,7 @@ def print_result(jobs: Jobs, name: str, report: Path | None, *, as_json: bool) -
 
     job, result, notes, _ = done = finished(jobs.site, jobs.site.job(name))
     sites = [job.site_name(each) for each in job.participants]
-    place, is_secure = jobs.site.place(job), job.terms.is_secure
+    place, is_secure = jobs.site.place(job), job.proposal.is_secure
     if as_json:
         facts = {"job": job.name, "directory": str(place), "sites": sites, "notes": notes}
         content = {"secure_aggregation": is_secure, "warnings": result.all_warnings()}
@@ -324,7 +324,7 @@ def propose(
             settings=flags,
         )
         if dry_run:
-            from shoal.jobs.core.continuing import continued, parent_named
+            from shoal.jobs.kinds.model.continuing import continued, parent_named
 
             parent = parent_named(jobs.site, from_job) if from_job else None
             request = continued(jobs.site, request, dataset, parent, labels_from)
@@ -489,7 +489,7 @@ def wait(
     Example: shoal job wait runs/mesh/node0 first
     """
     jobs = jobs_of(directory)
-    if report and jobs.site.job(job).terms.kind != "analysis":
+    if report and jobs.site.job(job).proposal.kind != "analysis":
         raise UserError("--report applies only to an analysis; see `shoal dashboard` for a model")
     with progress_bar("waiting"):
         facts = jobs.wait(

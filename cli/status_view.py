@@ -11,7 +11,7 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from shoal.jobs.core.job_view import Facts, awaits_decision, current, note_of
+from shoal.jobs.view import Facts, awaits_decision, current, note_of
 from shoal.node.common.addresses import is_job_address, without_job_addresses
 from shoal.node.common.terminal import duration, loss, new_table, printable, size
 from shoal.node.telemetry.harm_text import harm_lines

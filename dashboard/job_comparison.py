@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from shoal.dashboard.loss_curves import SHARED, recorded_losses
-from shoal.jobs.core.job_view import (
+from shoal.jobs.view import (
     Facts,
     final_metrics,
     has_ended,

@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import groupby, pairwise, zip_longest
 
-from shoal.jobs.core.job_view import (
+from shoal.jobs.view import (
     Facts,
     final_metrics,
     job_row,

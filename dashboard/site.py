@@ -25,7 +25,7 @@ from shoal.dashboard.loss_curves import Point
 from shoal.dashboard.mesh_poller import MeshWatch, Target, find_target
 from shoal.dashboard.models import Models, use_of
 from shoal.dashboard.server import FAILURES, OF_JOB, events, refusal
-from shoal.jobs.core.job_view import ENDED_SHOWN, Facts, current, job_rows, site_names
+from shoal.jobs.view import ENDED_SHOWN, Facts, current, job_rows, site_names
 from shoal.node.common.errors import UserError
 from shoal.node.membership.readable_updates import NeedsConsent
 from shoal.node.settings.node_settings import CONFIG_NAME
@@ -148,7 +148,7 @@ class _Site:
         site = open_jobs(self._node).site
         try:
             checked = site.data_check(found := site.job(job))
-            require_consent(site, found.terms, checked.overlaps if checked else (), job=found)
+            require_consent(site, found.proposal, checked.overlaps if checked else (), job=found)
         except UserError as error:
             # The job's description has any other obstacle.
             return error.risk if isinstance(error, NeedsConsent) else ""
@@ -208,7 +208,7 @@ class _Site:
 def _require_seen(jobs: Jobs, name: str) -> None:
     """Raise UserError if an analysis has overlaps that its page has not shown."""
     job = jobs.site.job(name)
-    if job.terms.analysis:
+    if job.proposal.analysis:
         shown = jobs.site.data_check(job)
         jobs.check(name)
         found = jobs.site.data_check(job)

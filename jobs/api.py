@@ -11,20 +11,12 @@ from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any, Literal
 
 from shoal.analysis.accounting import DEFAULT_EPSILON
-from shoal.jobs.core import budgets, consent, dataset_log, exposure, protection
+from shoal.jobs import dataset_log
+from shoal.jobs.core import budgets, consent, protection
 from shoal.jobs.core.activity import Condition
-from shoal.jobs.core.continuing import (
-    continued,
-    is_following_up,
-    parent_named,
-    plain,
-    program_options,
-)
 from shoal.jobs.core.datasets import add_dataset, new_dataset, read_datasets, remove_dataset
 from shoal.jobs.core.description import described, listing
-from shoal.jobs.core.draft import DRAFT
 from shoal.jobs.core.job import Job
-from shoal.jobs.core.job_view import has_ended
 from shoal.jobs.core.places import clear_out
 from shoal.jobs.core.propose import (
     Asking,
@@ -41,9 +33,19 @@ from shoal.jobs.core.site import DataCheck, Site, keep_data_check
 from shoal.jobs.core.standing import FRESH_S, Standing
 from shoal.jobs.core.state import FAULTS
 from shoal.jobs.kinds.analysis import analyses
-from shoal.jobs.kinds.analysis.analysis_run import keep_certificate
 from shoal.jobs.kinds.analysis.exact_results import chosen_epsilon
 from shoal.jobs.kinds.evaluation.proposing import models_named, propose_evaluation, scoring_with
+from shoal.jobs.kinds.model import exposure
+from shoal.jobs.kinds.model.continuing import (
+    continued,
+    is_following_up,
+    parent_named,
+    plain,
+    program_options,
+)
+from shoal.jobs.models.draft import DRAFT
+from shoal.jobs.sums.runner import keep_certificate
+from shoal.jobs.view import has_ended
 from shoal.node.common.errors import UserError
 from shoal.node.common.grpc_environment import configure_grpc
 from shoal.node.membership.join import MissingOptionsError
@@ -231,7 +233,7 @@ class Jobs:
 
         stated = protection.stated_choice(request, secure_aggregation)
         parent = parent_named(self.site, from_job) if from_job else None
-        further = {"alone": alone, **(parent.terms if parent else {})}
+        further = {"alone": alone, **(parent.proposal if parent else {})}
         with (
             self._protecting(ask, stated, request.strategy) as (site, is_secure),
             staging(site) as directory,
@@ -316,8 +318,8 @@ class Jobs:
         if from_job and model is None:
             parent = parent_named(self.site, from_job)
             model, options = parent.checkpoint, program_options(parent, options)
-            inherited = parent.job.terms.hyperparameters | further["hyperparameters"]
-            further |= {**parent.terms, "hyperparameters": inherited}
+            inherited = parent.job.proposal.hyperparameters | further["hyperparameters"]
+            further |= {**parent.proposal, "hyperparameters": inherited}
         elif from_job or model is None:
             raise UserError("pass either a model or from_job")
         if options.get("examples"):
@@ -478,8 +480,8 @@ class Jobs:
             consent.require_open(self.site, each)
             consent.review(self.site, each)
             # What an analysis must consent to depends on its table.
-            if not each.terms.analysis:
-                consent.require_consent(self.site, each.terms, job=each)
+            if not each.proposal.analysis:
+                consent.require_consent(self.site, each.proposal, job=each)
         checks = [
             self._check_data(each, base, task, strategy, settings, beside=undecided[:at])
             for at, each in enumerate(undecided)
@@ -529,7 +531,7 @@ class Jobs:
         """
         found = self.site.job(job)
         member = found.participant_named(for_site) if for_site else self.site.id
-        if found.terms.is_summed:
+        if found.proposal.is_summed:
             raise UserError(f"job {found.name} trains no model, so it has no updates")
         if member != self.site.id and member in members_of(self.site):
             raise UserError(
@@ -558,7 +560,7 @@ class Jobs:
         found = self.site.job(job)
         if has_ended(facts := self._facts(found)):
             return facts
-        if found.proposal.author != self.site.id:
+        if found.proposer != self.site.id:
             return self.decline(job, reason)
         with self.site.store(writes=True) as store:
             self.site.say(store, found, Stop(reason=reason[:REASON_MAX]))
@@ -596,14 +598,14 @@ class Jobs:
                 told = ()
             progress(facts)
             time.sleep(POLL_S)
-        if until == "finished" and (found.terms.alone or found.terms.parent_height):
+        if until == "finished" and (found.proposal.alone or found.proposal.parent_height):
             while time.monotonic() < deadline and is_following_up(
                 standing, self.site.job(found.id)
             ):
                 progress(facts | {"detail": "comparing the model"})
                 time.sleep(FRESH_S)
             return self._facts(found)
-        if until == "finished" and found.terms.evaluation:
+        if until == "finished" and found.proposal.evaluation:
             self._await_signatures(found)
         return facts
 

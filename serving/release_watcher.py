@@ -84,7 +84,7 @@ class ReleaseWatcher[T]:
             height=step.model["height"],
             root=step.model["root"],
             mesh=proof.mesh_id.hex() if proof else step.mesh,
-            release=step.terms["name"],
+            release=step.content["name"],
             version=step.version,
         )
         served = self._opener(place, [proof] if proof else [], origin)

@@ -40,41 +40,41 @@ def spent_on(site: Site, jobs: Iterable[Job]) -> float:
 
 def total_of(site: Site, jobs: Iterable[Job], *further: Propose) -> float:
     """Return the epsilon that holds for some jobs together, which can be far below their sum."""
-    costs = [(each.terms, each.epsilon_at(site.id)) for each in jobs]
+    costs = [(each.proposal, each.epsilon_at(site.id)) for each in jobs]
     costs += [(each, each.epsilon) for each in further]
-    others = sum(epsilon for terms, epsilon in costs if not terms.delta)
-    return others + total_epsilon(epsilon for terms, epsilon in costs if terms.delta)
+    others = sum(epsilon for proposal, epsilon in costs if not proposal.delta)
+    return others + total_epsilon(epsilon for proposal, epsilon in costs if proposal.delta)
 
 
-def overdraft(store: Store, site: Site, terms: Propose, job_id: str = "") -> str:
+def overdraft(store: Store, site: Site, proposal: Propose, job_id: str = "") -> str:
     """Return why a job does not fit the dataset's budget, or ""."""
-    if not terms.epsilon:
+    if not proposal.epsilon:
         return ""
-    if not (limit := budget_of(site, terms.dataset)) and terms.is_summed:
+    if not (limit := budget_of(site, proposal.dataset)) and proposal.is_summed:
         return ""
-    jobs = jobs_on(store, site, terms.dataset, job_id)
+    jobs = jobs_on(store, site, proposal.dataset, job_id)
     # Without a budget, a dataset allows one private model, whatever has been analysed.
-    spent = spent_on(site, (each for each in jobs if limit or not each.terms.is_summed))
+    spent = spent_on(site, (each for each in jobs if limit or not each.proposal.is_summed))
     # The tolerance lets ten jobs with 0.1 use a budget of 1.
-    if spent + terms.epsilon <= (limit or terms.epsilon) + 1e-9:
+    if spent + proposal.epsilon <= (limit or proposal.epsilon) + 1e-9:
         return ""
     budget = f"its budget of {limit:g}" if limit else "one job's, since it has no budget"
     return (
-        f"earlier jobs have spent or reserved epsilon {spent:g} of dataset {terms.dataset}, so "
-        f"{terms.epsilon:g} more would exceed {budget}; `shoal dataset add --epsilon` sets the "
+        f"earlier jobs have spent or reserved epsilon {spent:g} of dataset {proposal.dataset}, so "
+        f"{proposal.epsilon:g} more would exceed {budget}; `shoal dataset add --epsilon` sets the "
         "total budget"
     )
 
 
 def beyond_total(store: Store, site: Site, job: Job) -> str:
     """Return why only the operator may accept a job, because of the dataset's total, or ""."""
-    terms = job.terms
-    if not (terms.is_summed and terms.epsilon) or budget_of(site, terms.dataset):
+    proposal = job.proposal
+    if not (proposal.is_summed and proposal.epsilon) or budget_of(site, proposal.dataset):
         return ""
-    total = total_of(site, jobs_on(store, site, terms.dataset, job.id), terms)
+    total = total_of(site, jobs_on(store, site, proposal.dataset, job.id), proposal)
     if total <= EPSILON_MAX:
         return ""
     return (
-        f"a new answer would bring the total epsilon of dataset {terms.dataset} to {total:g}, and "
-        f"above {EPSILON_MAX:g} only a site's operator can accept"
+        f"a new answer would bring the total epsilon of dataset {proposal.dataset} to {total:g}, "
+        f"and above {EPSILON_MAX:g} only a site's operator can accept"
     )

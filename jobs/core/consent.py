@@ -13,21 +13,21 @@ from typing import Any
 from shoal.analysis.accounting import DELTA
 from shoal.analysis.errors import AnalysisError
 from shoal.analysis.request import Limits, Request
-from shoal.jobs.core import exposure
 from shoal.jobs.core.budgets import beyond_total, overdraft, policy_for
 from shoal.jobs.core.datasets import Dataset, read_datasets
-from shoal.jobs.core.draft import TOKENIZER, has_equal_weights, read_draft, require_arrived
 from shoal.jobs.core.job import ACCEPTED, NOT_ASKED, Job
+from shoal.jobs.core.parties import parties_of, statement
 from shoal.jobs.core.protection import TO_ACCEPT, readable_risk, require_job_consent
 from shoal.jobs.core.records import REASON_MAX, Accept, Decline, Propose
 from shoal.jobs.core.site import DataCheck, Site, keep_data_check
 from shoal.jobs.core.store import Store
 from shoal.jobs.kinds.analysis import exact_results
 from shoal.jobs.kinds.analysis.exact_results import check_order, sends_nothing
-from shoal.jobs.kinds.analysis.parties import parties_of, statement
 from shoal.jobs.kinds.analysis.stored_answers import answered, stored_answer
-from shoal.jobs.kinds.evaluation.lineage import lineage, scoring_of
-from shoal.jobs.kinds.evaluation.terms import only_consents
+from shoal.jobs.kinds.evaluation.description import only_consents
+from shoal.jobs.kinds.evaluation.owners import lineage, scoring_of
+from shoal.jobs.kinds.model import exposure
+from shoal.jobs.models.draft import TOKENIZER, has_equal_weights, read_draft, require_arrived
 from shoal.node.common.errors import UserError
 from shoal.node.common.memory import needed_bytes, require_memory
 from shoal.node.membership.join import (
@@ -64,9 +64,9 @@ class Unacceptable(UserError):
         self.shared = shared
 
 
-def require_budget(store: Store, site: Site, terms: Propose, job_id: str = "") -> None:
+def require_budget(store: Store, site: Site, proposal: Propose, job_id: str = "") -> None:
     """Refuse a job whose epsilon and that of earlier jobs exceed the dataset's budget."""
-    if not sends_nothing(site, terms) and (why := overdraft(store, site, terms, job_id)):
+    if not sends_nothing(site, proposal) and (why := overdraft(store, site, proposal, job_id)):
         raise Unacceptable(why, OVER_BUDGET)
 
 
@@ -83,41 +83,41 @@ def _require_covered(dataset: str, budget: float, genesis: Genesis) -> None:
 def request_of(job: Job) -> Request:
     """Return the request of an analysis."""
     try:
-        return Request.from_json(job.terms.analysis or {})
+        return Request.from_json(job.proposal.analysis or {})
     except AnalysisError as error:
         raise UserError(f"job {job.name} is invalid: {error}") from None
 
 
-def require_permitted(site: Site, terms: Propose, genesis: Genesis | None) -> Dataset:
+def require_permitted(site: Site, proposal: Propose, genesis: Genesis | None) -> Dataset:
     """Return the dataset for a job that the site's policy allows. An analysis has no genesis."""
-    if only_consents(site, terms):
+    if only_consents(site, proposal):
         return Dataset("")
     try:
-        dataset = site.dataset(terms.dataset)
+        dataset = site.dataset(proposal.dataset)
     except UserError as error:
         raise Unacceptable(error, NO_DATASET) from None
-    # Budgets count the epsilon of the terms, but the sites add the noise of the request.
-    if terms.is_summed and terms.epsilon != (terms.analysis or terms.evaluation or {}).get(
-        "epsilon", 0
-    ):
+    # Budgets count the epsilon of the proposal, but the sites add the noise of the request.
+    if proposal.is_summed and proposal.epsilon != (
+        proposal.analysis or proposal.evaluation or {}
+    ).get("epsilon", 0):
         raise Unacceptable(
-            f"job {terms.name} is invalid: it states another epsilon than its request has",
+            f"job {proposal.name} is invalid: it states another epsilon than its request has",
             AGAINST_POLICY,
         )
     # The policy decides only what leaves the site (exact_results.py).
-    if terms.kind == "evaluation":
+    if proposal.kind == "evaluation":
         return dataset
-    if dataset.epsilon and not terms.epsilon:
+    if dataset.epsilon and not proposal.epsilon:
         raise Unacceptable(
-            f"dataset {terms.dataset} has a privacy budget, but this job has no differential "
+            f"dataset {proposal.dataset} has a privacy budget, but this job has no differential "
             f"privacy; {'pass --set privacy.epsilon=E' if genesis else 'leave out --exact'}",
             AGAINST_POLICY,
         )
     if dataset.epsilon and genesis and genesis.origin:
-        _require_covered(terms.dataset, dataset.epsilon, genesis)
+        _require_covered(proposal.dataset, dataset.epsilon, genesis)
     try:
         require_policy(
-            site.settings.policy, genesis.privacy if genesis else _protection(terms), of="job"
+            site.settings.policy, genesis.privacy if genesis else _protection(proposal), of="job"
         )
     except UserError as error:
         raise Unacceptable(error, AGAINST_POLICY) from None
@@ -126,7 +126,7 @@ def require_permitted(site: Site, terms: Propose, genesis: Genesis | None) -> Da
 
 def require_consent(
     site: Site,
-    terms: Propose,
+    proposal: Propose,
     overlaps: Sequence[str] = (),
     option: str = TO_ACCEPT,
     *,
@@ -134,21 +134,21 @@ def require_consent(
 ) -> None:
     """Raise NeedsConsent if other operators would get exact results, or could read updates.
 
-    `job` has these terms, unless this site is about to propose them.
+    `job` has these proposal, unless this site is about to propose them.
     """
     policy = site.settings.policy
     # An evaluation always has masks.
-    is_hidden = terms.is_hidden or terms.kind == "evaluation" or policy.allow_readable_updates
-    readable = readable_risk(site, terms.sites, is_hidden=is_hidden)
+    is_hidden = proposal.is_hidden or proposal.kind == "evaluation" or policy.allow_readable_updates
+    readable = readable_risk(site, proposal.sites, is_hidden=is_hidden)
     is_allowed = site.allows_exact or (policy.allow_exact_results and not overlaps)
-    if not is_allowed and exact_results.needs_consent(site, terms):
+    if not is_allowed and exact_results.needs_consent(site, proposal):
         raise NeedsConsent(
             "; ".join(filter(None, (exact_results.RISK, *overlaps, readable))),
             " and ".join([exact_results.TO_ACCEPT, *[option] * bool(readable)]),
             "" if overlaps or readable else exact_results.SETTING,
         )
     if not policy.allow_readable_updates:
-        risks = readable, exposure.own_risk(site, terms, job)
+        risks = readable, exposure.own_risk(site, proposal, job)
         require_job_consent(site, "; ".join(filter(None, risks)), option if readable else TO_ACCEPT)
 
 
@@ -158,7 +158,7 @@ def require_one_consent(site: Site, jobs: Sequence[Job], checks: Sequence[DataCh
     for job, checked in zip(jobs, checks, strict=True):
         keep_data_check(site.place(job), checked)
         try:
-            require_consent(site, job.terms, checked.overlaps, job=job)
+            require_consent(site, job.proposal, checked.overlaps, job=job)
         except NeedsConsent as error:
             needed[job.name] = error
     if len(jobs) == 1 and needed:
@@ -171,11 +171,11 @@ def require_one_consent(site: Site, jobs: Sequence[Job], checks: Sequence[DataCh
         raise NeedsConsent(risks, max((each.option for each in needed.values()), key=len), "")
 
 
-def _protection(terms: Propose) -> Privacy:
+def _protection(proposal: Propose) -> Privacy:
     """Return what an analysis promises, in the terms of a model's privacy."""
-    mode, delta = (EXAMPLES, DELTA) if terms.epsilon else (NONE, 0.0)
+    mode, delta = (EXAMPLES, DELTA) if proposal.epsilon else (NONE, 0.0)
     return Privacy(
-        mode=mode, secure_aggregation=terms.is_secure, epsilon=terms.epsilon, delta=delta
+        mode=mode, secure_aggregation=proposal.is_secure, epsilon=proposal.epsilon, delta=delta
     )
 
 
@@ -184,10 +184,10 @@ def _is_policy_stricter(site: Site, job: Job) -> bool:
     policy = site.settings.policy
     if len(job.participants) < policy.min_members:
         return True
-    if job.terms.kind != "analysis":
+    if job.proposal.kind != "analysis":
         return False
     agreed, parties = Limits.from_json(job.participants[site.id].body.limits or {}), parties_of(job)
-    now = statement(site, job.participants, job.proposal.author)
+    now = statement(site, job.participants, job.proposer)
     pairs = {(now.get(it, it), party) for it, party in parties.items()}
     joins_parties = len(dict(pairs)) < len(pairs)
     return joins_parties or Limits.strictest([agreed, limits_of(policy)]) != agreed
@@ -199,16 +199,16 @@ def renewed(site: Site, job: Job) -> DataCheck:
         raise UserError(f"the files of job {job.name} are missing from {site.place(job)}")
     if not checked.dataset.source:
         return checked
-    if job.terms.dataset not in read_datasets(site.directory):
-        raise Unacceptable(f"dataset {job.terms.dataset} has been removed", WITHDRAWN)
-    genesis = read_draft(job, site.place(job)) if job.terms.draft else None
-    dataset = require_permitted(site, job.terms, genesis)
-    if job.terms.analysis and job.participants[site.id].body.is_free and not job.repeats:
+    if job.proposal.dataset not in read_datasets(site.directory):
+        raise Unacceptable(f"dataset {job.proposal.dataset} has been removed", WITHDRAWN)
+    genesis = read_draft(job, site.place(job)) if job.proposal.draft else None
+    dataset = require_permitted(site, job.proposal, genesis)
+    if job.proposal.analysis and job.participants[site.id].body.is_free and not job.repeats:
         why = "this site has accepted only a stored answer, but the sites or a table have changed"
         raise Unacceptable(why, OVER_BUDGET)
     if policy_for(site.settings.policy, dataset).max_epsilon and not job.repeats:
         with site.store() as store:
-            require_budget(store, site, job.terms, job.id)
+            require_budget(store, site, job.proposal, job.id)
     if _is_policy_stricter(site, job):
         why = "the node's policy is stricter than it was when the job was accepted"
         raise Unacceptable(why, AGAINST_POLICY)
@@ -226,23 +226,23 @@ def renewed(site: Site, job: Job) -> DataCheck:
 
 def is_current(site: Site, job: Job, checked: DataCheck) -> bool:
     """Whether a running job's dataset is still registered as `renewed` found it."""
-    found = read_datasets(site.directory).get(job.terms.dataset)
+    found = read_datasets(site.directory).get(job.proposal.dataset)
     return found == checked.dataset or not checked.dataset.source
 
 
 def review(site: Site, job: Job) -> tuple[Dataset, Genesis | None]:
     """Check everything that needs no data. Returns the dataset, and the genesis of a model."""
-    genesis = read_draft(job, site.place(job)) if job.terms.draft else None
-    is_open = not job.start and exposure.has_exact_updates(job.terms)
-    if genesis and is_open and job.terms.has_equal_weights != has_equal_weights(genesis):
+    genesis = read_draft(job, site.place(job)) if job.proposal.draft else None
+    is_open = not job.start and exposure.has_exact_updates(job.proposal)
+    if genesis and is_open and job.proposal.has_equal_weights != has_equal_weights(genesis):
         raise UserError(f"job {job.name} is invalid: its proposal and its draft disagree")
-    dataset = require_permitted(site, job.terms, genesis)
+    dataset = require_permitted(site, job.proposal, genesis)
     with site.store() as store:
         try:
-            require_budget(store, site, job.terms, job.id)
+            require_budget(store, site, job.proposal, job.id)
         except Unacceptable:
             # Only the table can tell whether a stored answer makes the job free.
-            if not answered(store, site, job.terms):
+            if not answered(store, site, job.proposal):
                 raise
     return dataset, genesis
 
@@ -263,19 +263,19 @@ def check_data(
     `beside` are jobs that the operator is about to accept too.
     Raises MissingOptionsError if the job needs a model or code that the operator has not allowed.
     """
-    if job.terms.kind == "evaluation":
-        return check_evaluation(site, job.terms, options)
+    if job.proposal.kind == "evaluation":
+        return check_evaluation(site, job.proposal, options)
     dataset, genesis = review(site, job)
     if genesis is None:
         request_of(job)
-        return check_table(site, job.terms, dataset, job.id, beside)
+        return check_table(site, job.proposal, dataset, job.id, beside)
     require_arrived(job, (site.place(job) / TOKENIZER / it for it in genesis.tokenizer_hashes))
     own = site.settings.train.model_dump(include={*OF_MACHINE}, exclude_unset=True)
-    chosen: dict[str, Any] = {f"train.{key}": it for key, it in (own | job.terms.train).items()}
+    chosen: dict[str, Any] = {f"train.{key}": it for key, it in (own | job.proposal.train).items()}
     chosen |= {"train.data": dataset.source, "train.program": genesis.workload.needs_program}
     chosen |= {name: value for name, value in options.items() if value is not None}
     if genesis.lora and not chosen.get("train.base"):
-        chosen["train.base"] = _base_for(site, genesis.lora.base, job.terms.parent)
+        chosen["train.base"] = _base_for(site, genesis.lora.base, job.proposal.parent)
     require_options(genesis, chosen, of="job")
     try:
         return _check_model(site.place(job), genesis, dataset, chosen)
@@ -283,11 +283,11 @@ def check_data(
         raise Unacceptable(error, DOES_NOT_FIT) from None
 
 
-def check_evaluation(site: Site, terms: Propose, options: Mapping[str, object]) -> DataCheck:
+def check_evaluation(site: Site, proposal: Propose, options: Mapping[str, object]) -> DataCheck:
     """Like `check_data`. No data is read, because the models arrive only after the start."""
-    dataset = require_permitted(site, terms, None)
+    dataset = require_permitted(site, proposal, None)
     settings = {name: value for name, value in options.items() if value is not None}
-    models = scoring_of(terms).models if dataset.source else ()
+    models = scoring_of(proposal).models if dataset.source else ()
     for number, model in enumerate(models):
         if model.base:
             # A site that joined a continuation has allowed the base model for that job only.
@@ -295,7 +295,7 @@ def check_evaluation(site: Site, terms: Propose, options: Mapping[str, object]) 
             allowed = filter(None, (_base_for(site, each.base, each.job) for each in alike))
             base = settings.get("train.base") or next(allowed, "")
             # A site that only has to consent need not get a base model for that.
-            if not base and site.id not in terms.needed:
+            if not base and site.id not in proposal.needed:
                 hint = f"{PREFIX}{model.base}" if "/" in model.base else ""
                 raise MissingOptionsError(
                     f"this job needs the model {model.base}", {"--base": hint}
@@ -338,14 +338,14 @@ def _check_model(
 
 
 def check_table(
-    site: Site, terms: Propose, dataset: Dataset, job_id: str = "", beside: Sequence[Job] = ()
+    site: Site, proposal: Propose, dataset: Dataset, job_id: str = "", beside: Sequence[Job] = ()
 ) -> DataCheck:
     """Read a site's table as an analysis would."""
     from shoal.jobs.kinds.analysis.table_check import Reading, check
 
     try:
         return DataCheck(
-            dataset, **check(check_order(site, terms, dataset, job_id, beside), Reading())
+            dataset, **check(check_order(site, proposal, dataset, job_id, beside), Reading())
         )
     except TableError as error:
         raise Unacceptable(error.local, error.shared) from None
@@ -355,27 +355,27 @@ def acceptance(
     store: Store, site: Site, job: Job, checked: DataCheck, *, is_automatic: bool = False
 ) -> Accept:
     """Return this site's acceptance of a job; raises UserError unless the site can afford it."""
-    earlier = stored_answer(store, site, job.terms, checked.fingerprint)
-    is_free = sends_nothing(site, job.terms)
+    earlier = stored_answer(store, site, job.proposal, checked.fingerprint)
+    is_free = sends_nothing(site, job.proposal)
     try:
-        require_budget(store, site, job.terms, job.id)
+        require_budget(store, site, job.proposal, job.id)
         if is_automatic and not is_free and (why := beyond_total(store, site, job)):
             raise UserError(why)
     except UserError:
         if earlier is None:
             raise
         is_free = True
-    terms, policy = job.terms, site.settings.policy
-    is_analysis = terms.kind == "analysis"
+    proposal, policy = job.proposal, site.settings.policy
+    is_analysis = proposal.kind == "analysis"
     return Accept(
         minimum=policy.min_members,
-        size=0 if terms.is_summed else _stated_size(site, job, checked.size),
+        size=0 if proposal.is_summed else _stated_size(site, job, checked.size),
         limits=limits_of(policy).to_json() if is_analysis else None,
-        invited_by=statement(site, terms.sites, job.proposal.author) if terms.is_summed else {},
+        invited_by=statement(site, proposal.sites, job.proposer) if proposal.is_summed else {},
         repeats=earlier.id if earlier else None,
         repeated_sites=len(earlier.participants) if earlier else 0,
         is_free=is_free,
-        is_readable=exposure.has_exact_updates(terms) and policy.allow_readable_updates,
+        is_readable=exposure.has_exact_updates(proposal) and policy.allow_readable_updates,
     )
 
 
@@ -385,10 +385,10 @@ def _stated_size(site: Site, job: Job, size: int) -> int:
     0 stands for the proposer's. If sizes are private, only their bit lengths are compared, as in
     the check of a sum. Otherwise a small proposer would end the run after a fraction of an epoch.
     """
-    terms = job.terms
-    if not terms.size:
+    proposal = job.proposal
+    if not proposal.size:
         return size
-    if terms.kind != "training" or size.bit_length() == terms.size.bit_length():
+    if proposal.kind != "training" or size.bit_length() == proposal.size.bit_length():
         return 0
     is_allowed = "genesis.rough_sizes" in Disclosed(read_draft(job, site.place(job)).privacy)
     return (3 << size.bit_length()) // 4 if is_allowed else 0
@@ -403,7 +403,7 @@ def accept(site: Site, job: Job, checked: DataCheck, *, unless_decided: bool = F
             return
         require_open(site, job)
         keep_data_check(site.place(job), checked)
-        require_consent(site, job.terms, checked.overlaps, job=job)
+        require_consent(site, job.proposal, checked.overlaps, job=job)
         site.say(store, job, acceptance(store, site, job, checked, is_automatic=unless_decided))
 
 
@@ -418,8 +418,8 @@ def decline(site: Site, job: Job, refusal: Decline, *, unless_decided: bool = Fa
 
 def accepts_automatically(policy: PolicySettings, job: Job) -> bool:
     """Whether the site's policy decides on a job without the operator."""
-    is_trusted = not policy.accept_from or job.proposal.author in policy.accept_from
-    return job.terms.kind in policy.accept_jobs and is_trusted
+    is_trusted = not policy.accept_from or job.proposer in policy.accept_from
+    return job.proposal.kind in policy.accept_jobs and is_trusted
 
 
 def decide(site: Site, job: Job, outcome: DataCheck | Unacceptable | None = None) -> str:
@@ -434,7 +434,7 @@ def decide(site: Site, job: Job, outcome: DataCheck | Unacceptable | None = None
             return f"it runs the task {genesis.workload.task}, so only the operator can accept it"
         # Before its consent, a site tells nothing about its table, not even that it does not fit.
         if not isinstance(outcome, DataCheck):
-            require_consent(site, job.terms, job=job)
+            require_consent(site, job.proposal, job=job)
         if isinstance(outcome, Unacceptable):
             raise outcome
         accept(site, job, outcome or check_data(site, job, {}), unless_decided=True)

@@ -10,12 +10,11 @@ from shoal.analysis.request import Limits
 from shoal.analysis.study import Study
 from shoal.consensus.quorum import faults
 from shoal.dashboard.job_page import CANNOT_ACCEPT
-from shoal.jobs.core import exposure
 from shoal.jobs.core.budgets import jobs_on, policy_for, spent_on, total_of
 from shoal.jobs.core.consent import request_of, review
 from shoal.jobs.core.datasets import Dataset, read_datasets
-from shoal.jobs.core.draft import read_draft
 from shoal.jobs.core.job import ACCEPTED, DECLINED, UNDECIDED, Job
+from shoal.jobs.core.parties import inviters_of, parties_of, statement
 from shoal.jobs.core.places import full_name
 from shoal.jobs.core.protection import readable_risk
 from shoal.jobs.core.records import Accept, Allow, Body, Decline, End, Propose, Record, Start
@@ -23,8 +22,9 @@ from shoal.jobs.core.site import Site
 from shoal.jobs.core.standing import Standing
 from shoal.jobs.core.state import needed_sites
 from shoal.jobs.kinds.analysis import exact_results
-from shoal.jobs.kinds.analysis.parties import inviters_of, parties_of, statement
-from shoal.jobs.kinds.evaluation.terms import evaluation_lines, only_consents, training_lines
+from shoal.jobs.kinds.evaluation.description import evaluation_lines, only_consents, training_lines
+from shoal.jobs.kinds.model import exposure
+from shoal.jobs.models.draft import read_draft
 from shoal.node.common.clock import time_text
 from shoal.node.common.errors import UserError
 from shoal.node.common.memory import gib, needed_bytes
@@ -56,10 +56,10 @@ def described(standing: Standing, job: Job) -> dict[str, Any]:
     """Return a job as `shoal job show --json` prints it. This reads none of the site's data."""
     site = standing.site
     with site.store() as store:
-        noted, others = store.progress(job), jobs_on(store, site, job.terms.dataset, job.id)
+        noted, others = store.progress(job), jobs_on(store, site, job.proposal.dataset, job.id)
         namesakes = store.namesakes(job)
     facts = standing.facts(job, noted)
-    count, inviters = len(job.participants) or len(job.terms.sites), inviters_of(site, job)
+    count, inviters = len(job.participants) or len(job.proposal.sites), inviters_of(site, job)
     lines = [
         ("job", f"{job.name} (id {job.id})"),
         *(("job", _namesake(job, each)) for each in namesakes),
@@ -74,10 +74,10 @@ def described(standing: Standing, job: Job) -> dict[str, Any]:
     ]
     return facts | {
         "inviters": inviters,
-        "minimum": job.terms.minimum,
-        "epsilon": job.terms.epsilon,
-        "secure_aggregation": job.terms.is_secure,
-        "faults_tolerated": 0 if job.terms.is_summed else faults(count),
+        "minimum": job.proposal.minimum,
+        "epsilon": job.proposal.epsilon,
+        "secure_aggregation": job.proposal.is_secure,
+        "faults_tolerated": 0 if job.proposal.is_summed else faults(count),
         "records": [json.loads(each.text) | {"id": each.id} for each in job.history],
         "description": aligned(lines),
         "statements": [{"label": label, "text": printable(text)} for label, text in lines],
@@ -94,21 +94,21 @@ def aligned(lines: list[Line]) -> list[str]:
 
 
 def _namesake(job: Job, other: Job) -> str:
-    own, theirs = (full_name(each.terms.name, each.id) for each in (job, other))
+    own, theirs = (full_name(each.proposal.name, each.id) for each in (job, other))
     return (
-        f"{other.site_name(other.proposal.author)} has proposed another job of this name; at every "
+        f"{other.site_name(other.proposer)} has proposed another job of this name; at every "
         f"site, that one is {theirs} and this one is {own}"
     )
 
 
 def _work(site: Site, job: Job) -> Iterator[Line]:
     try:
-        if job.terms.kind == "analysis":
+        if job.proposal.kind == "analysis":
             yield from _analysis(site, job)
             return
-        dataset = read_datasets(site.directory).get(job.terms.dataset, Dataset(""))
+        dataset = read_datasets(site.directory).get(job.proposal.dataset, Dataset(""))
         policy = policy_for(site.settings.policy, dataset)
-        if job.terms.kind == "evaluation":
+        if job.proposal.kind == "evaluation":
             yield from evaluation_lines(site, job, policy)
             yield from (("all members see", each) for each in JOB_DISCLOSURES)
         else:
@@ -126,9 +126,9 @@ def _analysis(site: Site, job: Job) -> Iterator[Line]:
     own = limits_of(site.settings.policy)
     accepted = (Limits.from_json(each.body.limits or {}) for each in job.participants.values())
     # Before the start, this site's own statement is enough to join parties, and others' may too.
-    parties = [*parties_of(job, statement(site, job.terms.sites, job.proposal.author)).values()]
+    parties = [*parties_of(job, statement(site, job.proposal.sites, job.proposer)).values()]
     limits = Limits.strictest([*accepted] or [own])
-    study = Study(request, parties, limits, [*map(parties.index, parties)], job.terms.is_secure)
+    study = Study(request, parties, limits, [*map(parties.index, parties)], job.proposal.is_secure)
     yield "privacy", protection(study)
     if not request.epsilon:
         if not job.start:
@@ -150,10 +150,10 @@ def _model(site: Site, job: Job, genesis: Genesis) -> Iterator[Line]:
     what = f"adapters of {genesis.lora.base}" if genesis.lora else f"{name!s:.60}"
     trained = genesis.schema.trainable.layout.total
     yield "model", f"{what} for {purpose}, with {trained:,} trained parameters"
-    if job.terms.origin and not genesis.lora:
+    if job.proposal.origin and not genesis.lora:
         yield (
             "model",
-            f"the proposer sends its initial weights, and says they are {job.terms.origin}",
+            f"the proposer sends its initial weights, and says they are {job.proposal.origin}",
         )
     if labels := workload.labels:
         more = f" and {len(labels) - LABELS_SHOWN} more" * (len(labels) > LABELS_SHOWN)
@@ -169,7 +169,7 @@ def _model(site: Site, job: Job, genesis: Genesis) -> Iterator[Line]:
     elif mesh.ends:
         epochs = _counted(mesh.epochs, "epoch") if mesh.epochs else "the default number of epochs"
         end = f"for {'a fixed number of examples' if workload.needs_program else epochs}"
-    settings = f"; {assignments(job.terms.train)}" * bool(job.terms.train)
+    settings = f"; {assignments(job.proposal.train)}" * bool(job.proposal.train)
     rate = f"learning rate {mesh.learning_rate:g}"
     yield "training", f"strategy {genesis.recipe.strategy}, {rate}, {end}{settings}"
     if options := genesis.recipe.strategy_options:
@@ -190,8 +190,8 @@ def _model(site: Site, job: Job, genesis: Genesis) -> Iterator[Line]:
 
 
 def _data(site: Site, job: Job, others: Sequence[Job]) -> Iterator[Line]:
-    name, checked = job.terms.dataset, site.data_check(job)
-    reads_none = not checked.dataset.source if checked else only_consents(site, job.terms)
+    name, checked = job.proposal.dataset, site.data_check(job)
+    reads_none = not checked.dataset.source if checked else only_consents(site, job.proposal)
     if reads_none:
         yield "data", "none at this site"
         return
@@ -202,12 +202,12 @@ def _data(site: Site, job: Job, others: Sequence[Job]) -> Iterator[Line]:
         return
     yield "data", f"dataset {name}, which is {dataset.source}; a record is {dataset.unit}"
     yield from (("data", each) for each in (checked.summary if checked else ()))
-    if job.terms.kind == "program":
+    if job.proposal.kind == "program":
         by = " ".join(dataset.command) or "a program that you start"
         yield "data", f"only this site's user program reads it: {by}"
     if job.repeats:
         yield "budget", "it takes the stored answer to the same question, which costs nothing"
-    elif job.terms.epsilon and not exact_results.sends_nothing(site, job.terms):
+    elif job.proposal.epsilon and not exact_results.sends_nothing(site, job.proposal):
         yield (
             "budget",
             _cost(site, job, others, policy_for(site.settings.policy, dataset).max_epsilon),
@@ -215,9 +215,9 @@ def _data(site: Site, job: Job, others: Sequence[Job]) -> Iterator[Line]:
 
 
 def _cost(site: Site, job: Job, others: Sequence[Job], limit: float) -> str:
-    cost = f"it costs epsilon {job.terms.epsilon:g}"
-    if job.terms.is_summed and not limit:
-        return f"{cost}, and brings the dataset's total to {total_of(site, others, job.terms):g}"
+    cost = f"it costs epsilon {job.proposal.epsilon:g}"
+    if job.proposal.is_summed and not limit:
+        return f"{cost}, and brings the dataset's total to {total_of(site, others, job.proposal):g}"
     spent = spent_on(site, others)
     total = f"the dataset's budget is {limit:g}" if limit else "the dataset has no budget"
     return f"{cost}; other jobs use {spent:g}; {total}"
@@ -230,20 +230,24 @@ def _sites(job: Job, facts: Mapping[str, Any], inviters: Mapping[str, str]) -> I
         inviter = inviters[each["node_id"]]
         origin = f"invited by {inviter}" if inviter else "an initial member"
         yield "sites", f"{each['name']}: {'; '.join(filter(None, (*words, origin)))}"
-    terms, count, faulty = job.terms, len(job.participants), partial(_faulty, job)
+    proposal, count, faulty = job.proposal, len(job.participants), partial(_faulty, job)
     if not job.start:
-        when = "all have answered" if terms.wait_s is None else f"{terms.wait_s:g} s have passed"
+        when = (
+            "all have answered" if proposal.wait_s is None else f"{proposal.wait_s:g} s have passed"
+        )
         yield (
             "start",
-            f"once it is accepted by {_counted(terms.minimum, 'site')} or more, and {when}",
+            f"once it is accepted by {_counted(proposal.minimum, 'site')} or more, and {when}",
         )
-    if terms.is_summed:
+    if proposal.is_summed:
         yield "faults", "the job waits for a site that is offline, and ends if one withdraws"
     elif count:
         yield "faults", f"its sites are its validators; with {count}, it tolerates {faulty(count)}"
     else:
-        most = len(terms.sites) - sum(job.decision(each) == DECLINED for each in terms.sites)
-        least = f", and {terms.minimum} tolerate {faulty(terms.minimum)}" * (most > terms.minimum)
+        most = len(proposal.sites) - sum(job.decision(each) == DECLINED for each in proposal.sites)
+        least = f", and {proposal.minimum} tolerate {faulty(proposal.minimum)}" * (
+            most > proposal.minimum
+        )
         yield "faults", f"its sites will be its validators; {most} tolerate {faulty(most)}{least}"
 
 
@@ -291,12 +295,12 @@ def _next_step(site: Site, job: Job, state: str) -> Iterator[Line]:
                 "next",
                 f"`shoal job check {where}` tests whether the data fits, and sends nothing",
             )
-        if exact_results.needs_consent(site, job.terms):
+        if exact_results.needs_consent(site, job.proposal):
             flag = f"--set {exact_results.SETTING}=true"
             yield "next", f"{exact_results.RISK}; a script must accept it with {flag}"
-        risk = readable_risk(site, job.terms.sites, is_hidden=job.terms.is_hidden)
-        risk = "; ".join(filter(None, (risk, exposure.own_risk(site, job.terms, job))))
-        if risk and job.terms.kind != "evaluation":
+        risk = readable_risk(site, job.proposal.sites, is_hidden=job.proposal.is_hidden)
+        risk = "; ".join(filter(None, (risk, exposure.own_risk(site, job.proposal, job))))
+        if risk and job.proposal.kind != "evaluation":
             yield "next", f"{risk}; a script must accept it with {BY_FLAG}"
         yield "next", f"`shoal job accept {where}` agrees to all of the above"
     yield "next", f"`shoal job decline {where}` refuses"

@@ -15,11 +15,11 @@ from typing import BinaryIO
 import numpy as np
 
 from shoal.jobs.core.board import Board
-from shoal.jobs.core.draft import ANCHOR, DRAFT, TOKENIZER, TOKENIZER_BYTES_MAX, read_draft
 from shoal.jobs.core.job import Job
-from shoal.jobs.kinds.analysis.summands import BYTES_MAX, SUMS_MAX, file_name
 from shoal.jobs.kinds.evaluation.models import MODEL_FILE
 from shoal.jobs.kinds.model.slow_sites import await_downloads
+from shoal.jobs.models.draft import ANCHOR, DRAFT, TOKENIZER, TOKENIZER_BYTES_MAX, read_draft
+from shoal.jobs.sums.summands import BYTES_MAX, SUMS_MAX, file_name
 from shoal.node.common.atomic_files import TEMPORARY, settle, sync
 from shoal.node.common.errors import PeerError
 from shoal.node.common.signals import Watch
@@ -40,7 +40,7 @@ def may_read(job: Job, site: str, name: str, departed: Collection[str]) -> bool:
     """Whether a site may have a file. Weights and sums are only for those that take part."""
     if _is_private(name):
         return site in job.participants and site not in job.dropouts(departed)
-    return site in job.terms.sites and bool(name == DRAFT or _TOKENIZER_FILE.fullmatch(name))
+    return site in job.proposal.sites and bool(name == DRAFT or _TOKENIZER_FILE.fullmatch(name))
 
 
 async def serve(board: Board, caller: str, job_id: str, name: str) -> AsyncGenerator[bytes]:
@@ -185,12 +185,12 @@ async def fetch_draft(board: Board, job: Job) -> None:
 
     Raises UserError if the draft is invalid.
     """
-    place, proposer = board.site.place(job), job.proposal.author
-    if job.terms.draft is None or proposer == board.site.id:
+    place, proposer = board.site.place(job), job.proposer
+    if job.proposal.draft is None or proposer == board.site.id:
         return
-    others = job.terms.sites.keys() - {board.site.id, proposer}
+    others = job.proposal.sites.keys() - {board.site.id, proposer}
     sources = [proposer, *sorted(others & board.present)]
-    check = partial(_require_hash, bytes.fromhex(job.terms.draft))
+    check = partial(_require_hash, bytes.fromhex(job.proposal.draft))
     await download(board, job, DRAFT, sources, bytes_max=DOCUMENT_BYTES_MAX, check=check)
     genesis, left = await aside(partial(read_draft, job, place), None), TOKENIZER_BYTES_MAX
     (place / TOKENIZER).mkdir(exist_ok=True)
@@ -202,7 +202,7 @@ async def fetch_draft(board: Board, job: Job) -> None:
 
 async def fetch_weights(board: Board, job: Job, genesis: Genesis) -> None:
     """Get the initial weights of a job that this site takes part in, and let the others do so."""
-    proposer = job.proposal.author
+    proposer = job.proposer
     others = sorted(job.participants.keys() - {board.site.id, proposer})
 
     def check(path: Path) -> None:

@@ -26,19 +26,24 @@ class Job:
     records: Sequence[Record[Body]]
 
     @property
-    def proposal(self) -> Record[Propose]:
-        """The record that created the job."""
+    def first_record(self) -> Record[Propose]:
+        """The signed proposal, which created the job."""
         return cast(Record[Propose], self.records[0])
 
     @property
     def id(self) -> str:
         """The id of its proposal."""
-        return self.proposal.id
+        return self.first_record.id
 
     @property
-    def terms(self) -> Propose:
+    def proposal(self) -> Propose:
         """What was proposed."""
-        return self.proposal.body
+        return self.first_record.body
+
+    @property
+    def proposer(self) -> str:
+        """The id of the site that proposed it."""
+        return self.first_record.author
 
     @property
     def history(self) -> list[Record[Body]]:
@@ -79,7 +84,7 @@ class Job:
         """The id of the job whose result it takes, if all of its sites have named the same."""
         named = {(it.body.repeats, it.body.repeated_sites) for it in self.participants.values()}
         job, sites = named.pop() if len(named) == 1 else (None, 0)
-        return job if self.terms.analysis and sites == len(self.participants) else None
+        return job if self.proposal.analysis and sites == len(self.participants) else None
 
     def consents(self, site: str) -> Iterator[tuple[str, int]]:
         """Yield who has allowed that a site's updates are worked out, and the order of that."""
@@ -111,13 +116,13 @@ class Job:
     def decision(self, site: str) -> str:
         """Return a site's decision as a word."""
         if (record := self.decisions.get(site)) is None:
-            return UNDECIDED if site in self.terms.sites else NOT_ASKED
+            return UNDECIDED if site in self.proposal.sites else NOT_ASKED
         return ACCEPTED if isinstance(record.body, Accept) else DECLINED
 
     def site_name(self, site: str) -> str:
         """Return a site's name with the start of its id, since names need not be unique."""
         own = (each.name for each in self.records if each.author == site)
-        return printable(f"{next(own, self.terms.sites.get(site, ''))} ({site[:8]})".strip())
+        return printable(f"{next(own, self.proposal.sites.get(site, ''))} ({site[:8]})".strip())
 
     def site_names(self, sites: Collection[str]) -> str:
         """Return the names of several sites as a list for a sentence."""
@@ -139,17 +144,21 @@ class Job:
     def refusal(self, record: Record[Body]) -> str:
         """Return why a record cannot be added to this job, or ""."""
         body, author = record.body, record.author
-        if author not in self.terms.sites:
+        if author not in self.proposal.sites:
             return "this site was not asked to take part"
-        if record.order <= self.proposal.order:
+        if record.order <= self.first_record.order:
             return "it precedes the proposal"
         # A site may have to consent for each of the others.
-        most = REPEATS_MAX * (len(self.terms.sites) if isinstance(body, Allow) else 1)
+        most = REPEATS_MAX * (len(self.proposal.sites) if isinstance(body, Allow) else 1)
         if sum(each.author == author for each in self._all(type(body))) >= most:
             return f"a site may add at most {most} such records to a job"
-        if isinstance(body, Start | Stop) and author != self.proposal.author:
-            return f"only the proposer, {self.site_name(self.proposal.author)}, may do that"
-        if isinstance(body, Accept) and self.terms.draft and not (self.terms.size or body.size):
+        if isinstance(body, Start | Stop) and author != self.proposer:
+            return f"only the proposer, {self.site_name(self.proposer)}, may do that"
+        if (
+            isinstance(body, Accept)
+            and self.proposal.draft
+            and not (self.proposal.size or body.size)
+        ):
             return "an acceptance must state the size of the data"
         return self._start_refusal(body, record.order) if isinstance(body, Start) else ""
 
@@ -159,14 +168,14 @@ class Job:
             return INCOMPLETE
         if len({each.author for each in chosen if each.order < order}) < len(chosen):
             return "it must follow one acceptance of each site"
-        if not {*self.terms.needed} <= {each.author for each in chosen}:
+        if not {*self.proposal.needed} <= {each.author for each in chosen}:
             return "a site that trained its model has not accepted"
         is_enough = len(chosen) >= self._minimum(chosen)
         return "" if is_enough else "too few sites have accepted"
 
     def _minimum(self, chosen: Collection[Record[Accept]]) -> int:
-        for_masks = MEMBERS_MIN if self.terms.is_secure else 1
-        return max(self.terms.minimum, for_masks, *(each.body.minimum for each in chosen))
+        for_masks = MEMBERS_MIN if self.proposal.is_secure else 1
+        return max(self.proposal.minimum, for_masks, *(each.body.minimum for each in chosen))
 
     def ready(self, departed: Collection[str]) -> list[Record[Accept]]:
         """Return the most acceptances with which the job can start, or none if it cannot yet."""
@@ -175,11 +184,13 @@ class Job:
         chosen.sort(key=lambda each: each.body.minimum)
         while chosen and len(chosen) < self._minimum(chosen):
             chosen.pop()
-        return chosen if {*self.terms.needed} <= {each.author for each in chosen} else []
+        return chosen if {*self.proposal.needed} <= {each.author for each in chosen} else []
 
     def absences(self) -> list[str]:
         """Return each site that was asked and has not accepted, with its reason."""
-        absent = (it for it in self.terms.sites if it not in (self.participants or self._willing))
+        absent = (
+            it for it in self.proposal.sites if it not in (self.participants or self._willing)
+        )
         return sorted(
             f"{self.site_name(it)}: {self.reason(it) or self.decision(it)}" for it in absent
         )
@@ -193,20 +204,20 @@ class Job:
         declined = (each for each in self.decisions.values() if isinstance(each.body, Decline))
         misfits = sorted(it.author for it in declined if cast(Decline, it.body).is_misfit)
         # Leaving a site out over a misspelt column would change a study without anyone's decision.
-        if misfits and self.terms.kind == "analysis" and self.terms.wait_s is None:
+        if misfits and self.proposal.kind == "analysis" and self.proposal.wait_s is None:
             reason = f"{self.site_name(misfits[0])}: {self.reason(misfits[0])}"
             return f"{reason}. With --min-sites, an analysis runs without such sites"
-        if against := [each for each in self.terms.needed if self.decision(each) == DECLINED]:
+        if against := [each for each in self.proposal.needed if self.decision(each) == DECLINED]:
             return f"it needs the consent of {self.site_names(against)}, which has declined"
         if self.undecided(departed) or self.ready(departed):
             return ""
-        is_for_masks = self.terms.is_secure and len(self._willing) < MEMBERS_MIN
+        is_for_masks = self.proposal.is_secure and len(self._willing) < MEMBERS_MIN
         why = f"; secure aggregation needs {MEMBERS_MIN}" * is_for_masks
         return "; ".join(("too few sites have accepted", *self.absences())) + why
 
     def undecided(self, departed: Collection[str]) -> list[str]:
         """Return the members that have not answered."""
-        return [it for it in self.terms.sites if it not in self.decisions and it not in departed]
+        return [it for it in self.proposal.sites if it not in self.decisions and it not in departed]
 
     def dropouts(self, departed: Collection[str]) -> set[str]:
         """Return the participants that have withdrawn, failed, or left the mesh before the end."""
@@ -222,21 +233,21 @@ class Job:
 
     def obstacle(self, departed: Collection[str]) -> str:
         """Return why the job cannot start or continue, or ""."""
-        proposer = self.site_name(self.proposal.author)
+        proposer = self.site_name(self.proposer)
         if self.stop:
             return printable(self.stop.body.reason) or f"{proposer} stopped it"
         if not self.start:
-            return f"{proposer} has left the mesh" if self.proposal.author in departed else ""
+            return f"{proposer} has left the mesh" if self.proposer in departed else ""
         dropouts, count = self.dropouts(departed), len(self.participants)
         # The sums of an analysis are comparable only if they all cover the same rows.
-        spare = 0 if self.terms.is_summed else count - quorum(count)
+        spare = 0 if self.proposal.is_summed else count - quorum(count)
         if len(dropouts) <= min(spare, count - self._minimum(self.participants.values())):
             return ""
         first = min(dropouts, key=lambda site: (self._last_order(site), site))
         reason = self.reason(first)
         if first in self.ends and self.ends[first].body.is_general:
             return reason
-        is_for_masks = self.terms.is_secure and count - len(dropouts) < MEMBERS_MIN and spare
+        is_for_masks = self.proposal.is_secure and count - len(dropouts) < MEMBERS_MIN and spare
         why = f": {reason}" * bool(reason)
         why += f"; secure aggregation needs {MEMBERS_MIN} sites" if is_for_masks else ""
         return f"it cannot continue without {self.site_name(first)}{why}"
@@ -270,4 +281,4 @@ class Job:
             return 0.0
         record = (self.participants if self.start else self.decisions).get(site)
         is_paying = record and isinstance(record.body, Accept) and not record.body.is_free
-        return self.terms.epsilon if is_paying and not self.repeats else 0.0
+        return self.proposal.epsilon if is_paying and not self.repeats else 0.0

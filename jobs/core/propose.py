@@ -22,7 +22,15 @@ from shoal.jobs.core.consent import (
     require_permitted,
 )
 from shoal.jobs.core.datasets import require_name
-from shoal.jobs.core.draft import (
+from shoal.jobs.core.job import Job
+from shoal.jobs.core.places import claim
+from shoal.jobs.core.protection import TO_PROPOSE
+from shoal.jobs.core.records import SITES_MAX, Propose
+from shoal.jobs.core.site import DataCheck, Site, keep_data_check
+from shoal.jobs.core.store import Store
+from shoal.jobs.kinds.evaluation.owners import owners_needed
+from shoal.jobs.kinds.model.exposure import refusal_to_propose
+from shoal.jobs.models.draft import (
     DRAFT,
     SHARED_SETTINGS,
     TOKENIZER_BYTES_MAX,
@@ -31,14 +39,6 @@ from shoal.jobs.core.draft import (
     has_equal_weights,
     read_draft,
 )
-from shoal.jobs.core.exposure import refusal_to_propose
-from shoal.jobs.core.job import Job
-from shoal.jobs.core.places import claim
-from shoal.jobs.core.protection import TO_PROPOSE
-from shoal.jobs.core.records import SITES_MAX, Propose
-from shoal.jobs.core.site import DataCheck, Site, keep_data_check
-from shoal.jobs.core.store import Store
-from shoal.jobs.kinds.evaluation.lineage import owners_needed
 from shoal.node.common.atomic_files import settle, write_durably
 from shoal.node.common.errors import UnreachableError, UserError
 from shoal.node.common.memory import needed_bytes
@@ -95,7 +95,7 @@ class Asking:
     minimum: int | None
     wait_s: float | None
 
-    def terms(self, least: int = 0, **facts: Any) -> Propose:
+    def proposal(self, least: int = 0, **facts: Any) -> Propose:
         """Return the proposal for a job with these facts that needs at least `least` sites."""
         count, least = len(self.sites), max(least, MEMBERS_MIN if facts["is_secure"] else 1)
         minimum = self.minimum or max(min(2, count), least)
@@ -244,7 +244,7 @@ def propose_model(
     if further.get("alone"):
         require_alone(genesis)
     draft, size = draft_of(genesis, ask.name), genesis.initial_members[0].shard_tokens
-    terms = ask.terms(
+    proposal = ask.proposal(
         max(genesis.parameters.min_members, genesis.parameters.min_updates),
         **facts_of(genesis),
         has_equal_weights=has_equal_weights(genesis),
@@ -256,14 +256,14 @@ def propose_model(
         if isinstance(model, str | Path) and str(model).startswith(PREFIX)
         else "",
     )
-    require_permitted(site, terms, genesis)
+    require_permitted(site, proposal, genesis)
     settings = flatten({"train": read_toml(node / CONFIG_NAME)["train"]})
     for each in (CONFIG_NAME, "identity.key", "genesis/genesis.json"):
         (node / each).unlink()
     write_durably(node / DRAFT, draft)
     memory = checked.memory_bytes or needed_bytes(genesis.schema.weights.layout.total)
     return publish(
-        site, terms, node, checked._replace(size=size, settings=settings, memory_bytes=memory)
+        site, proposal, node, checked._replace(size=size, settings=settings, memory_bytes=memory)
     )
 
 
@@ -287,7 +287,8 @@ def _descent(site: Site, ask: Asking, genesis: Genesis) -> dict[str, Any]:
         job
         for each in genesis.origin
         for job in jobs.values()
-        if (job.terms.name, job.terms.dataset) == (each.job, each.dataset) and job.participants
+        if (job.proposal.name, job.proposal.dataset) == (each.job, each.dataset)
+        and job.participants
     )
     # Two jobs may have one name, and this site has trained only one of them.
     if (parent := min(found, key=lambda it: site.id not in it.participants, default=None)) is None:
@@ -309,17 +310,17 @@ def propose_again(site: Site, ask: Asking, job: Job, draft: bytes, checked: Data
     place = site.place(job)
     genesis = read_draft(job, place)
     frame = {"name", "dataset", "sites", "minimum", "wait_s", "needed", "has_equal_weights"}
-    terms = ask.terms(
+    proposal = ask.proposal(
         max(genesis.parameters.min_members, genesis.parameters.min_updates),
         has_equal_weights=has_equal_weights(genesis),
-        **job.terms.model_dump(exclude=frame) | {"draft": hashlib.sha256(draft).hexdigest()},
+        **job.proposal.model_dump(exclude=frame) | {"draft": hashlib.sha256(draft).hexdigest()},
     )
-    require_permitted(site, terms, genesis)
+    require_permitted(site, proposal, genesis)
     with staging(site) as directory:
         shutil.copytree(place / "genesis", directory / "job/genesis")
         (directory / "job/genesis/genesis.json").unlink()
         write_durably(directory / "job" / DRAFT, draft)
-        return publish(site, terms, directory / "job", checked)
+        return publish(site, proposal, directory / "job", checked)
 
 
 def cost_of(epsilon: float) -> dict[str, Any]:
@@ -335,25 +336,25 @@ def propose_analysis(site: Site, ask: Asking, request: Request, *, is_secure: bo
         request = with_header(request, site.dataset(ask.dataset).source)
     except InputError as error:
         raise UserError(getattr(error, "local", str(error))) from None
-    terms = ask.terms(
+    proposal = ask.proposal(
         kind="analysis", is_secure=is_secure, analysis=request.to_json(), **cost_of(request.epsilon)
     )
-    checked = check_table(site, terms, require_permitted(site, terms, None))
+    checked = check_table(site, proposal, require_permitted(site, proposal, None))
     with staging(site) as directory:
-        return publish(site, terms, directory / "job", checked)
+        return publish(site, proposal, directory / "job", checked)
 
 
-def publish(site: Site, terms: Propose, files: Path, checked: DataCheck) -> Job:
+def publish(site: Site, proposal: Propose, files: Path, checked: DataCheck) -> Job:
     """Store a proposal with its files and this site's acceptance, all or nothing."""
-    if why := refusal_to_propose(site, terms):
-        raise UserError(f"job {terms.name} was not proposed: {why}")
+    if why := refusal_to_propose(site, proposal):
+        raise UserError(f"job {proposal.name} was not proposed: {why}")
     # Whoever asks for exact results agrees to them.
-    require_consent(replace(site, allows_exact=True), terms, option=TO_PROPOSE)
+    require_consent(replace(site, allows_exact=True), proposal, option=TO_PROPOSE)
     keep_data_check(files, checked)
     with site.store(writes=True) as store:
-        _require_new(store, site, terms.name)
-        proposal = site.say(store, None, terms)
-        job = Job(terms.name, [proposal])
+        _require_new(store, site, proposal.name)
+        proposal = site.say(store, None, proposal)
+        job = Job(proposal.name, [proposal])
         site.say(store, job, acceptance(store, site, job, checked))
         claim(files, job.id)
         settle(files, site.place(job))

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any
 from shoal.aggregation.strategies.built_in import BUILT_IN
 from shoal.aggregation.strategies.strategy import Strategy, needs_only_sum
 from shoal.aggregation.sums.groups import MEMBERS_MIN
+from shoal.jobs.core.parties import initial_members
 from shoal.jobs.core.site import Site
-from shoal.jobs.kinds.analysis.parties import initial_members
 from shoal.node.common.errors import UserError
 from shoal.node.membership.readable_updates import BY_FLAG, NeedsConsent
 from shoal.node.settings.strategies import build_strategy

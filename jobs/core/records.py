@@ -170,7 +170,7 @@ class ReleasedModel(_Strict):
     size: _Count
 
 
-class StepTerms(_Strict):
+class StepContent(_Strict):
     """Gives the name of a release to a model (verify/release.py)."""
 
     name: _Name
@@ -187,7 +187,7 @@ class Sign(_Strict):
     """Proposes a step of a release, or agrees to it."""
 
     says: Literal["sign"] = "sign"
-    step: StepTerms
+    step: StepContent
 
     @property
     def name(self) -> str:

@@ -26,9 +26,9 @@ Turn = tuple[int, int]
 
 
 def _class_of(job: Job) -> str:
-    if job.terms.kind == "analysis" or (job.terms.is_summed and not job.terms.is_large):
+    if job.proposal.kind == "analysis" or (job.proposal.is_summed and not job.proposal.is_large):
         return "analysis"
-    return "large" if job.terms.is_large else "small"
+    return "large" if job.proposal.is_large else "small"
 
 
 def _place(job: Job, turns: Mapping[str, Turn]) -> tuple[Turn, str]:

@@ -93,16 +93,16 @@ class Standing:
         if notes := [*_dropout_notes(job, attendance)]:
             summary = outcome.get("summary", [])
             outcome["summary"] = [*summary[:1], *notes, *summary[1:]]
-        if job.terms.kind == "evaluation":
+        if job.proposal.kind == "evaluation":
             outcome |= evaluation_outcome(site, job)
         outcome = with_follow_ups(site, job, outcome)
         return {
             "id": job.id,
             "name": job.name,
-            "kind": job.terms.kind,
-            "dataset": job.terms.dataset,
-            "proposer": job.site_name(job.proposal.author),
-            "proposed_at": time_text(job.proposal.time_s),
+            "kind": job.proposal.kind,
+            "dataset": job.proposal.dataset,
+            "proposer": job.site_name(job.proposer),
+            "proposed_at": time_text(job.first_record.time_s),
             "state": state.name,
             "detail": joined(state.text, state.cause, advice),
             "since_s": state.since_s,
@@ -113,7 +113,7 @@ class Standing:
             ],
             "decision": job.decision(site.id),
             "directory": str(site.place(job)),
-            "sites": [_site_facts(job, it) for it in sorted(job.terms.sites, key=job.site_name)],
+            "sites": [_site_facts(job, it) for it in sorted(job.proposal.sites, key=job.site_name)],
             "outcome": outcome,
         }
 

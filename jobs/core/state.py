@@ -177,7 +177,7 @@ def live_state(job: Job, me: str, noted: Progress, reports: Reports | None) -> S
 
 def _proposed(job: Job, me: str, noted: Progress, reports: Reports) -> State:
     departed = [site for site, each in reports.items() if each.condition == Condition.DEPARTED]
-    proposer, undecided = job.proposal.author, job.undecided(departed)
+    proposer, undecided = job.proposer, job.undecided(departed)
     faults = {
         site: each.condition
         for site, each in reports.items()
@@ -196,7 +196,7 @@ def _proposed(job: Job, me: str, noted: Progress, reports: Reports) -> State:
     cause = reports[me].cause if me in faults else ""
     return State(
         "proposed",
-        job.proposal.time_s,
+        job.first_record.time_s,
         joined(f"waiting for {whom}", *_clauses(job, me, faults)),
         dict.fromkeys(undecided, UNDECIDED) | faults,
         cause or (noted.detail if job.decision(me) != ACCEPTED else ""),
@@ -247,13 +247,13 @@ def _started(job: Job, me: str, sites: Reports, start_s: int) -> State:
 def needed_sites(job: Job, count: int) -> int:
     """Return how many of a model's `count` sites must be online for it to advance."""
     count = max(1, count)
-    return max(MEMBERS_MIN, count - tolerated(count)) if job.terms.is_secure else quorum(count)
+    return max(MEMBERS_MIN, count - tolerated(count)) if job.proposal.is_secure else quorum(count)
 
 
 def _advances(job: Job, sites: Reports) -> bool:
     """Whether enough sites are up, and one of them is at work or has just seen progress."""
     up = [each for each in sites.values() if each.condition not in _DOWN]
-    needed = len(sites) if job.terms.is_summed else needed_sites(job, len(sites))
+    needed = len(sites) if job.proposal.is_summed else needed_sites(job, len(sites))
     # Once a site has finished, the others need only its last checkpoint.
     if len(up) < needed and not any(map(job.has_finished, sites)):
         return False
@@ -262,7 +262,7 @@ def _advances(job: Job, sites: Reports) -> bool:
 
 def _goes_on_without(job: Job, sites: Reports, awaited: Collection[str]) -> bool:
     """Whether the other sites are enough to close a round and to agree on its checkpoint."""
-    if job.terms.is_summed or not awaited or any(map(job.has_finished, sites)):
+    if job.proposal.is_summed or not awaited or any(map(job.has_finished, sites)):
         return False
     others = [each for site, each in sites.items() if site not in awaited]
     online = sum(each.condition not in _DOWN for each in sites.values())
@@ -298,7 +298,7 @@ def _progress(job: Job, report: Report) -> str:
         return f"{report.done} of {report.total} rounds done"
     if report.share:
         return f"{report.share:.0%} done"
-    unit = "sum" if job.terms.is_summed else "checkpoint"
+    unit = "sum" if job.proposal.is_summed else "checkpoint"
     return f"at {unit} {report.done}" * bool(report.done)
 
 

@@ -120,7 +120,7 @@ class Store:
     def namesakes(self, job: Job) -> list[Job]:
         """Return the other jobs that were proposed under the same name."""
         return self._jobs(
-            "(name = ?1 OR name GLOB ?1 || '.*') AND id != ?2", job.terms.name, job.id
+            "(name = ?1 OR name GLOB ?1 || '.*') AND id != ?2", job.proposal.name, job.id
         )
 
     def _is_used(self, name: str) -> bool:
@@ -136,7 +136,7 @@ class Store:
         jobs = {it.id: it for job in suffixed for it in (job, *self.namesakes(job))}
         self._database.executemany("UPDATE jobs SET name = NULL WHERE id = ?", zip(jobs))
         for job in sorted(jobs.values(), key=lambda each: len(each.name)):
-            name = name_for(self._directory, job.terms.name, job.id, self._is_used)
+            name = name_for(self._directory, job.proposal.name, job.id, self._is_used)
             self._database.execute("UPDATE jobs SET name = ? WHERE id = ?", (name, job.id))
 
     def release_records(self) -> dict[str, list[Record[Body]]]:
@@ -218,16 +218,20 @@ class Store:
                 may_pass=True,
             )
 
-    def _add_job(self, record: Record[Body], terms: Propose) -> None:
-        work = bool(terms.draft), bool(terms.analysis), bool(terms.evaluation)
-        expected = not terms.is_summed, terms.kind == "analysis", terms.kind == "evaluation"
-        if not {record.author, *terms.needed} <= terms.sites.keys() or work != expected:
+    def _add_job(self, record: Record[Body], proposal: Propose) -> None:
+        work = bool(proposal.draft), bool(proposal.analysis), bool(proposal.evaluation)
+        expected = (
+            not proposal.is_summed,
+            proposal.kind == "analysis",
+            proposal.kind == "evaluation",
+        )
+        if not {record.author, *proposal.needed} <= proposal.sites.keys() or work != expected:
             raise Refused("the proposal is incomplete")
         self.require_capacity(record.author)
-        name = name_for(self._directory, terms.name, record.id, self._is_used)
+        name = name_for(self._directory, proposal.name, record.id, self._is_used)
         self._database.execute(
             "INSERT INTO jobs (id, name, proposer, dataset) VALUES (?, ?, ?, ?)",
-            (record.id, name, record.author, terms.dataset),
+            (record.id, name, record.author, proposal.dataset),
         )
 
     def progress(self, job: Job) -> Progress:

@@ -19,8 +19,8 @@ from shoal.jobs.core.activity import Condition
 from shoal.jobs.core.board import Board, logged
 from shoal.jobs.core.consent import Unacceptable, accepts_automatically, decide, is_current, renewed
 from shoal.jobs.core.description import listing
-from shoal.jobs.core.exposure import begin_record, refusal_to_run
 from shoal.jobs.core.job import ACCEPTED, NOT_ASKED, UNDECIDED, Job
+from shoal.jobs.core.parties import Inviters, initial_members, keep_inviters
 from shoal.jobs.core.places import claim
 from shoal.jobs.core.processes import exit_text, first_of, running
 from shoal.jobs.core.records import REASON_MAX, SUMS_MAX, End, Start, Stop
@@ -29,15 +29,15 @@ from shoal.jobs.core.site import FAILURE_FILE, DataCheck, Site, read_opened_sums
 from shoal.jobs.core.standing import Standing
 from shoal.jobs.core.store import FILE_NAME, Store
 from shoal.jobs.core.watcher import Watcher
-from shoal.jobs.kinds.analysis import analysis_run
-from shoal.jobs.kinds.analysis.parties import Lineage, initial_members, keep_lineage
 from shoal.jobs.kinds.analysis.standby import Standby
 from shoal.jobs.kinds.analysis.stored_answers import repeat
 from shoal.jobs.kinds.evaluation.follow_ups import is_agreed
 from shoal.jobs.kinds.evaluation.proposing import propose_follow_ups
-from shoal.jobs.kinds.evaluation.run import run_evaluation
+from shoal.jobs.kinds.evaluation.runner import run_evaluation
+from shoal.jobs.kinds.model.exposure import begin_record, refusal_to_run
 from shoal.jobs.kinds.model.model_run import ModelRun, last_checkpoint
 from shoal.jobs.releases.host import ReleaseHost
+from shoal.jobs.sums import runner as analysis_run
 from shoal.node.common.addresses import split_address
 from shoal.node.common.clock import now_ms
 from shoal.node.common.errors import PeerError, UserError
@@ -96,7 +96,7 @@ class Supervisor:
             group.create_task(self._follow_mesh())
             group.create_task(self._watcher.run())
             group.create_task(self._releases.run())
-            group.create_task(self._keep_lineage())
+            group.create_task(self._keep_inviters())
             group.create_task(self._standby.run())
             group.create_task(self._serve_late_sites(group))
             while True:
@@ -116,14 +116,14 @@ class Supervisor:
             if self.board.last:
                 self.board.changed.notify()
 
-    async def _keep_lineage(self) -> None:
+    async def _keep_inviters(self) -> None:
         site, watch, kept = self.board.site, Watch(self._ledger_changed), None
         with logged():
             initial = await aside(partial(initial_members, site), None)
             while True:
-                if (lineage := Lineage.of(self.board.ledger(), initial)) != kept:
+                if (lineage := Inviters.of(self.board.ledger(), initial)) != kept:
                     with logged():
-                        await aside(partial(keep_lineage, site.directory, lineage), None)
+                        await aside(partial(keep_inviters, site.directory, lineage), None)
                         kept = lineage
                 await watch.wait()
 
@@ -143,12 +143,12 @@ class Supervisor:
     async def _live(self, job: Job) -> Job:
         """Return the job once it is over at all sites."""
         board = self.board
-        if job.proposal.author == self._me:
+        if job.proposer == self._me:
             await self._start(job)
         job = await board.until(job, lambda it: it.start or it.obstacle(board.departed))
         if self._me in job.participants and self._me not in job.ends:
             await board.say(job, await self._take_part(job))
-        if job.proposal.author == self._me and (job.terms.alone or job.terms.parent_height):
+        if job.proposer == self._me and (job.proposal.alone or job.proposal.parent_height):
             with logged(job):
                 now = board.jobs.get(job.id, job)
                 await aside(partial(propose_follow_ups, board.site, now, board.departed), None)
@@ -168,12 +168,12 @@ class Supervisor:
                 is_open, decision = not (job.start or job.stop), job.decision(self._me)
                 if is_open and decision == UNDECIDED:
                     is_automatic = accepts_automatically(site.settings.policy, job) or (
-                        job.terms.kind == "evaluation" and await self._is_agreed(job)
+                        job.proposal.kind == "evaluation" and await self._is_agreed(job)
                     )
                     await board.note(job, "proposed", "checking the data" * is_automatic)
                     if is_automatic:
                         await self._decide(job)
-                elif is_open and decision == ACCEPTED and job.terms.kind == "analysis":
+                elif is_open and decision == ACCEPTED and job.proposal.kind == "analysis":
                     await self._standby.prepare(job)
             except UserError as error:
                 await board.note(job, "proposed", str(error))
@@ -187,9 +187,9 @@ class Supervisor:
             await self.board.refresh()
             await self.board.note(job, "proposed", why)
 
-        if job.terms.kind == "analysis":
+        if job.proposal.kind == "analysis":
             await self._standby.prepare(job, decided)
-        elif job.terms.kind in ("program", "evaluation"):
+        elif job.proposal.kind in ("program", "evaluation"):
             # Only the site's program, or the job itself, reads such data.
             await decided(await aside(partial(decide, self.board.site, job), None))
         else:
@@ -215,8 +215,8 @@ class Supervisor:
             ready, undecided = job.ready(board.departed), job.undecided(board.departed)
             ready_at = (ready_at or loop.time()) if ready else None
             left_s = None
-            if ready_at and job.terms.wait_s is not None:
-                left_s = ready_at + job.terms.wait_s - loop.time()
+            if ready_at and job.proposal.wait_s is not None:
+                left_s = ready_at + job.proposal.wait_s - loop.time()
             if why := job.shortfall(board.departed):
                 await board.say(job, Stop(reason=why[:REASON_MAX]))
             elif not ready or (undecided and (left_s is None or left_s > 0)):
@@ -246,7 +246,7 @@ class Supervisor:
             end = error.end if isinstance(error, analysis_run.AnalysisFailed) else end
         if isinstance(end, Job):
             end = End(outcome="stopped")
-        if job.terms.is_summed:
+        if job.proposal.is_summed:
             return end
         height, root = await aside(partial(last_checkpoint, place), None)
         sums = await aside(partial(self._opened_sums, job), None)
@@ -302,10 +302,10 @@ class Supervisor:
         board = self.board
         if job.repeats:
             return End(outcome="finished", root=await aside(partial(repeat, board.site, job), None))
-        if job.terms.kind == "analysis":
+        if job.proposal.kind == "analysis":
             root = await analysis_run.run(board, job, checked, partial(self._standby.process, job))
             return End(outcome="finished", root=root)
-        if job.terms.kind == "evaluation":
+        if job.proposal.kind == "evaluation":
             return End(outcome="finished", root=await run_evaluation(board, job, checked))
         await aside(partial(begin_record, board.site, job), None)
         self._runs[job.id] = ModelRun(board, job, checked)

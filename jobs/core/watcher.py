@@ -187,4 +187,4 @@ def _unheard(last: Report, has_departed: bool, has_link: bool) -> Report:
 
 def _sites_of(job: Job) -> set[str]:
     """The sites on which a job's next step depends."""
-    return {*job.participants} or {*job.undecided(()), job.proposal.author}
+    return {*job.participants} or {*job.undecided(()), job.proposer}

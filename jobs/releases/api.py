@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from shoal.jobs.core.propose import wake_daemon
-from shoal.jobs.core.records import NAME_PATTERN, NAME_RULE, REASON_MAX, Refuse, Sign, StepTerms
+from shoal.jobs.core.records import NAME_PATTERN, NAME_RULE, REASON_MAX, Refuse, Sign, StepContent
 from shoal.jobs.core.site import Site
 from shoal.jobs.core.store import Store
 from shoal.jobs.releases.copies import keep_copies, model_of, place_of, releases_in
@@ -97,15 +97,15 @@ class Releases:
             release = releases_in(store, self.site).get(name) or Release(name, (), self.site.id)
             current = release.history[-1] if release.history else None
             if followers is None:
-                followers = bool(current and current.terms["followers"])
-            fields = release.next_terms(model(release))
-            terms = StepTerms(**fields, followers=followers, note=note[:REASON_MAX])
-            if current and (current.version, current.terms["followers"]) == (
-                terms.version,
+                followers = bool(current and current.content["followers"])
+            fields = release.next_content(model(release))
+            step = StepContent(**fields, followers=followers, note=note[:REASON_MAX])
+            if current and (current.version, current.content["followers"]) == (
+                step.version,
                 followers,
             ):
                 raise UserError(f"that is already the current version of {name}, {current.version}")
-            content = terms.model_dump(mode="json")
+            content = step.model_dump(mode="json")
             self._sign(
                 store, release, Step(step_id(self.site.mesh, content), self.site.mesh, content, {})
             )
@@ -184,7 +184,7 @@ class Releases:
             raise UserError(
                 printable(f"version {step.version} of {release.name} cannot be signed: {why}")
             )
-        self.site.say(store, None, Sign(step=StepTerms(**step.terms)))
+        self.site.say(store, None, Sign(step=StepContent(**step.content)))
 
     def _changed(self, name: str) -> Facts:
         if not wake_daemon(self.site):

@@ -42,7 +42,7 @@ def model_of(site: Site, job: Job, height: int | None) -> dict[str, Any]:
         why = "has not finished here" if site.id in job.participants else "did not run at this site"
         raise UserError(f"job {job.name} {why}; only a site that finished a job can propose it")
     place = site.place(job)
-    if (place / RESULT).is_file() and job.terms.draft is None:
+    if (place / RESULT).is_file() and job.proposal.draft is None:
         if height is not None:
             raise UserError(f"job {job.name} is an analysis, so --checkpoint does not apply")
         open_fit(place)
@@ -60,7 +60,7 @@ def model_of(site: Site, job: Job, height: int | None) -> dict[str, Any]:
             "size": sum(each.stat().st_size for each in released_files(chosen)),
         }
     sites = {each: accepted.name for each, accepted in job.participants.items()}
-    return {"job": job.id, "job_name": job.terms.name, "sites": sites, **facts}
+    return {"job": job.id, "job_name": job.proposal.name, "sites": sites, **facts}
 
 
 def _task(config: Mapping[str, Any]) -> str:
@@ -81,7 +81,7 @@ def _certificate(job: Job) -> bytes:
     needed = (
         it
         for it in job.history
-        if it.author in job.participants or it.author == job.proposal.author
+        if it.author in job.participants or it.author == job.proposer
         if not isinstance(it.body, Decline | Stop)
     )
     return json.dumps([each.to_json() for each in needed], indent=1).encode()
@@ -89,7 +89,7 @@ def _certificate(job: Job) -> bytes:
 
 def copy_version(site: Site, job: Job, step: Step) -> None:
     """Copy a step's model from its job's files, unless it is there already; raises UserError."""
-    directory, place = place_of(site, step.terms["name"]), site.place(job)
+    directory, place = place_of(site, step.content["name"]), site.place(job)
     directory.mkdir(parents=True, exist_ok=True)
     draft = directory / f".{step.folder}.new"
     with locked(directory):
@@ -150,7 +150,7 @@ def keep_copies(site: Site) -> list[tuple[Job, Step]]:
 
 def _evaluations(site: Site, jobs: Iterable[Job]) -> Iterator[Evaluated]:
     for job in jobs:
-        if job.terms.kind == "evaluation" and all(map(job.has_finished, job.participants)):
+        if job.proposal.kind == "evaluation" and all(map(job.has_finished, job.participants)):
             with suppress(UserError):
                 yield evaluated(site, job)
 

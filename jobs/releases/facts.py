@@ -7,7 +7,7 @@ from shoal.analysis.scoring.result import Evaluation
 from shoal.analysis.scoring.text import regression_lines
 from shoal.jobs.core.site import Site
 from shoal.jobs.kinds.evaluation.follow_ups import follow_ups, proposed_for
-from shoal.jobs.kinds.evaluation.lineage import JobsById
+from shoal.jobs.kinds.evaluation.owners import JobsById
 from shoal.jobs.releases.copies import place_of, releases_in
 from shoal.jobs.releases.release import OPEN, Release
 from shoal.node.common.errors import one_line

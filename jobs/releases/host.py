@@ -77,12 +77,14 @@ class ReleaseHost:
         for site in sorted((job.participants.keys() & board.present) - {board.site.id}):
             try:
                 fetch = partial(self._fetch, site, step)
-                size = await download_version(fetch, place_of(board.site, step.terms["name"]), step)
+                size = await download_version(
+                    fetch, place_of(board.site, step.content["name"]), step
+                )
             except (FetchFailed, PeerError, UserError) as error:
                 log.info("release.not-copied", site=job.site_name(site), why=str(error))
             else:
                 log.info(
-                    "release.copied", name=step.terms["name"], version=step.version, bytes=size
+                    "release.copied", name=step.content["name"], version=step.version, bytes=size
                 )
                 return True
         return False

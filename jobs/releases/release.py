@@ -124,10 +124,10 @@ class Release:
     def awaiting(self) -> list[Step]:
         """Return the steps that this site is asked to sign."""
         current = [it for it in self.history[-1:] if self.me in withholding(self.history, it)]
-        steps = (*self.open, *(each for each in current if each.terms["followers"]))
+        steps = (*self.open, *(each for each in current if each.content["followers"]))
         return [it for it in steps if self.me not in it.signatures and not self.obstacle(it)]
 
-    def next_terms(self, model: Mapping[str, Any]) -> dict[str, Any]:
+    def next_content(self, model: Mapping[str, Any]) -> dict[str, Any]:
         """Return the place in the history for a proposal of a model."""
         same = [it for it in self.history if _identity(it.model) == _identity(model)]
         version = 1 + max((each.version for each in self.steps), default=0)

@@ -175,7 +175,7 @@ class ReleaseFollower(Polling):
         await asyncio.to_thread(self._switch, history)
         self.history = history
         self.begun.set()
-        log.info("follow.version", release=step.terms["name"], version=step.version, bytes=size)
+        log.info("follow.version", release=step.content["name"], version=step.version, bytes=size)
         return True
 
     def _switch(self, history: History) -> None:

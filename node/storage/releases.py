@@ -49,7 +49,7 @@ class Reference(NamedTuple):
             if self.version in (None, step.version):
                 return step
         versions = ", ".join(map(str, sorted({each.version for each in history})))
-        name = history[0].terms["name"]
+        name = history[0].content["name"]
         raise UserError(f"release {name} has no version {self.version}, only {versions}")
 
     def folder(self, step: Step) -> Path:
@@ -83,7 +83,7 @@ def find_release(directory: Path, name: str | None) -> Reference | None:
     if not (parts := _REFERENCE.fullmatch(name)):
         raise UserError(f"{name} is not the name of a release; pass NAME or NAME:VERSION")
     version = int(parts[2]) if parts[2] else None
-    if is_release(directory) and read_history(directory)[0].terms["name"] == parts[1]:
+    if is_release(directory) and read_history(directory)[0].content["name"] == parts[1]:
         return Reference(directory, version)
     if not is_release(directory / MODELS / parts[1]):
         raise UserError(

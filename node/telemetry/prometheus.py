@@ -18,7 +18,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, InfoM
 from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
-from shoal.jobs.core.job_view import ENDED_SHOWN, Facts, current
+from shoal.jobs.view import ENDED_SHOWN, Facts, current
 from shoal.node.common.addresses import split_address
 from shoal.node.common.errors import UserError
 from shoal.node.common.terminal import printable

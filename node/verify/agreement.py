@@ -30,12 +30,12 @@ class Agreement:
 
     def to_json(self) -> dict[str, Any]:
         """The agreement as JSON."""
-        terms = self.proposal["body"]
+        proposed = self.proposal["body"]
         return {
             "id": self.proposal["id"],
-            "name": terms["name"],
+            "name": proposed["name"],
             "mesh": self.proposal["mesh"],
-            "dataset": terms["dataset"],
+            "dataset": proposed["dataset"],
             "proposer": self.proposal["author"],
             "agreed": [
                 {"node_id": each["author"], "name": each["name"], "at": each["at"]}

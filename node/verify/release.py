@@ -26,35 +26,35 @@ FIT, CHAT = "table regression", "text-generation"
 _FOLDER = re.compile(r"v[0-9]{1,15}-[0-9a-f]{8}")
 
 
-def step_id(mesh: str, terms: Mapping[str, Any]) -> str:
-    """Return the id of the step with these terms."""
-    text = json.dumps([mesh, terms], sort_keys=True)
+def step_id(mesh: str, content: Mapping[str, Any]) -> str:
+    """Return the id of the step with this content."""
+    text = json.dumps([mesh, content], sort_keys=True)
     return hash_of(b"SHOAL-RELEASE-STEP\x01", text.encode()).hex()
 
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """A step's terms (jobs/records.py), and its signatures by site. The proposer's is first."""
+    """A step's content (a `StepContent`), and its signatures by site, the proposer's first."""
 
     id: str
     mesh: str
-    terms: Mapping[str, Any]
+    content: Mapping[str, Any]
     signatures: dict[str, Record]
 
     @property
     def number(self) -> int:
         """Its place among the steps of its name."""
-        return int(self.terms["number"])
+        return int(self.content["number"])
 
     @property
     def version(self) -> int:
         """The version that it makes current."""
-        return int(self.terms["version"])
+        return int(self.content["version"])
 
     @property
     def model(self) -> Mapping[str, Any]:
         """That version's job, root and sites."""
-        return dict(self.terms["model"])
+        return dict(self.content["model"])
 
     @property
     def sites(self) -> Mapping[str, str]:
@@ -85,21 +85,21 @@ def steps_in(entries: Iterable[Mapping[str, str]]) -> list[Step]:
     for entry in entries:
         record = {**checked_record(entry), "entry": entry}
         if record["body"]["says"] == "sign":
-            mesh, terms = record["mesh"], record["body"]["step"]
-            own = step_id(mesh, terms)
-            step = steps.setdefault(own, Step(own, mesh, terms, {}))
+            mesh, content = record["mesh"], record["body"]["step"]
+            own = step_id(mesh, content)
+            step = steps.setdefault(own, Step(own, mesh, content, {}))
             step.signatures.setdefault(record["author"], record)
     return [*steps.values()]
 
 
 def misfit(history: History, step: Step) -> str:
     """Return why no signatures could make a step follow a history, or ""."""
-    if step.terms["parent"] not in (None, *(each.id for each in history)):
+    if step.content["parent"] not in (None, *(each.id for each in history)):
         return "it follows a step that is not in the history"
     if not history:
         return ""
     last = history[-1]
-    if (step.mesh, step.terms["name"]) != (last.mesh, last.terms["name"]):
+    if (step.mesh, step.content["name"]) != (last.mesh, last.content["name"]):
         return "it belongs to another release"
     if step.number <= last.number:
         return f"step {last.number} has already taken effect"
@@ -133,13 +133,13 @@ def history_from(first: Step, steps: Iterable[Step]) -> list[Step]:
 
 def withholding(history: History, step: Step) -> list[str]:
     """Return the sites of a step's model that have not agreed that followers get it."""
-    same = (it for it in (*history, step) if it.version == step.version and it.terms["followers"])
+    same = (it for it in (*history, step) if it.version == step.version and it.content["followers"])
     return sorted(step.sites.keys() - {site for each in same for site in each.signatures})
 
 
 def for_followers(history: History) -> History:
     """Return the history up to the newest version that followers may get, if any."""
-    if not (history and history[-1].terms["followers"]):
+    if not (history and history[-1].content["followers"]):
         return ()
     ends = (at + 1 for at, step in enumerate(history) if not withholding(history, step))
     return history[: max(ends, default=0)]
@@ -183,7 +183,7 @@ def is_later(history: History, held: Step) -> bool:
     """Whether a history goes beyond a step; raises Refused unless that step's sites agreed."""
     later = next((each for each in history if each.number > held.number), None)
     if later is not None:
-        is_same = (later.mesh, later.terms["name"]) == (held.mesh, held.terms["name"])
+        is_same = (later.mesh, later.content["name"]) == (held.mesh, held.content["name"])
         if not is_same or later.lacks(held.sites):
             raise Refused(
                 "release-quorum", f"the sites of version {held.version} did not sign what follows"
@@ -242,16 +242,18 @@ def step_facts(history: History, step: Step) -> dict[str, Any]:
         "checkpoint": int(step.model["height"]) or None,
         "root": str(step.model["root"]),
         "sites": sorted(map(str, step.sites.values())),
-        "note": str(step.terms["note"]),
+        "note": str(step.content["note"]),
         "proposer": str(first["name"]),
         "time": first["at"],
         "signed": [
             {"node_id": site, "name": str(each["name"]), "at": each["at"]}
             for site, each in step.signatures.items()
         ],
-        "followers": bool(step.terms["followers"]),
+        "followers": bool(step.content["followers"]),
         "followers_wait_for": [
-            str(step.sites[site]) for site in withholding(history, step) if step.terms["followers"]
+            str(step.sites[site])
+            for site in withholding(history, step)
+            if step.content["followers"]
         ],
     }
 
@@ -267,7 +269,7 @@ def verify_release(directory: Path, history: History) -> dict[str, Any]:
         verify_version(directory / step.folder, step)
     return {
         "proved": True,
-        "name": current.terms["name"],
+        "name": current.content["name"],
         "mesh_id": current.mesh,
         "version": current.version,
         "versions_checked": sorted(here),

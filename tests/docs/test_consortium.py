@@ -11,8 +11,8 @@ import pytest
 
 import shoal
 from shoal.jobs.core import job, propose, records, scheduling, store
-from shoal.jobs.core.draft import TOKENIZER, read_draft
 from shoal.jobs.kinds.model import model_run
+from shoal.jobs.models.draft import TOKENIZER, read_draft
 from shoal.node.common.errors import UserError
 from shoal.node.settings.node_settings import load_settings
 from tests.docs.blocks import ROOT, read_blocks

@@ -13,7 +13,7 @@ import pytest
 
 import shoal
 from shoal.cli.site_jobs import site_jobs
-from shoal.jobs.core.job_view import job_rows
+from shoal.jobs.view import job_rows
 from shoal.node.common.addresses import JOIN_PORT_ABOVE
 from shoal.node.common.atomic_files import TEMPORARY
 from shoal.node.common.free_ports import free_ports

@@ -14,7 +14,7 @@ import pytest
 import statsmodels.formula.api as smf
 
 import shoal
-from shoal.jobs.core.draft import DRAFT
+from shoal.jobs.models.draft import DRAFT
 from shoal.node.common.errors import UnreachableError
 from shoal.node.identity.certificates import issue_leaf
 from shoal.node.network.channels import open_channel

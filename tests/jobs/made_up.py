@@ -15,7 +15,7 @@ WEIGHTS = {"w": np.zeros(2, np.float32)}
 
 
 def proposal(by=0, order=1, **changes):
-    terms = {
+    fields = {
         "name": "trial",
         "kind": "program",
         "dataset": "table",
@@ -23,7 +23,7 @@ def proposal(by=0, order=1, **changes):
         "minimum": 2,
         "draft": "00" * 32,
     }
-    return record(by, Propose(**terms | changes), None, order)
+    return record(by, Propose(**fields | changes), None, order)
 
 
 def record(by, body, job, order, mesh=MESH):

@@ -11,9 +11,9 @@ import shoal
 from shoal.analysis.scoring.request import Scoring
 from shoal.analysis.scoring.result import ModelId
 from shoal.jobs.core import consent, propose
-from shoal.jobs.core.draft import DRAFT, draft_of, facts_of
 from shoal.jobs.core.records import Propose, Stop
 from shoal.jobs.core.site import DataCheck
+from shoal.jobs.models.draft import DRAFT, draft_of, facts_of
 from shoal.node.common.errors import UnreachableError
 from shoal.node.network.job_service import MemberSite
 from shoal.node.storage.genesis import Genesis, document_bytes, load_document
@@ -36,9 +36,9 @@ def receive(jobs, name="trial", edit=lambda content: None, **changes):
     genesis, _ = load_document(site.directory / "genesis")
     edit(content := json.loads(draft_of(genesis, name)))
     draft = document_bytes(content)
-    terms = facts_of(genesis) | {"draft": hashlib.sha256(draft).hexdigest(), "name": name}
+    fields = facts_of(genesis) | {"draft": hashlib.sha256(draft).hexdigest(), "name": name}
     with site.store(writes=True) as store:
-        store.add(proposal(**terms | {"sites": {IDS[0]: "", site.id: ""}} | changes))
+        store.add(proposal(**fields | {"sites": {IDS[0]: "", site.id: ""}} | changes))
     (path := jobs.directory(name) / DRAFT).parent.mkdir(parents=True)
     path.write_bytes(draft)
     return site.job(name)
@@ -236,7 +236,7 @@ def test_a_site_can_be_named_before_its_node_has_answered(jobs, monkeypatch):
 
 def test_a_new_site_scores_the_parent_on_the_base_model_of_its_own_job(jobs, monkeypatch):
     models = [ModelId(job, job, "", 1, base) for job, base in ("1a", "2a", "3b")]
-    monkeypatch.setattr(consent, "scoring_of", lambda terms: mock(Scoring, models=models))
+    monkeypatch.setattr(consent, "scoring_of", lambda fields: mock(Scoring, models=models))
     monkeypatch.setattr(consent, "require_permitted", lambda *_: jobs.site.dataset("table"))
     monkeypatch.setattr(consent, "_base_for", lambda site, name, job: "/models/a" * (job == "2"))
     found = consent.check_evaluation(jobs.site, mock(Propose, needed=[jobs.site.id]), {})

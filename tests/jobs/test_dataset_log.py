@@ -26,12 +26,12 @@ def jobs(tmp_path):
     return found
 
 
-def ran(jobs, name, outcome="finished", *, column="", **terms):
+def ran(jobs, name, outcome="finished", *, column="", **fields):
     """Store a job that started at this site. With a column, it has disclosed sums of that."""
     site = jobs.site
     with site.store(writes=True) as store:
         sites = {IDS[0]: "", site.id: ""}
-        store.add(first := proposal(order=store.last_order() + 1, name=name, sites=sites, **terms))
+        store.add(first := proposal(order=store.last_order() + 1, name=name, sites=sites, **fields))
         store.add(record(0, Accept(size=1), first.id, store.last_order() + 1))
         site.say(store, store.job(first.id), Accept(size=1))
         ready = [each.id for each in store.job(first.id).ready(())]

@@ -8,9 +8,9 @@ import shoal
 from shoal.cli.main import main
 from shoal.jobs.core import consent
 from shoal.jobs.core.datasets import FILE_NAME
+from shoal.jobs.core.parties import Inviters, keep_inviters
 from shoal.jobs.core.records import Accept, Start
 from shoal.jobs.core.site import DataCheck
-from shoal.jobs.kinds.analysis.parties import Lineage, keep_lineage
 from tests.jobs.made_up import IDS, lone_site, proposal, record
 from tests.jobs.test_consent import receive, with_policy
 from tests.support.consortium import write_table
@@ -32,9 +32,9 @@ def jobs(tmp_path, table):
 def analysis(jobs, name="trial", **changes):
     request = {"kind": "stats", "epsilon": changes.get("epsilon", 0.0)}
     request |= {"dictionary": {"sex": {"type": "yes_no"}}} if request["epsilon"] else {}
-    terms = {"name": name, "kind": "analysis", "draft": None, "analysis": request}
+    fields = {"name": name, "kind": "analysis", "draft": None, "analysis": request}
     with jobs.site.store(writes=True) as store:
-        store.add(proposal(**terms | changes, sites={IDS[0]: "", jobs.site.id: ""}))
+        store.add(proposal(**fields | changes, sites={IDS[0]: "", jobs.site.id: ""}))
     return jobs.site.job(name)
 
 
@@ -147,7 +147,7 @@ def test_a_budget_says_what_works(jobs, table):
 
 
 def test_an_analysis_stops_once_the_operator_no_longer_vouches_for_a_site(jobs):
-    keep_lineage(jobs.site.directory, Lineage({jobs.site.id: "", IDS[0]: jobs.site.id}))
+    keep_inviters(jobs.site.directory, Inviters({jobs.site.id: "", IDS[0]: jobs.site.id}))
     job = start(trusting := with_policy(jobs, independent_sites=[IDS[0]]), analysis(jobs))
     assert consent.renewed(trusting, job)
     with pytest.raises(consent.Unacceptable, match="stricter"):

@@ -5,7 +5,7 @@ from itertools import permutations
 import numpy as np
 import pytest
 
-from shoal.jobs.core.differences import exposed_by
+from shoal.jobs.kinds.model.differences import exposed_by
 
 
 def sums(text):

@@ -10,7 +10,7 @@ from shoal.jobs.core.job import Job
 from shoal.jobs.core.records import Accept, Propose, Start
 from shoal.jobs.kinds.analysis.exact_results import sends_nothing
 from shoal.jobs.kinds.evaluation.follow_ups import follow_ups, is_agreed
-from shoal.jobs.kinds.evaluation.lineage import owners_needed
+from shoal.jobs.kinds.evaluation.owners import owners_needed
 from tests.jobs.made_up import IDS, accepted, after, lone_site, proposal, record, started
 from tests.jobs.test_consent import with_policy
 
@@ -45,15 +45,15 @@ def test_a_model_reaches_a_new_site_only_with_all_that_trained_it():
     assert owners_needed(jobs | by_id(test), [second.id], IDS[3:4]) == set()
 
 
-def test_a_job_includes_only_the_comparison_that_its_terms_state():
+def test_a_job_includes_only_the_comparison_that_its_proposal_states():
     first = started(0, 1, 2)
     second = started(0, 1, name="second", dataset="new", parent=first.id, parent_height=1)
     jobs, sites = by_id(first, second), dict.fromkeys(IDS[:3], "")
     assert [each.dataset for each in follow_ups(jobs, second)] == ["new", "table"]
 
     def agreed(site, **changes):
-        terms = {"sites": sites, **evaluation(first, second, follows=second.id), **changes}
-        job = Job("later", [proposal(**terms)])
+        fields = {"sites": sites, **evaluation(first, second, follows=second.id), **changes}
+        job = Job("later", [proposal(**fields)])
         return is_agreed(jobs | by_id(job), job, IDS[site])
 
     assert agreed(1) and not agreed(2)
@@ -70,8 +70,8 @@ def test_a_policy_or_a_budget_keeps_a_site_out_of_the_sums(tmp_path, policy, is_
     jobs = lone_site(tmp_path / "mesh")
     (tmp_path / "table.csv").write_text("a\n1\n")
     jobs.add_dataset("table", tmp_path / "table.csv")
-    terms = proposal(**evaluation(started(0, 1), scorers=[jobs.site.id])).body
-    assert sends_nothing(with_policy(jobs, **policy), terms) == is_silent
+    fields = proposal(**evaluation(started(0, 1), scorers=[jobs.site.id])).body
+    assert sends_nothing(with_policy(jobs, **policy), fields) == is_silent
 
 
 def test_an_evaluation_is_no_job_with_readable_updates(tmp_path):
@@ -80,8 +80,8 @@ def test_an_evaluation_is_no_job_with_readable_updates(tmp_path):
     (tmp_path / "table.csv").write_text("a\n1\n")
     jobs.add_dataset("table", tmp_path / "table.csv")
     site, sites = jobs.site, dict.fromkeys([jobs.site.id, IDS[0]], "")
-    terms = evaluation(started(0, 1), scorers=sites, epsilon=2.0) | {"epsilon": 2.0}
-    body = Propose(name="test", dataset="table", sites=sites, minimum=2, **terms)
+    fields = evaluation(started(0, 1), scorers=sites, epsilon=2.0) | {"epsilon": 2.0}
+    body = Propose(name="test", dataset="table", sites=sites, minimum=2, **fields)
     with site.store(writes=True) as store:
         store.add(record(0, body, None, 1, mesh=site.mesh))
     assert "readable" not in " ".join(jobs.show("test")["description"])

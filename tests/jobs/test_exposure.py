@@ -8,9 +8,10 @@ import pytest
 import shoal
 from shoal.cli.main import main
 from shoal.gossip.terms import Restored
-from shoal.jobs.core import consent, exposure
+from shoal.jobs.core import consent
 from shoal.jobs.core.records import Accept, Allow, Decline, End, Start
 from shoal.jobs.core.site import DataCheck, keep_data_check, read_opened_sums
+from shoal.jobs.kinds.model import exposure
 from shoal.node.daemon.opened_sums import OpenedSums
 from shoal.node.membership.readable_updates import NeedsConsent
 from tests.jobs.made_up import IDS, WEIGHTS, lone_site, proposal, record
@@ -40,12 +41,12 @@ def says(jobs, by, name, body):
             store.add(record(by, body, job.id, store.last_order() + 1))
 
 
-def accepted(jobs, name, sites, readable=(), absent=(), **terms):
+def accepted(jobs, name, sites, readable=(), absent=(), **fields):
     """Store a secure job that its last site has proposed, and that all but `absent` accept."""
     asked = dict.fromkeys(ids(jobs, [*sites, *absent]), "")
     with jobs.site.store(writes=True) as store:
-        terms = {"name": name, "sites": asked, "is_secure": True, **terms}
-        store.add(proposal(sites[-1], store.last_order() + 1, **terms))
+        fields = {"name": name, "sites": asked, "is_secure": True, **fields}
+        store.add(proposal(sites[-1], store.last_order() + 1, **fields))
     for each in sites:
         says(jobs, each, name, Accept(size=1, is_readable=each in readable))
     return jobs.site.job(name)

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from shoal.jobs.core.job import INCOMPLETE, REPEATS_MAX, Job
 from shoal.jobs.core.records import Accept, Decline, End, Start, Stop, parse_record
 from shoal.jobs.core.scheduling import blockers, last_turn
-from shoal.jobs.kinds.analysis.analysis_run import plan_of
+from shoal.jobs.sums.runner import plan_of
 from shoal.node.common.errors import PeerError
 from tests.jobs import made_up
 from tests.jobs.made_up import IDS, accepted, after, proposal, record, started
@@ -86,7 +86,7 @@ def test_a_budget_is_reserved_by_accepting_and_spent_by_starting():
 def test_the_order_of_arrival_changes_neither_the_history_nor_the_sites(arrival):
     job = after(after(started(0, 1, 2), 3, Decline()), 1, Decline())
     job = after(job, 0, End(outcome="finished"))
-    other = Job(job.name, [job.proposal, *(job.records[each] for each in arrival)])
+    other = Job(job.name, [job.first_record, *(job.records[each] for each in arrival)])
     assert other.history == job.history and other.participants == job.participants
     assert other.dropouts(()) == job.dropouts(()) == {IDS[1]}
 

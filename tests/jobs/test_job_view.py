@@ -7,7 +7,7 @@ from shoal.analysis.scoring.result import WORSE, Estimate, Evaluation, Metric, M
 from shoal.analysis.scoring.text import evaluation_lines
 from shoal.dashboard.job_comparison import Recorded, RunLogs, comparisons
 from shoal.dashboard.job_page import job_page
-from shoal.jobs.core.job_view import current, job_row, job_rows, scope_of
+from shoal.jobs.view import current, job_row, job_rows, scope_of
 from shoal.node.telemetry.mesh_state import mesh_state, why_late
 from shoal.node.telemetry.mesh_view import Answer, snapshot
 from tests.node.example_jobs import example_job, example_site, without_model

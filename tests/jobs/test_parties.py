@@ -9,14 +9,14 @@ from shoal.consensus.ledger.admission import Approval
 from shoal.consensus.ledger.ledger import Executed, Ledger
 from shoal.consensus.ledger.records import Leave, operation_bytes, parse_operation
 from shoal.jobs.core.job import Job
-from shoal.jobs.core.records import DOMAIN, Accept, Start, parse_record
-from shoal.jobs.kinds.analysis.parties import (
-    Lineage,
+from shoal.jobs.core.parties import (
+    Inviters,
     inviters_of,
-    keep_lineage,
+    keep_inviters,
     parties_of,
     statement,
 )
+from shoal.jobs.core.records import DOMAIN, Accept, Start, parse_record
 from tests.consensus.test_admission import by, key, ledger_with
 from tests.consensus.test_invitations import MESH, execute, joins
 from tests.jobs.made_up import IDS, KEYS, after, lone_site, proposal
@@ -45,7 +45,7 @@ def ledger():
 
 
 def stated(jobs, ledger, asked, vouched=()):
-    keep_lineage(jobs.site.directory, Lineage.of(Ledger.restore(ledger.snapshot()), INITIAL))
+    keep_inviters(jobs.site.directory, Inviters.of(Ledger.restore(ledger.snapshot()), INITIAL))
     return statement(with_policy(jobs, independent_sites=[*vouched]), asked, INITIAL[3])
 
 
@@ -103,7 +103,7 @@ def test_an_acceptance_without_the_field_still_parses():
 
 def test_the_description_names_each_inviter_before_the_site_decides(jobs):
     me = jobs.site.id
-    keep_lineage(jobs.site.directory, Lineage({me: "", IDS[0]: me, IDS[1]: IDS[0]}))
+    keep_inviters(jobs.site.directory, Inviters({me: "", IDS[0]: me, IDS[1]: IDS[0]}))
     with jobs.site.store(writes=True) as store:
         store.add(proposal(sites={me: "me", **dict.fromkeys(IDS[:3], "other")}))
     assert [*inviters_of(jobs.site, jobs.site.job("trial")).values()] == [

@@ -31,11 +31,11 @@ def jobs(tmp_path):
 def asked(jobs, name, epsilon=0.0, others=IDS[:2], **options):
     """Store another member's proposal of a summary."""
     request = Request("stats", columns=("a",), epsilon=epsilon, **options).to_json()
-    terms = {"kind": "analysis", "draft": None, "analysis": request, **cost_of(epsilon)}
+    fields = {"kind": "analysis", "draft": None, "analysis": request, **cost_of(epsilon)}
     sites = dict.fromkeys([*others, jobs.site.id], "other")
     with jobs.site.store(writes=True) as store:
         order, is_secure = store.last_order() + 1, len(sites) > 2
-        store.add(proposal(order=order, name=name, sites=sites, is_secure=is_secure, **terms))
+        store.add(proposal(order=order, name=name, sites=sites, is_secure=is_secure, **fields))
     return jobs.site.job(name)
 
 
@@ -44,9 +44,9 @@ def asked(jobs, name, epsilon=0.0, others=IDS[:2], **options):
     [(2, {}, 2), (1, {}, 2), (0, {}, 0), (2, {"exact": True}, 0), (0, {"epsilon": 5}, 5)],
 )
 def test_the_default_has_noise_unless_there_is_one_operator(jobs, others, options, epsilon):
-    terms = analysis(ask(jobs, IDS[:others]), **options)
-    assert terms.epsilon == terms.analysis["epsilon"] == epsilon
-    assert terms.analysis["header"] == (["a", "b", "sex", "y"] if epsilon else [])
+    fields = analysis(ask(jobs, IDS[:others]), **options)
+    assert fields.epsilon == fields.analysis["epsilon"] == epsilon
+    assert fields.analysis["header"] == (["a", "b", "sex", "y"] if epsilon else [])
 
 
 def test_an_option_without_a_private_form_points_to_exact(jobs):
@@ -129,9 +129,9 @@ def test_a_site_accepts_automatically_up_to_a_total_of_ten(jobs):
 
 def test_analyses_do_not_use_up_the_one_private_model_of_a_dataset_without_a_budget(jobs):
     assert consent.decide(jobs.site, asked(jobs, "first", 2.0)) == ""
-    terms = receive(jobs, epsilon=1.0).terms
+    fields = receive(jobs, epsilon=1.0).proposal
     with jobs.site.store() as store:
-        assert not overdraft(store, jobs.site, terms)
+        assert not overdraft(store, jobs.site, fields)
 
 
 def test_a_job_is_free_only_if_all_of_its_sites_name_the_same_answer():

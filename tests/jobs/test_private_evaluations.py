@@ -8,9 +8,9 @@ from shoal.analysis.scoring.request import FAILED, KEPT, ONLY_EXACT, OPEN, Findi
 from shoal.cli.main import main
 from shoal.jobs.core.job import Job
 from shoal.jobs.core.site import DataCheck
+from shoal.jobs.kinds.evaluation.description import training_lines
 from shoal.jobs.kinds.evaluation.outcome import FINDINGS_FILE
 from shoal.jobs.kinds.evaluation.scoring import process
-from shoal.jobs.kinds.evaluation.terms import training_lines
 from tests.jobs.made_up import lone_site, proposal
 from tests.jobs.test_dataset_log import ran
 from tests.jobs.test_evaluation_consent import evaluation
@@ -42,8 +42,8 @@ def classifier(tmp_path_factory):
 
 
 def findings(jobs, name, epsilon, *models, **fields):
-    terms = evaluation(*models, scorers=[jobs.site.id], epsilon=epsilon, **fields)
-    ran(jobs, name, None, epsilon=epsilon, **terms)
+    fields = evaluation(*models, scorers=[jobs.site.id], epsilon=epsilon, **fields)
+    ran(jobs, name, None, epsilon=epsilon, **fields)
     checked = DataCheck(jobs.site.dataset("table"))
     return process.findings_of(jobs.site, jobs.site.job(name), checked)
 
@@ -90,6 +90,6 @@ def test_the_log_says_when_nothing_was_sent(jobs, stance, released):
 def test_a_comparison_is_private_if_the_parent_had_another_operator(jobs):
     ran(jobs, "first")
     site = jobs.site
-    terms = {"sites": {site.id: ""}, "parent": site.job("first").id, "parent_height": 1}
-    lines = training_lines(site, Job("second", [proposal(**terms)]), site.settings.policy)
+    fields = {"sites": {site.id: ""}, "parent": site.job("first").id, "parent_height": 1}
+    lines = training_lines(site, Job("second", [proposal(**fields)]), site.settings.policy)
     assert "epsilon" in dict(lines)["they then see"]

@@ -35,12 +35,12 @@ def ask(jobs, others, minimum=None):
 
 def program(jobs, **options):
     jobs.propose_program("new", WEIGHTS, dataset="table", **options)
-    return jobs.site.job("new").terms
+    return jobs.site.job("new").proposal
 
 
 def analysis(jobs, **options):
     jobs.propose_analysis("stats", dataset="table", job="new", **options)
-    return jobs.site.job("new").terms
+    return jobs.site.job("new").proposal
 
 
 @pytest.mark.parametrize("proposed", [program, analysis])
@@ -49,8 +49,8 @@ def analysis(jobs, **options):
     [(0, None, False), (1, False, False), (2, None, True), (3, None, True), (2, False, False)],
 )
 def test_three_sites_are_secure_unless_told_otherwise(jobs, proposed, others, stated, is_secure):
-    terms = proposed(ask(jobs, IDS[:others]), secure_aggregation=stated)
-    assert (terms.is_secure, terms.minimum) == (is_secure, 3 if is_secure else min(2, others + 1))
+    fields = proposed(ask(jobs, IDS[:others]), secure_aggregation=stated)
+    assert (fields.is_secure, fields.minimum) == (is_secure, 3 if is_secure else min(2, others + 1))
     assert not jobs.site.settings.policy.allow_readable_updates
 
 
@@ -143,7 +143,7 @@ def test_nodes_that_were_created_together_have_one_operator(tmp_path):
 def test_a_budget_is_no_consent_and_a_job_below_it_is_still_declined(jobs, tmp_path):
     jobs.add_dataset("table", tmp_path / "table.csv", epsilon=2)
     with pytest.raises(NeedsConsent):
-        consent.require_consent(jobs.site, receive(jobs, epsilon=1.0).terms)
+        consent.require_consent(jobs.site, receive(jobs, epsilon=1.0).proposal)
     assert "no differential privacy" in consent.decide(jobs.site, receive(jobs, "exact"))
     assert jobs.show("exact")["decision"] == "declined"
 

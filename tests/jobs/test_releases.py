@@ -7,7 +7,7 @@ import random
 import pytest
 
 from shoal.jobs.core.exchange import add_received
-from shoal.jobs.core.records import Refuse, Sign, StepTerms
+from shoal.jobs.core.records import Refuse, Sign, StepContent
 from shoal.jobs.core.store import transaction
 from shoal.jobs.releases.facts import open_quorums
 from shoal.jobs.releases.release import DECLINED, SUPERSEDED, WITHDRAWN, Release
@@ -39,13 +39,13 @@ class Name:
         return Release("triage", [*self.records], IDS[site])
 
     def step(self, of, followers=True, **changes):
-        terms = self.at().next_terms(of) | {"followers": followers, "note": ""} | changes
-        return Step(step_id(MESH, terms), MESH, terms, {})
+        content = self.at().next_content(of) | {"followers": followers, "note": ""} | changes
+        return Step(step_id(MESH, content), MESH, content, {})
 
     def sign(self, step, *sites):
         """Sign without asking whether an honest site would."""
         for each in sites:
-            self.records.append(record(each, Sign(step=StepTerms(**step.terms)), None, 1))
+            self.records.append(record(each, Sign(step=StepContent(**step.content)), None, 1))
         return next(each for each in self.at().steps if each.id == step.id)
 
     def refuse(self, step, site):

@@ -86,7 +86,7 @@ def test_a_job_keeps_its_files_in_whichever_order_the_records_return(tmp_path, k
         store.follow_directories()
     receive(tmp_path, *reversed(jobs.values()))
     with transaction(tmp_path) as store:
-        assert {each.name: each.proposal for each in store.jobs()} == jobs
+        assert {each.name: each.first_record for each in store.jobs()} == jobs
 
 
 def test_open_proposals_are_limited_for_each_member(tmp_path):

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from shoal.aggregation.sums.ciphers import public_key
-from shoal.jobs.kinds.analysis.summands import SignedSum, pair_keys
+from shoal.jobs.sums.summands import SignedSum, pair_keys
 from shoal.node.common.errors import PeerError
 from tests.jobs.made_up import IDS, KEYS
 

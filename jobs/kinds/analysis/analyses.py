@@ -15,7 +15,7 @@ from shoal.analysis.scoring.request import Scoring
 from shoal.jobs.core.job import Job
 from shoal.jobs.core.records import Propose, parse_record
 from shoal.jobs.core.site import Site
-from shoal.jobs.kinds.analysis.analysis_run import keep_certificate, plan_of
+from shoal.jobs.sums.runner import keep_certificate, plan_of
 from shoal.node.common.errors import PeerError, UserError
 from shoal.node.storage.results import require_signed
 from shoal.node.verify.agreement import CERTIFICATE, verify_result
@@ -111,9 +111,9 @@ def finished(site: Site, job: Job) -> Finished:
     provenance = {
         "Job": f"{job.name} ({job.id})",
         "Mesh": site.mesh,
-        "Dataset": job.terms.dataset,
+        "Dataset": job.proposal.dataset,
         "Sites": job.site_names(job.participants),
-        "Secure aggregation": "yes" if job.terms.is_secure else "no",
+        "Secure aggregation": "yes" if job.proposal.is_secure else "no",
         "SHA-256 of result.json": root,
         **({"Notes": "; ".join(notes)} if notes else {}),
     }
@@ -153,7 +153,7 @@ def verified_result(directory: Path, trust: bytes | None) -> tuple[dict[str, Any
 
 
 def _recomputed(directory: Path) -> bytes:
-    from shoal.jobs.kinds.analysis.analysis_process import Plan, compute
+    from shoal.jobs.kinds.analysis.process import Plan, compute
 
     entries = json.loads((directory / CERTIFICATE).read_bytes())
     records = [parse_record(each["text"], bytes.fromhex(each["signature"])) for each in entries]

@@ -11,7 +11,7 @@ from shoal.jobs.core.job import ACCEPTED, Job
 from shoal.jobs.core.protection import has_one_operator
 from shoal.jobs.core.records import Propose
 from shoal.jobs.core.site import Site
-from shoal.jobs.kinds.evaluation.terms import only_consents
+from shoal.jobs.kinds.evaluation.description import only_consents
 from shoal.node.common.errors import UserError
 from shoal.node.membership.readable_updates import EPSILON_MAX
 from shoal.node.settings.policy import limits_of
@@ -35,55 +35,59 @@ def chosen_epsilon(
     return 0.0 if exact or has_one_operator(site, sites) else DEFAULT_EPSILON
 
 
-def sends_nothing(site: Site, terms: Propose) -> bool:
-    """Whether a site's data stays out of an evaluation, by its terms or by the site's policy."""
-    if not terms.evaluation:
+def sends_nothing(site: Site, proposal: Propose) -> bool:
+    """Whether a site's data stays out of an evaluation, by its proposal or by the site's policy."""
+    if not proposal.evaluation:
         return False
-    if terms.evaluation.get("alone") or only_consents(site, terms):
+    if proposal.evaluation.get("alone") or only_consents(site, proposal):
         return True
     policy = site.settings.policy
-    keeps_metrics = bool(terms.evaluation.get("models")) and not policy.share_metrics
-    return keeps_metrics or bool(policy.max_delta or budget_of(site, terms.dataset))
+    keeps_metrics = bool(proposal.evaluation.get("models")) and not policy.share_metrics
+    return keeps_metrics or bool(policy.max_delta or budget_of(site, proposal.dataset))
 
 
-def needs_consent(site: Site, terms: Propose) -> bool:
+def needs_consent(site: Site, proposal: Propose) -> bool:
     """Whether a job gives other operators exact results, or nearly so, from this site's data."""
-    if not terms.is_summed or 0 < terms.epsilon <= EPSILON_MAX:
+    if not proposal.is_summed or 0 < proposal.epsilon <= EPSILON_MAX:
         return False
-    return not (has_one_operator(site, terms.sites) or sends_nothing(site, terms))
+    return not (has_one_operator(site, proposal.sites) or sends_nothing(site, proposal))
 
 
-def _exposed_sites(terms: Propose, others: Iterable[Job]) -> Iterator[str]:
+def _exposed_sites(proposal: Propose, others: Iterable[Job]) -> Iterator[str]:
     """Yield a sentence for each exact analysis that has nearly the same sites as a new one."""
     for job in others:
-        apart = job.participants.keys() ^ terms.sites.keys()
-        is_exact = job.terms.analysis and not job.terms.epsilon
-        is_hidden = job.terms.is_secure or terms.is_secure
+        apart = job.participants.keys() ^ proposal.sites.keys()
+        is_exact = job.proposal.analysis and not job.proposal.epsilon
+        is_hidden = job.proposal.is_secure or proposal.is_secure
         if is_exact and is_hidden and job.participants and 0 < len(apart) < PARTIES_MIN:
-            names = ", ".join(sorted(({**job.terms.sites, **terms.sites})[each] for each in apart))
+            names = ", ".join(
+                sorted(({**job.proposal.sites, **proposal.sites})[each] for each in apart)
+            )
             yield f"together with job {job.name}, this can reveal the own sums of {names}"
 
 
 def check_order(
-    site: Site, terms: Propose, dataset: Dataset, job_id: str = "", beside: Sequence[Job] = ()
+    site: Site, proposal: Propose, dataset: Dataset, job_id: str = "", beside: Sequence[Job] = ()
 ) -> dict[str, Any]:
     """Return what table_check.py needs for an analysis, as JSON values."""
-    compares, others = needs_consent(site, terms), list[Job]()
+    compares, others = needs_consent(site, proposal), list[Job]()
     if compares:
         with site.store() as store:
-            others = jobs_on(store, site, terms.dataset, job_id)
+            others = jobs_on(store, site, proposal.dataset, job_id)
     accepted = (it for it in others if it.decision(site.id) == ACCEPTED and not it.stop)
-    planned = (it for it in (*accepted, *beside) if site.id not in it.ends and not it.terms.epsilon)
+    planned = (
+        it for it in (*accepted, *beside) if site.id not in it.ends and not it.proposal.epsilon
+    )
     return {
         "node": str(site.directory),
         "source": dataset.source,
-        "request": terms.analysis,
+        "request": proposal.analysis,
         "limits": limits_of(site.settings.policy).to_json(),
         "compares": compares,
         "planned": {
-            it.name: it.terms.analysis
+            it.name: it.proposal.analysis
             for it in planned
-            if it.terms.analysis and it.terms.dataset == terms.dataset
+            if it.proposal.analysis and it.proposal.dataset == proposal.dataset
         },
-        "sites": [*_exposed_sites(terms, others)],
+        "sites": [*_exposed_sites(proposal, others)],
     }

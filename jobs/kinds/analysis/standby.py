@@ -19,7 +19,7 @@ from shoal.jobs.kinds.analysis.exact_results import check_order
 from shoal.node.common.errors import UserError
 from shoal.node.common.threads import aside
 
-MODULE, STANDBY_S = "shoal.jobs.kinds.analysis.analysis_process", 30.0
+MODULE, STANDBY_S = "shoal.jobs.kinds.analysis.process", 30.0
 # How long a process waits for another job, unless a large table has left it with more memory.
 SPARE_S, SPARE_BYTES_MAX = 120.0, 250 << 20
 # Is called with the reason why the site has not accepted, or "".
@@ -80,7 +80,7 @@ class Standby:
         except Unacceptable as error:
             await self._decide(job, error, decided)
             return
-        check = await aside(partial(check_order, self._site, job.terms, dataset, job.id), None)
+        check = await aside(partial(check_order, self._site, job.proposal, dataset, job.id), None)
         async with AsyncExitStack() as stack:
             async with self._checking:
                 process = await self._take(stack)

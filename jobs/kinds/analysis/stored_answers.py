@@ -18,26 +18,28 @@ from shoal.node.common.errors import DamagedError, UserError
 from shoal.tables.errors import TableError
 
 
-def answered(store: Store, site: Site, terms: Propose) -> list[Job]:
+def answered(store: Store, site: Site, proposal: Propose) -> list[Job]:
     """Return the jobs whose results this site has for the same question, newest first."""
-    if not (terms.analysis and terms.epsilon):
+    if not (proposal.analysis and proposal.epsilon):
         return []
     found = [
         each
-        for each in jobs_on(store, site, terms.dataset)
-        if each.terms.analysis == terms.analysis
+        for each in jobs_on(store, site, proposal.dataset)
+        if each.proposal.analysis == proposal.analysis
         and each.has_finished(site.id)
         and not each.repeats
-        and each.participants.keys() <= terms.sites.keys()
+        and each.participants.keys() <= proposal.sites.keys()
         and (site.place(each) / RESULT_FILE).is_file()
     ]
-    return sorted(found, key=lambda each: (each.proposal.order, each.id), reverse=True)
+    return sorted(found, key=lambda each: (each.first_record.order, each.id), reverse=True)
 
 
-def stored_answer(store: Store, site: Site, terms: Propose, fingerprint: str) -> Job | None:
+def stored_answer(store: Store, site: Site, proposal: Propose, fingerprint: str) -> Job | None:
     """Return the newest job that has answered a question from the table with this fingerprint."""
     shelf = shelf_of(site.directory)
-    found = (it for it in answered(store, site, terms) if shelf.fingerprint(it.id) == fingerprint)
+    found = (
+        it for it in answered(store, site, proposal) if shelf.fingerprint(it.id) == fingerprint
+    )
     try:
         return next(found, None) if fingerprint else None
     except TableError as error:

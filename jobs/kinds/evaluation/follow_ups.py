@@ -1,4 +1,4 @@
-"""The evaluations that a job's terms include: with training alone, and with its parent. No I/O.
+"""The evaluations that a job's proposal includes: with training alone, and with its parent. No I/O.
 
 The proposer's node proposes them when the job finishes. A site that has trained in the job has
 thereby accepted them, and the other sites of the parent decide as on any job.
@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from shoal.analysis.accounting import DEFAULT_EPSILON
 from shoal.jobs.core.job import Job
-from shoal.jobs.kinds.evaluation.lineage import JobsById, lineage, scoring_of
+from shoal.jobs.kinds.evaluation.owners import JobsById, lineage, scoring_of
 from shoal.node.common.errors import UserError
 
 
@@ -29,39 +29,39 @@ class FollowUp(NamedTuple):
 
 def follow_ups(jobs: JobsById, job: Job) -> list[FollowUp]:
     """Return the evaluations that follow a job."""
-    terms, sites = job.terms, frozenset(job.participants)
-    found = [FollowUp("alone", terms.dataset, (job.id,), sites)] * terms.alone
-    if terms.parent_height and (ancestors := [*lineage(jobs, terms.parent)]):
+    proposal, sites = job.proposal, frozenset(job.participants)
+    found = [FollowUp("alone", proposal.dataset, (job.id,), sites)] * proposal.alone
+    if proposal.parent_height and (ancestors := [*lineage(jobs, proposal.parent)]):
         parent, sites = ancestors[0], sites.union(*(each.participants for each in ancestors))
-        found.append(FollowUp("comparison", terms.dataset, (parent.id, job.id), sites))
+        found.append(FollowUp("comparison", proposal.dataset, (parent.id, job.id), sites))
         # A model that learns new data may forget the old.
-        if parent.terms.dataset != terms.dataset:
-            found.append(FollowUp("retention", parent.terms.dataset, (parent.id, job.id), sites))
+        if parent.proposal.dataset != proposal.dataset:
+            found.append(FollowUp("retention", parent.proposal.dataset, (parent.id, job.id), sites))
     return found
 
 
 def proposed_for(jobs: JobsById, job: Job, planned: FollowUp) -> Job | None:
     """Return the first evaluation that is this follow-up of a job."""
     for each in jobs.values():
-        terms = each.terms
-        if not terms.evaluation or each.proposal.author != job.proposal.author:
+        proposal = each.proposal
+        if not proposal.evaluation or each.proposer != job.proposer:
             continue
         with suppress(UserError):
-            request = scoring_of(terms)
-            stated = request.follows, terms.dataset, tuple(it.job for it in request.models)
+            request = scoring_of(proposal)
+            stated = request.follows, proposal.dataset, tuple(it.job for it in request.models)
             is_same = stated == (job.id, planned.dataset, planned.models)
-            if is_same and request.alone == planned.is_alone and {*terms.sites} <= planned.sites:
+            if is_same and request.alone == planned.is_alone and {*proposal.sites} <= planned.sites:
                 return each
     return None
 
 
 def is_agreed(jobs: JobsById, evaluation: Job, site: str) -> bool:
     """Whether a site has accepted an evaluation with the job that it follows."""
-    job = jobs.get(str((evaluation.terms.evaluation or {}).get("follows")))
+    job = jobs.get(str((evaluation.proposal.evaluation or {}).get("follows")))
     if job is None or site not in job.participants or site in job.dropouts(()):
         return False
-    # The job's terms have promised no more than the default.
-    if evaluation.terms.epsilon > DEFAULT_EPSILON:
+    # The job's proposal has promised no more than the default.
+    if evaluation.proposal.epsilon > DEFAULT_EPSILON:
         return False
     found = (proposed_for(jobs, job, each) for each in follow_ups(jobs, job))
     return any(each and each.id == evaluation.id for each in found)

@@ -32,16 +32,16 @@ def model_named(site: Site, text: str) -> tuple[Job, ModelId]:
     place, end = site.place(job), job.ends.get(site.id)
     if end is None or end.body.root is None:
         raise UserError(f"this site has no model of job {job.name}; use a site that finished it")
-    if job.terms.draft is None:
-        if height or (job.terms.analysis or {}).get("kind") != "fit":
+    if job.proposal.draft is None:
+        if height or (job.proposal.analysis or {}).get("kind") != "fit":
             raise UserError(f"{text} is not a model; name a job that trained or fitted one")
-        return job, ModelId(job.id, job.terms.name, end.body.root)
+        return job, ModelId(job.id, job.proposal.name, end.body.root)
     is_height = height.isascii() and height.isdecimal()
     if not (place / "checkpoints" / height).is_dir() or (height and not is_height):
         raise UserError(f"this site does not store the model {text}")
     checkpoint = chosen_checkpoint(place / "checkpoints" / height if height else place)
     own, lora = history_of(checkpoint)[0], _document(checkpoint).get("lora") or {}
-    return job, ModelId(job.id, job.terms.name, own.root, own.height, lora.get("base", ""))
+    return job, ModelId(job.id, job.proposal.name, own.root, own.height, lora.get("base", ""))
 
 
 def _document(checkpoint: Path) -> dict[str, dict[str, str]]:

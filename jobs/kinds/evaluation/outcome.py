@@ -61,7 +61,7 @@ def _is_same(own: Scores, other: Scores | None) -> bool:
 
 def later_jobs(site: Site, job: Job) -> list[tuple[FollowUp, Job | None]]:
     """Return the follow-ups of a job that has finished here, each with its job once it exists."""
-    if not ((job.terms.alone or job.terms.parent_height) and job.has_finished(site.id)):
+    if not ((job.proposal.alone or job.proposal.parent_height) and job.has_finished(site.id)):
         return []
     jobs = site.jobs_by_id()
     return [(each, proposed_for(jobs, job, each)) for each in follow_ups(jobs, job)]

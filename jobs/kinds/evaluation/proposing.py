@@ -10,15 +10,15 @@ from shoal.analysis.request import TO_EXACT
 from shoal.analysis.scoring.request import Scoring
 from shoal.analysis.scoring.result import ModelId
 from shoal.jobs.core.consent import check_evaluation
-from shoal.jobs.core.draft import read_draft
 from shoal.jobs.core.job import Job
 from shoal.jobs.core.propose import Asking, cost_of, publish, require_alone, staging
 from shoal.jobs.core.records import SITES_MAX
 from shoal.jobs.core.site import Site
 from shoal.jobs.kinds.analysis.exact_results import chosen_epsilon
-from shoal.jobs.kinds.evaluation.lineage import owners_needed
 from shoal.jobs.kinds.evaluation.models import copy_model, model_named
 from shoal.jobs.kinds.evaluation.outcome import later_jobs
+from shoal.jobs.kinds.evaluation.owners import owners_needed
+from shoal.jobs.models.draft import read_draft
 from shoal.node.common.errors import UserError
 
 
@@ -32,7 +32,7 @@ def models_named(site: Site, names: Sequence[str], *, alone: bool) -> tuple[Mode
             "their metrics cannot be compared; evaluate them separately"
         )
     for job, _ in found if alone else ():
-        if job.terms.draft is None:
+        if job.proposal.draft is None:
             raise UserError(
                 "--alone applies to a trained model; for a fit, use `shoal fit --sites`"
             )
@@ -41,8 +41,8 @@ def models_named(site: Site, names: Sequence[str], *, alone: bool) -> tuple[Mode
 
 
 def _kind(site: Site, job: Job) -> str:
-    if job.terms.draft is None:
-        request = job.terms.analysis or {}
+    if job.proposal.draft is None:
+        request = job.proposal.analysis or {}
         return json.dumps([request["family"], "".join(request["formula"].split("~")[0].split())])
     genesis = read_draft(job, site.place(job))
     workload = genesis.workload
@@ -83,23 +83,23 @@ def propose_evaluation(
         request = replace(request, epsilon=0.0 if request.alone else choose_epsilon(sites))
     except AnalysisError as error:
         raise UserError(str(error)) from None
-    is_of_programs = any(jobs[each].terms.kind == "program" for each in ids)
+    is_of_programs = any(jobs[each].proposal.kind == "program" for each in ids)
     if request.epsilon and is_of_programs and not request.follows:
         raise UserError(f"the metrics of a program have no private form; {TO_EXACT}")
-    terms = replace(ask, sites=sites).terms(
+    proposal = replace(ask, sites=sites).proposal(
         kind="evaluation",
         is_secure=False,
-        is_large=any(jobs[each].terms.is_large for each in ids),
+        is_large=any(jobs[each].proposal.is_large for each in ids),
         evaluation=request.to_json(),
         needed=sorted(needed),
         **cost_of(request.epsilon),
     )
-    checked = check_evaluation(site, terms, {})
+    checked = check_evaluation(site, proposal, {})
     with staging(site) as directory:
         for number, model in enumerate(request.models):
             if not copy_model(site, model, directory / "job", number):
                 raise UserError(f"this site no longer has the files of job {model.name}")
-        return publish(site, terms, directory / "job", checked)
+        return publish(site, proposal, directory / "job", checked)
 
 
 def propose_follow_ups(site: Site, job: Job, departed: Collection[str]) -> None:
@@ -108,12 +108,14 @@ def propose_follow_ups(site: Site, job: Job, departed: Collection[str]) -> None:
         if existing:
             continue
         jobs = site.jobs_by_id()
-        names = {it: name for each in jobs.values() for it, name in each.terms.sites.items()}
+        names = {it: name for each in jobs.values() for it, name in each.proposal.sites.items()}
         members = {each: names[each] for each in planned.sites - {*departed}}
-        texts = [each + f":{job.terms.parent_height}" * (each != job.id) for each in planned.models]
+        texts = [
+            each + f":{job.proposal.parent_height}" * (each != job.id) for each in planned.models
+        ]
         models = models_named(site, texts, alone=planned.is_alone)
         with site.store() as store:
-            name = f"{job.terms.name[:32]}-{planned.suffix}"
+            name = f"{job.proposal.name[:32]}-{planned.suffix}"
             name += f"-{job.id[:4]}" * (not store.is_free(name))
         sites = {it: members[it] for it in sorted(members.keys() - job.dropouts(departed))}
         ask = Asking(name, planned.dataset, sites, None, None)

@@ -43,7 +43,7 @@ def evaluated(site: Site, job: Job) -> Evaluated:
 def evaluations_of(site: Site, root: str) -> list[Evaluated]:
     """Return this site's evaluations of the model with a root, oldest first."""
     with site.store() as store:
-        jobs = [each for each in store.jobs() if each.terms.kind == "evaluation"]
+        jobs = [each for each in store.jobs() if each.proposal.kind == "evaluation"]
     found = []
     for job in jobs:
         with suppress(UserError):

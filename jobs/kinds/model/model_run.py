@@ -15,9 +15,7 @@ from shoal.jobs.core.activity import Condition, condition_of, position_of
 from shoal.jobs.core.board import Board
 from shoal.jobs.core.budgets import policy_for
 from shoal.jobs.core.consent import OF_MACHINE, Unacceptable
-from shoal.jobs.core.draft import job_address, job_genesis
 from shoal.jobs.core.files import fetch_weights
-from shoal.jobs.core.gateway import gateway
 from shoal.jobs.core.job import Job
 from shoal.jobs.core.processes import exit_text, first_of, is_busy, running
 from shoal.jobs.core.site import (
@@ -28,6 +26,8 @@ from shoal.jobs.core.site import (
     read_attendance,
     read_outcome,
 )
+from shoal.jobs.kinds.model.gateway import gateway
+from shoal.jobs.models.draft import job_address, job_genesis
 from shoal.node.common.addresses import INSPECT_PORT_ABOVE
 from shoal.node.common.atomic_files import write_durably
 from shoal.node.common.errors import NO_SPACE, UnreachableError, UserError

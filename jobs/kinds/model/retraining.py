@@ -10,11 +10,11 @@ import time
 from pathlib import Path
 
 from shoal.jobs.core import consent
-from shoal.jobs.core.draft import DRAFT, TOKENIZER, read_draft
 from shoal.jobs.core.job import ACCEPTED, Job
 from shoal.jobs.core.places import owner
 from shoal.jobs.core.propose import RETRY_S, asking, propose_again, wake_daemon
 from shoal.jobs.core.site import Site
+from shoal.jobs.models.draft import DRAFT, TOKENIZER, read_draft
 from shoal.node.common.errors import UserError
 from shoal.node.storage.genesis import document_bytes
 
@@ -26,13 +26,13 @@ def retrain_job(place: Path, without: str, agrees: bool = False) -> str:
     """Propose the job in `place` without a site, or accept that proposal; raises UserError."""
     site = Site.load(place.absolute().parents[1])
     job = site.job(owner(place) or place.name)
-    # Without masks, the site has agreed to readable updates on the same terms with more sites.
-    site = site.agreeing(agrees or not job.terms.is_secure)
+    # Without masks, the site has agreed to readable updates on the same proposal with more sites.
+    site = site.agreeing(agrees or not job.proposal.is_secure)
     left_out = job.participant_named(without)
     if left_out == site.id:
         raise UserError(f"the other sites of job {job.name} run this command, not the one left out")
     read_draft(job, place)
-    name = f"{job.terms.name[:34]}-without-{left_out[:4]}"
+    name = f"{job.proposal.name[:34]}-without-{left_out[:4]}"
     draft = document_bytes(json.loads((place / DRAFT).read_bytes()) | {"name": name})
     sites = job.participants.keys() - {left_out}
     if (earlier := site.data_check(job)) is None:
@@ -42,15 +42,15 @@ def retrain_job(place: Path, without: str, agrees: bool = False) -> str:
     with site.store() as store:
         again = store.named(name)
     if again is None:
-        ask = asking(site, name, job.terms.dataset, sorted(sites))
+        ask = asking(site, name, job.proposal.dataset, sorted(sites))
         again = propose_again(site, ask, job, draft, consent.check_data(site, job, options))
         done = "proposed"
     else:
         frame = {"name", "sites", "minimum", "wait_s", "draft", "needed", "has_equal_weights"}
         if (
-            again.terms.draft != hashlib.sha256(draft).hexdigest()
-            or again.terms.sites.keys() != sites
-            or again.terms.model_dump(exclude=frame) != job.terms.model_dump(exclude=frame)
+            again.proposal.draft != hashlib.sha256(draft).hexdigest()
+            or again.proposal.sites.keys() != sites
+            or again.proposal.model_dump(exclude=frame) != job.proposal.model_dump(exclude=frame)
         ):
             raise UserError(
                 f"job {name} exists, but does not repeat job {job.name}; see `shoal job show "

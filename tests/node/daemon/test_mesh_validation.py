@@ -10,7 +10,7 @@ import pytest
 
 from shoal.aggregation.weighting.basis import Weight
 from shoal.cli.main import main
-from shoal.jobs.core.draft import job_address
+from shoal.jobs.models.draft import job_address
 from shoal.node.common.errors import PeerError
 from shoal.node.daemon import mesh_validation
 from shoal.node.daemon.best_checkpoint import BestCheckpoint

@@ -9,7 +9,7 @@ import pytest
 import shoal
 from shoal.cli.main import main
 from shoal.jobs.core.records import Accept, End, Start
-from shoal.jobs.kinds.analysis.analysis_run import keep_certificate
+from shoal.jobs.sums.runner import keep_certificate
 from shoal.node.common.errors import DAMAGED
 from tests.analysis.cohort import cohort, fitted
 from tests.jobs.made_up import lone_site, proposal
@@ -97,10 +97,10 @@ def jobs(tmp_path):
     """A site that has finished the fit `risk` alone."""
     jobs, result = lone_site(tmp_path / "mesh"), fitted(cohort(), tmp_path, "ill ~ age", "binomial")
     site, content = jobs.site, json.dumps(result.to_json()).encode()
-    terms = {"kind": "analysis", "draft": None, "analysis": result.request.to_json()}
-    terms = proposal(name="risk", sites={site.id: "node0"}, minimum=1, **terms).body
+    fields = {"kind": "analysis", "draft": None, "analysis": result.request.to_json()}
+    fields = proposal(name="risk", sites={site.id: "node0"}, minimum=1, **fields).body
     with site.store(writes=True) as store:
-        site.say(store, None, terms)
+        site.say(store, None, fields)
         accepted = site.say(store, job := store.named("risk"), Accept())
         site.say(store, job, Start(accepted=[accepted.id]))
         site.say(store, job, End(outcome="finished", root=hashlib.sha256(content).hexdigest()))

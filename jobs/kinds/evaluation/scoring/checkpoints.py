@@ -7,12 +7,12 @@ import numpy as np
 import torch
 
 from shoal.analysis.scoring.fits import Scored, hash_of
-from shoal.jobs.core.draft import read_draft
 from shoal.jobs.core.job import Job
 from shoal.jobs.core.places import trained_rows
 from shoal.jobs.core.site import DataCheck, Site
-from shoal.jobs.kinds.evaluation.lineage import lineage, scoring_of
+from shoal.jobs.kinds.evaluation.owners import lineage, scoring_of
 from shoal.jobs.kinds.evaluation.scoring.alone import train_alone
+from shoal.jobs.models.draft import read_draft
 from shoal.node.common.errors import UserError
 from shoal.node.settings.hub import local_data
 from shoal.node.storage.genesis import Genesis, parse_document
@@ -40,7 +40,7 @@ def score_checkpoints(
     With `alone`, a model that this site trains by itself comes first.
     """
     source, jobs = local_data(checked.dataset.source), site.jobs_by_id()
-    sources = [jobs[each.job] for each in scoring_of(job.terms).models]
+    sources = [jobs[each.job] for each in scoring_of(job.proposal).models]
     geneses = [parse_document((each / "genesis.json").read_bytes()) for each in folders]
     if not all(each.workload.reads_data for each in geneses):
         raise UserError("an evaluation cannot score a custom task")
@@ -64,7 +64,7 @@ def score_checkpoints(
         records.setdefault(item.record, []).append(item)
     chosen = [own for _, own in sorted(records.items())[: readers[0].scored_max]]
     # In a private evaluation, a record must have a value of its own.
-    groups = batched(chosen, 1 if job.terms.epsilon else readers[0].scored_together)
+    groups = batched(chosen, 1 if job.proposal.epsilon else readers[0].scored_together)
     units = [[it.whole for own in group for it in own] for group in groups]
     found = [_terms(solo.workload, solo.model, read[0][0], units)] if solo else []
     del solo
@@ -95,7 +95,7 @@ def _trained(
     """Return the hashes of what a model and its ancestors have seen of this site's data."""
     runs, keys = {each.id: each for each in lineage(jobs, job.id)}, set[int]()
     for ancestor in genesis.origin:
-        named = {it.id: it for it in jobs.values() if it.terms.name == ancestor.job}
+        named = {it.id: it for it in jobs.values() if it.proposal.name == ancestor.job}
         runs |= named
         # A run outside these jobs may have used this very dataset.
         if not named:
@@ -105,10 +105,12 @@ def _trained(
             keys |= read_keys(path)
             continue
         # A program, or an earlier version of Shoal, has left no hashes.
-        if run.terms.kind != "training":
+        if run.proposal.kind != "training":
             raise UserError(f"this site cannot tell which rows job {run.name} has used")
         checked = site.data_check(run)
-        own = local_data((checked.dataset if checked else site.dataset(run.terms.dataset)).source)
+        own = local_data(
+            (checked.dataset if checked else site.dataset(run.proposal.dataset)).source
+        )
         folder = Path(reader.settings.tokenizer)
         earlier = _reader(read_draft(run, site.place(run)), folder)
         keys |= keys_of(earlier.trained_items(own, earlier.read(own)))

@@ -36,17 +36,17 @@ from shoal.analysis.scoring.request import (
 )
 from shoal.analysis.scoring.result import Evaluation
 from shoal.analysis.scoring.text import names_of
-from shoal.jobs.core.continuing import common_labels, labels_by_record
 from shoal.jobs.core.job import Job
 from shoal.jobs.core.site import DataCheck, Site
-from shoal.jobs.kinds.analysis.analysis_process import Plan, Summer
-from shoal.jobs.kinds.analysis.analysis_run import plan_of
 from shoal.jobs.kinds.analysis.disclosed_sums import shelf_of
 from shoal.jobs.kinds.analysis.exact_results import sends_nothing
-from shoal.jobs.kinds.evaluation.lineage import scoring_of
+from shoal.jobs.kinds.analysis.process import Plan, Summer
 from shoal.jobs.kinds.evaluation.models import verified_copy
 from shoal.jobs.kinds.evaluation.outcome import FINDINGS_FILE, read_findings
+from shoal.jobs.kinds.evaluation.owners import scoring_of
 from shoal.jobs.kinds.evaluation.scored_records import ScoredRecords
+from shoal.jobs.kinds.model.continuing import common_labels, labels_by_record
+from shoal.jobs.sums.runner import plan_of
 from shoal.node.common.atomic_files import write_durably
 from shoal.node.common.errors import UserError
 from shoal.node.settings.node_settings import Settings
@@ -64,7 +64,7 @@ def findings_of(site: Site, job: Job, checked: DataCheck) -> tuple[Findings, Rec
     """Score the models, and decide what the site contributes."""
     if not checked.dataset.source:
         return Findings(), NO_RECORDS
-    request = scoring_of(job.terms)
+    request = scoring_of(job.proposal)
     try:
         found, records = _measured(site, job, request, checked)
     except (UserError, TrainingError, AnalysisError, InputError, TableError, OSError) as error:
@@ -74,7 +74,7 @@ def findings_of(site: Site, job: Job, checked: DataCheck) -> tuple[Findings, Rec
             return found, records
         # One record can decide whether data is usable, so others see a site without records.
         found = replace(found, stance=ONLY_EXACT if _has_programs(site, request) else NOT_ASKED)
-    if sends_nothing(site, job.terms) or job.participants[site.id].body.is_free:
+    if sends_nothing(site, job.proposal) or job.participants[site.id].body.is_free:
         return replace(found, stance=KEPT), NO_RECORDS
     policy = site.settings.policy
     if request.epsilon:
@@ -86,7 +86,7 @@ def findings_of(site: Site, job: Job, checked: DataCheck) -> tuple[Findings, Rec
 
 def _has_programs(site: Site, request: Scoring) -> bool:
     jobs = site.jobs_by_id()
-    return any(jobs[it.job].terms.kind == "program" for it in request.models if it.job in jobs)
+    return any(jobs[it.job].proposal.kind == "program" for it in request.models if it.job in jobs)
 
 
 def _measured(
@@ -106,7 +106,7 @@ def _measured(
     if request.alone and site.id not in sources[0].participants:
         raise UserError(f"only the sites of job {sources[0].name} can train its recipe alone")
     names = ("alone",) * request.alone + tuple(names_of(Evaluation("", request.models, ())))
-    if all(each.terms.kind == "program" for each in sources):
+    if all(each.proposal.kind == "program" for each in sources):
         from shoal.jobs.kinds.evaluation.scoring.programs import score_programs
 
         alone = site.place(sources[0]) if request.alone else None
@@ -114,13 +114,13 @@ def _measured(
         totals = totals_of(terms, 0)
         found = Findings(ONLY_EXACT, names, scores_of(totals), totals, weight=weight, records=whole)
         return found, NO_RECORDS
-    if all(each.terms.kind == "analysis" for each in sources):
+    if all(each.proposal.kind == "analysis" for each in sources):
         scored = score_fits(
             [*map(_fitted, [site] * len(folders), sources, folders, strict=True)],
             dataset.source,
             is_forgiving=bool(request.epsilon),
         )
-    elif all(each.terms.kind == "training" for each in sources):
+    elif all(each.proposal.kind == "training" for each in sources):
         from shoal.jobs.kinds.evaluation.scoring.checkpoints import score_checkpoints
 
         scored = score_checkpoints(site, job, checked, folders, alone=request.alone)
@@ -148,7 +148,7 @@ def _fitted(site: Site, job: Job, folder: Path) -> Fitted:
     if site.id not in job.participants:
         return Fitted(request, fit.model)
     checked = site.data_check(job)
-    source = checked.dataset.source if checked else site.dataset(job.terms.dataset).source
+    source = checked.dataset.source if checked else site.dataset(job.proposal.dataset).source
     if shelf_of(site.directory).fingerprint(job.repeats or job.id) != fingerprint(source):
         raise UserError(
             f"the table that job {job.name} was fitted to has changed, so this site cannot tell "
@@ -163,16 +163,16 @@ def _take_part(order: Mapping[str, Any], tell: Callable[[object], None]) -> str:
     place, checked = site.place(job), site.data_check(job)
     assert checked is not None, "the daemon has renewed the site's consent"
     limit_threads(site.settings.train.threads)
-    terms = hash_of(checked.dataset.source, checked.dataset.limits, _rules(site))
+    basis = hash_of(checked.dataset.source, checked.dataset.limits, _rules(site))
     stamp = place / "own.terms"
     # Findings hold only for the dataset and the policy under which they were made.
-    if (findings := read_findings(place)) is None or stamp.read_text("ascii") != str(terms):
+    if (findings := read_findings(place)) is None or stamp.read_text("ascii") != str(basis):
         (place / FINDINGS_FILE).unlink(missing_ok=True)
-        write_durably(stamp, str(terms).encode())
+        write_durably(stamp, str(basis).encode())
         findings, records = findings_of(site, job, checked)
         write_durably(place / RECORDS_FILE, records.to_bytes(), private=True)
         write_durably(place / FINDINGS_FILE, json.dumps(findings.to_json()).encode(), private=True)
-    request = scoring_of(job.terms)
+    request = scoring_of(job.proposal)
     stored = (place / RECORDS_FILE).read_bytes() if request.epsilon else b""
     summer = Summer(plan, place, site.identity, (place / FINDINGS_FILE).read_bytes() + stored, tell)
     secret = hashlib.sha256(b"names" + summer.private).digest()

@@ -1,4 +1,4 @@
-"""`python -m shoal.jobs.kinds.analysis.analysis_process`: one site's table during an analysis.
+"""`python -m shoal.jobs.kinds.analysis.process`: one site's table during an analysis.
 
 A line of input with "check" makes it read the table, and answer {"checked": FIELDS}. The next order
 is JSON with a `Plan` and the site's paths. For each sum, the process then stores its summand and
@@ -30,8 +30,8 @@ from shoal.analysis.site import answer_query, private_site, usable_rows
 from shoal.analysis.site_data import SiteData
 from shoal.analysis.study import Study
 from shoal.jobs.kinds.analysis.disclosed_sums import shelf_of
-from shoal.jobs.kinds.analysis.summands import SEED_FILE, SUMS_MAX, SignedSum, file_name, pair_keys
 from shoal.jobs.kinds.analysis.table_check import CHANGED, Reading, check
+from shoal.jobs.sums.summands import SEED_FILE, SUMS_MAX, SignedSum, file_name, pair_keys
 from shoal.node.common.atomic_files import write_durably
 from shoal.node.common.errors import PeerError
 from shoal.node.identity.identity import Identity

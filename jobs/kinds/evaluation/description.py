@@ -10,7 +10,7 @@ from shoal.jobs.core.job import Job
 from shoal.jobs.core.protection import has_one_operator
 from shoal.jobs.core.records import Propose
 from shoal.jobs.core.site import Site
-from shoal.jobs.kinds.evaluation.lineage import lineage, scoring_of
+from shoal.jobs.kinds.evaluation.owners import lineage, scoring_of
 from shoal.node.settings.node_settings import PolicySettings
 from shoal.node.settings.toml_file import assignments
 from shoal.training.scores import RARE_BELOW
@@ -19,23 +19,25 @@ TO_SITES = "its sites see"
 Line = tuple[str, str]
 
 
-def only_consents(site: Site, terms: Propose) -> bool:
+def only_consents(site: Site, proposal: Propose) -> bool:
     """Whether an evaluation reads no data here, and asks the site only to allow it."""
-    if terms.kind != "evaluation":
+    if proposal.kind != "evaluation":
         return False
-    lacks_data = site.id in terms.needed and terms.dataset not in read_datasets(site.directory)
-    return lacks_data or site.id not in scoring_of(terms).scorers
+    lacks_data = site.id in proposal.needed and proposal.dataset not in read_datasets(
+        site.directory
+    )
+    return lacks_data or site.id not in scoring_of(proposal).scorers
 
 
 def evaluation_lines(site: Site, job: Job, policy: PolicySettings) -> Iterator[Line]:
     """Describe an evaluation. `policy` includes the dataset's budget."""
-    request = scoring_of(job.terms)
+    request = scoring_of(job.proposal)
     yield "evaluation", request.describe()
-    yield "evaluation", f"at {job.site_names(job.terms.sites.keys() & {*request.scorers})}"
+    yield "evaluation", f"at {job.site_names(job.proposal.sites.keys() & {*request.scorers})}"
     if request.models:
-        yield "model", f"it goes to all of {job.site_names(job.terms.sites)}, which can keep it"
-        yield from _consent(job, job.terms.needed)
-    if only_consents(site, job.terms):
+        yield "model", f"it goes to all of {job.site_names(job.proposal.sites)}, which can keep it"
+        yield from _consent(job, job.proposal.needed)
+    if only_consents(site, job.proposal):
         yield TO_SITES, "nothing of this site's data"
     elif request.alone:
         yield TO_SITES, "nothing: this site's own model and all figures stay here"
@@ -46,7 +48,7 @@ def evaluation_lines(site: Site, job: Job, policy: PolicySettings) -> Iterator[L
 
 
 def _consent(job: Job, needed: list[str]) -> Iterator[Line]:
-    if {*needed} - {job.proposal.author}:
+    if {*needed} - {job.proposer}:
         yield "model", f"it is new to some of the sites, so {job.site_names(needed)} must accept"
 
 
@@ -78,24 +80,27 @@ def _disclosed(
 
 def training_lines(site: Site, job: Job, policy: PolicySettings) -> Iterator[Line]:
     """Describe the hyperparameters and the evaluations that a model's job includes."""
-    terms = job.terms
-    if terms.hyperparameters:
-        yield "training", f"the program's hyperparameters are {assignments(terms.hyperparameters)}"
-    yield from _consent(job, terms.needed)
-    if terms.alone:
+    proposal = job.proposal
+    if proposal.hyperparameters:
+        yield (
+            "training",
+            f"the program's hyperparameters are {assignments(proposal.hyperparameters)}",
+        )
+    yield from _consent(job, proposal.needed)
+    if proposal.alone:
         yield (
             "afterwards",
             "this site trains the recipe alone; that model and its figures stay here",
         )
-    if terms.parent_height and (ancestors := [*lineage(site.jobs_by_id(), terms.parent)]):
-        datasets = " and ".join(dict.fromkeys((terms.dataset, ancestors[0].terms.dataset)))
+    if proposal.parent_height and (ancestors := [*lineage(site.jobs_by_id(), proposal.parent)]):
+        datasets = " and ".join(dict.fromkeys((proposal.dataset, ancestors[0].proposal.dataset)))
         names = {each.site_name(it) for each in ancestors for it in each.participants}
         yield (
             "afterwards",
             f"the sites compare the model with job {ancestors[0].name} on {datasets}",
         )
         yield "afterwards", f"the new model is offered to {', '.join(sorted(names))} for that"
-        sites = {*terms.sites}.union(*(each.participants for each in ancestors))
+        sites = {*proposal.sites}.union(*(each.participants for each in ancestors))
         epsilon = 0.0 if has_one_operator(site, sites) else DEFAULT_EPSILON
         disclosed = _disclosed(policy, epsilon, is_labels=False, by_site=True)
         yield from (("they then see", text) for _, text in disclosed)

@@ -11,8 +11,8 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 
 from shoal.jobs.core.board import Board
-from shoal.jobs.core.draft import job_address
 from shoal.jobs.core.job import Job
+from shoal.jobs.models.draft import job_address
 from shoal.node.common.cancellation import cancel_and_wait
 from shoal.node.common.errors import UnreachableError
 from shoal.node.network.channels import BULK_HEADER

@@ -24,7 +24,7 @@ UNKNOWN = "an unknown member"
 Link = tuple[str, str]
 
 
-class Lineage(NamedTuple):
+class Inviters(NamedTuple):
     """Who invited whom, by ids in hex."""
 
     # "" for an initial member, and None if the ledger has no record of the inviter.
@@ -71,17 +71,17 @@ def initial_members(site: Site) -> set[str]:
     return {each.node_id.hex() for each in genesis.initial_members}
 
 
-def keep_lineage(directory: Path, lineage: Lineage) -> None:
+def keep_inviters(directory: Path, known: Inviters) -> None:
     """Store the daemon's knowledge for commands, if anyone has been invited."""
-    if any(each != "" for each in lineage.inviters.values()):
-        write_durably(directory / FILE_NAME, json.dumps(lineage).encode())
+    if any(each != "" for each in known.inviters.values()):
+        write_durably(directory / FILE_NAME, json.dumps(known).encode())
 
 
-def _lineage(site: Site) -> Lineage:
+def _read_inviters(site: Site) -> Inviters:
     try:
-        return Lineage(*json.loads((site.directory / FILE_NAME).read_bytes()))
+        return Inviters(*json.loads((site.directory / FILE_NAME).read_bytes()))
     except FileNotFoundError, ValueError, TypeError:
-        return Lineage(dict.fromkeys(initial_members(site), ""))
+        return Inviters(dict.fromkeys(initial_members(site), ""))
 
 
 def _parties(sites: Iterable[str], links: Collection[Link]) -> dict[str, str]:
@@ -102,7 +102,7 @@ def statement(site: Site, asked: Collection[str], proposer: str) -> dict[str, st
     if ALL in vouched:
         return {}
     # An operator knows who runs its own node.
-    links = _lineage(site).links(asked, proposer, {*vouched, site.id})
+    links = _read_inviters(site).links(asked, proposer, {*vouched, site.id})
     return {each: party for each, party in _parties(sorted(asked), links).items() if party != each}
 
 
@@ -119,18 +119,18 @@ def parties_of(job: Job, own: Mapping[str, str] | None = None) -> dict[str, str]
     not take part. Before the start, this covers all asked sites and the acceptances so far, and
     `own`, which is this site's `statement`.
     """
-    sites = job.participants or job.terms.sites
+    sites = job.participants or job.proposal.sites
     planned = (own or {}).items() if not job.start else ()
     return _parties(sites, {*_stated_links(job, sites), *planned})
 
 
 def inviters_of(site: Site, job: Job) -> dict[str, str]:
     """Return the name of each asked site's inviter, or "" for an initial member."""
-    lineage = _lineage(site)
+    known = _read_inviters(site)
 
     def inviter(member: str) -> str:
-        found = lineage.candidates(member, job.proposal.author)
-        is_known = member in lineage.inviters and len(found) <= 1
+        found = known.candidates(member, job.proposer)
+        is_known = member in known.inviters and len(found) <= 1
         return job.site_names(found) if is_known else UNKNOWN
 
-    return {each: inviter(each) for each in job.terms.sites}
+    return {each: inviter(each) for each in job.proposal.sites}

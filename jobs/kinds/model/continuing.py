@@ -10,9 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from shoal.jobs.core.activity import Condition
-from shoal.jobs.core.draft import read_draft
 from shoal.jobs.core.job import Job
-from shoal.jobs.core.job_view import has_ended
 from shoal.jobs.core.site import Site
 from shoal.jobs.core.standing import Standing
 from shoal.jobs.core.state import FAULTS
@@ -20,6 +18,8 @@ from shoal.jobs.core.store import Progress
 from shoal.jobs.kinds.evaluation.models import model_named
 from shoal.jobs.kinds.evaluation.outcome import later_jobs
 from shoal.jobs.kinds.evaluation.results import evaluated
+from shoal.jobs.models.draft import read_draft
+from shoal.jobs.view import has_ended
 from shoal.node.common.errors import UserError
 from shoal.node.settings.hub import local_data
 from shoal.node.storage.genesis import Genesis
@@ -42,7 +42,7 @@ class Parent(NamedTuple):
     genesis: Genesis
 
     @property
-    def terms(self) -> dict[str, Any]:
+    def proposal(self) -> dict[str, Any]:
         """The fields of the proposal that continues it."""
         return {"parent": self.job.id, "parent_height": self.height}
 
@@ -50,7 +50,7 @@ class Parent(NamedTuple):
 def parent_named(site: Site, text: str) -> Parent:
     """Return the model JOB or JOB:HEIGHT; raises UserError."""
     job, model = model_named(site, text)
-    if job.terms.draft is None:
+    if job.proposal.draft is None:
         raise UserError(f"job {job.name} is a regression, which cannot be continued; fit it again")
     place = site.place(job)
     return Parent(job, model.height, place / f"checkpoints/{model.height}", read_draft(job, place))
@@ -137,14 +137,14 @@ def is_following_up(standing: Standing, job: Job) -> bool:
     for _, later in later_jobs(site, job):
         if later is None:
             # The proposer's node proposes it as soon as the job has finished there.
-            end = job.ends.get(job.proposal.author) or job.ends[site.id]
+            end = job.ends.get(job.proposer) or job.ends[site.id]
             if time.time() < end.time_s + PROPOSAL_S:
                 return True
         elif not has_ended(facts := standing.facts(later, Progress())):
             agreed = job.participants.keys() - job.dropouts(())
             is_asking = not later.start and {*later.undecided(())} - agreed
             faults = {each["condition"] for each in facts["waiting_for"]} & FAULTS
-            is_stuck = not later.start and time.time() > later.proposal.time_s + PROPOSAL_S
+            is_stuck = not later.start and time.time() > later.first_record.time_s + PROPOSAL_S
             if not (is_asking or is_stuck or faults - {Condition.QUEUED}):
                 return True
     return False

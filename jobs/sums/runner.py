@@ -16,11 +16,11 @@ from shoal.jobs.core.activity import Condition, Position
 from shoal.jobs.core.board import Board
 from shoal.jobs.core.files import follow_summands
 from shoal.jobs.core.job import Job
+from shoal.jobs.core.parties import parties_of
 from shoal.jobs.core.processes import exit_text, first_of, next_line
 from shoal.jobs.core.records import REASON_MAX, End
 from shoal.jobs.core.site import DataCheck
-from shoal.jobs.kinds.analysis.parties import parties_of
-from shoal.jobs.kinds.analysis.summands import SEED_FILE
+from shoal.jobs.sums.summands import SEED_FILE
 from shoal.node.common.atomic_files import locked, sync, write_durably
 from shoal.node.common.clock import time_text
 from shoal.node.common.errors import UserError
@@ -45,7 +45,7 @@ class AnalysisFailed(UserError):
 def plan_of(job: Job) -> dict[str, Any]:
     """Return the fields of the `Plan` of a job that has started (analysis_process.py)."""
     assert job.start is not None
-    sites, is_evaluation = job.participants, job.terms.kind == "evaluation"
+    sites, is_evaluation = job.participants, job.proposal.kind == "evaluation"
     uses = Counter(each.name for each in sites.values())
     names = {
         site: each.name if uses[each.name] == 1 else f"{each.name} ({site[:8]})"
@@ -55,11 +55,11 @@ def plan_of(job: Job) -> dict[str, Any]:
         "start": job.start.id,
         # By name, because the first site is the reference of a term for the site.
         "sites": dict(sorted(names.items(), key=lambda item: item[1])),
-        "request": job.terms.analysis or job.terms.evaluation,
+        "request": job.proposal.analysis or job.proposal.evaluation,
         "limits": [each.body.limits or {} for each in sites.values()],
-        "is_secure": job.terms.is_secure or is_evaluation,
+        "is_secure": job.proposal.is_secure or is_evaluation,
         "parties": parties_of(job),
-        **({"scored": job.terms.dataset} if is_evaluation else {}),
+        **({"scored": job.proposal.dataset} if is_evaluation else {}),
     }
 
 
@@ -73,8 +73,8 @@ async def run(board: Board, job: Job, checked: DataCheck, start: Starter) -> str
         "node": str(site.directory),
         "disclosure": {
             "job": job.id,
-            "name": job.terms.name,
-            "dataset": job.terms.dataset,
+            "name": job.proposal.name,
+            "dataset": job.proposal.dataset,
             "time": time_text(time.time()),
         },
         "source": checked.dataset.source,
@@ -159,7 +159,7 @@ class _Parts:
 
 def keep_certificate(job: Job, place: Path, *, unless_kept: bool = False) -> None:
     """Store the records of an analysis beside its result, so that both can be verified offline."""
-    if not job.terms.is_summed or not place.is_dir():
+    if not job.proposal.is_summed or not place.is_dir():
         return
     # The daemon and a command both get here at the job's end, and `shoal job remove` may follow.
     with locked(place):

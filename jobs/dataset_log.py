@@ -13,8 +13,8 @@ from shoal.jobs.core.datasets import names_of_data
 from shoal.jobs.core.job import Job
 from shoal.jobs.core.site import Site
 from shoal.jobs.kinds.analysis.disclosed_sums import shelf_of
-from shoal.jobs.kinds.evaluation.lineage import scoring_of
 from shoal.jobs.kinds.evaluation.outcome import read_findings
+from shoal.jobs.kinds.evaluation.owners import scoring_of
 from shoal.node.common.clock import time_text
 from shoal.node.common.errors import DamagedError, UserError
 from shoal.tables.errors import TableError
@@ -67,7 +67,7 @@ def forget(site: Site, job: str) -> Entry:
     """Stop comparing new analyses with a job, and return its entry; raises UserError."""
     job_id = remembered(site, job)["id"]
     with site.store() as store:
-        analyses = [each for each in store.open_jobs() if each.terms.kind == "analysis"]
+        analyses = [each for each in store.open_jobs() if each.proposal.kind == "analysis"]
     # A running analysis writes its own entry again.
     if active := [each.name for each in analyses if each.is_active_at(site.id, ())]:
         raise UserError(f"job {active[0]} is running; wait for it, or stop it")
@@ -87,11 +87,11 @@ def _entry(site: Site, job: Job | None, disclosure: DisclosedSums | None) -> Ent
         assert job and job.start
         disclosure = DisclosedSums(
             job.id,
-            dataset=job.terms.dataset,
+            dataset=job.proposal.dataset,
             time=time_text(job.start.time_s),
             analysis=_work(job),
             sites={each: it.name for each, it in job.participants.items()},
-            is_secure=job.terms.is_secure or job.terms.kind == "evaluation",
+            is_secure=job.proposal.is_secure or job.proposal.kind == "evaluation",
         )
     end = job.ends.get(site.id) if job else None
     return {
@@ -99,9 +99,9 @@ def _entry(site: Site, job: Job | None, disclosure: DisclosedSums | None) -> Ent
         "id": disclosure.job,
         "dataset": disclosure.dataset,
         "time": disclosure.time,
-        "kind": job.terms.kind if job else "analysis",
+        "kind": job.proposal.kind if job else "analysis",
         "description": disclosure.analysis,
-        "proposer": job.site_name(job.proposal.author) if job else None,
+        "proposer": job.site_name(job.proposer) if job else None,
         "sites": sorted(disclosure.sites.values()),
         "secure_aggregation": disclosure.is_secure,
         "epsilon": (job and job.epsilon_at(site.id)) or None,
@@ -113,34 +113,34 @@ def _entry(site: Site, job: Job | None, disclosure: DisclosedSums | None) -> Ent
 
 
 def _work(job: Job) -> str:
-    if job.terms.kind == "analysis":
+    if job.proposal.kind == "analysis":
         try:
             return request_of(job).describe()
         except UserError:
             # An earlier version may have allowed what is now refused.
-            return f"the analysis {job.terms.analysis}"
-    if job.terms.kind == "evaluation":
+            return f"the analysis {job.proposal.analysis}"
+    if job.proposal.kind == "evaluation":
         with suppress(UserError):
-            return scoring_of(job.terms).describe()
+            return scoring_of(job.proposal).describe()
         return "an evaluation"
-    return f"training of {job.terms.origin or 'a model'}"
+    return f"training of {job.proposal.origin or 'a model'}"
 
 
 def _disclosed(site: Site, job: Job | None, disclosure: DisclosedSums) -> Iterator[str]:
     yield from (each.text for each in disclosure.parts)
     if job is None or disclosure.parts:
         return
-    if job.terms.kind == "evaluation":
-        own, request = read_findings(site.place(job)), job.terms.evaluation or {}
+    if job.proposal.kind == "evaluation":
+        own, request = read_findings(site.place(job)), job.proposal.evaluation or {}
         is_silent = request.get("alone") or (own and own.stance not in (OPEN, HIDDEN))
         what = "the names of frequent labels" if request.get("task") else "metrics"
-        noise = ", with noise" if job.terms.epsilon else ""
+        noise = ", with noise" if job.proposal.epsilon else ""
         yield "nothing" if is_silent else f"at most {what}{noise}"
-    elif job.terms.kind != "analysis":
+    elif job.proposal.kind != "analysis":
         yield "model updates, and the trained model"
     elif job.repeats:
         yield "nothing new: the stored answer to the same question"
-    elif job.terms.epsilon:
+    elif job.proposal.epsilon:
         yield "sums with noise"
     elif job.has_finished(site.id):
         yield "its result; the site has no record of its sums"

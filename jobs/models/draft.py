@@ -72,7 +72,7 @@ def has_equal_weights(genesis: Genesis) -> bool:
 def require_arrived(job: Job, files: Iterable[Path]) -> None:
     """Raise UserError unless the daemon has fetched these files of a proposal."""
     if not all(map(Path.is_file, files)):
-        proposer = job.site_name(job.proposal.author)
+        proposer = job.site_name(job.proposer)
         raise UserError(
             f"the files of job {job.name} have not arrived from {proposer}; try again when both "
             "nodes are running"
@@ -83,22 +83,22 @@ def read_draft(job: Job, place: Path) -> Genesis:
     """Return a job's genesis, with only its proposer as a member; raises UserError."""
     require_arrived(job, [place / DRAFT])
     draft = (place / DRAFT).read_bytes()
-    terms = job.terms
+    proposal = job.proposal
     try:
-        if hashlib.sha256(draft).hexdigest() != terms.draft:
+        if hashlib.sha256(draft).hexdigest() != proposal.draft:
             raise ValueError("its draft has another hash than the proposal states")
         content = json.loads(draft)
         if document_bytes(content) != draft or content.keys() & {"founders", "job"}:
             raise ValueError("its draft is not in the canonical form")
-        genesis = _with_members(content, {job.proposal.author: terms.size or 1})
+        genesis = _with_members(content, {job.proposer: proposal.size or 1})
     except (ValueError, AttributeError, RecursionError, PeerError, TrainingError) as error:
         raise UserError(f"job {job.name} is invalid: {error}") from None
     is_consistent = (
-        facts_of(genesis).items() <= dict(terms).items()
+        facts_of(genesis).items() <= dict(proposal).items()
         and genesis.access == Access()
         and not genesis.has_no_model
-        and (genesis.privacy is None or terms.size > 0)
-        and terms.train.keys() <= SHARED_SETTINGS
+        and (genesis.privacy is None or proposal.size > 0)
+        and proposal.train.keys() <= SHARED_SETTINGS
     )
     if not is_consistent:
         raise UserError(f"job {job.name} is invalid: its proposal and its draft disagree")
@@ -109,8 +109,8 @@ def job_genesis(job: Job, place: Path) -> Genesis:
     """Return the genesis of a job that has started; raises UserError."""
     assert job.start is not None
     content = json.loads(read_draft(job, place).document)
-    records: list[Record[Body]] = [job.proposal, *job.participants.values(), job.start]
-    sizes = {site: each.body.size or job.terms.size for site, each in job.participants.items()}
+    records: list[Record[Body]] = [job.first_record, *job.participants.values(), job.start]
+    sizes = {site: each.body.size or job.proposal.size for site, each in job.participants.items()}
     try:
         return _with_members(content | {"job": [each.to_json() for each in records]}, sizes)
     except PeerError as error:

@@ -6,9 +6,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from shoal.jobs.core.job import Job
-from shoal.jobs.core.job_view import has_ended
 from shoal.jobs.core.site import Site
 from shoal.jobs.core.standing import Standing
+from shoal.jobs.view import has_ended
 from shoal.node.common.errors import UserError
 from shoal.node.storage.genesis import load_document
 
@@ -36,7 +36,7 @@ def chosen_job(directory: Path, name: str | None, *, only_if_sole: bool = False)
     with site.store() as store:
         jobs = [each for each in store.jobs() if site.id in each.participants]
     # The comparisons that follow a job have no model of their own.
-    jobs = [each for each in jobs if each.terms.kind != "evaluation"] or jobs
+    jobs = [each for each in jobs if each.proposal.kind != "evaluation"] or jobs
     if len(jobs) == 1:
         return _chosen(site, jobs[0])
     if only_if_sole:

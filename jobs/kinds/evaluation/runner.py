@@ -8,9 +8,9 @@ from shoal.jobs.core.files import download
 from shoal.jobs.core.job import Job
 from shoal.jobs.core.processes import running
 from shoal.jobs.core.site import DataCheck
-from shoal.jobs.kinds.analysis import analysis_run
-from shoal.jobs.kinds.evaluation.lineage import scoring_of
 from shoal.jobs.kinds.evaluation.models import copy_model, folder_of, listed_files
+from shoal.jobs.kinds.evaluation.owners import scoring_of
+from shoal.jobs.sums import runner as analysis_run
 from shoal.node.common.threads import aside
 
 MODULE, LISTING_BYTES_MAX = "shoal.jobs.kinds.evaluation.scoring.process", 1 << 20
@@ -18,8 +18,8 @@ MODULE, LISTING_BYTES_MAX = "shoal.jobs.kinds.evaluation.scoring.process", 1 << 
 
 async def run_evaluation(board: Board, job: Job, checked: DataCheck) -> str:
     """Return the hash of the result; raises UserError."""
-    site, sources = board.site, [job.proposal.author]
-    place, models = site.place(job), scoring_of(job.terms).models
+    site, sources = board.site, [job.proposer]
+    place, models = site.place(job), scoring_of(job.proposal).models
     for number, model in enumerate(models if checked.dataset.source else ()):
         await aside(partial(copy_model, site, model, place, number), None)
         board.report(job, Condition.DOWNLOADING)

@@ -11,25 +11,29 @@ from shoal.node.common.errors import UserError
 JobsById = Mapping[str, Job]
 
 
-def scoring_of(terms: Propose) -> Scoring:
+def scoring_of(proposal: Propose) -> Scoring:
     """Return the request of an evaluation; raises UserError."""
     try:
-        return Scoring.from_json(terms.evaluation)
+        return Scoring.from_json(proposal.evaluation)
     except AnalysisError as error:
-        raise UserError(f"job {terms.name} is invalid: {error}") from None
+        raise UserError(f"job {proposal.name} is invalid: {error}") from None
 
 
 def lineage(jobs: JobsById, job_id: str | None) -> Iterator[Job]:
     """Yield a job, and then those whose models it has continued."""
     while job := jobs.get(job_id or ""):
         yield job
-        job_id = job.terms.parent
+        job_id = job.proposal.parent
 
 
 def _carried(job: Job) -> list[str]:
     """Return the jobs whose models the sites of this job receive."""
     try:
-        return [it.job for it in scoring_of(job.terms).models] if job.terms.evaluation else [job.id]
+        return (
+            [it.job for it in scoring_of(job.proposal).models]
+            if job.proposal.evaluation
+            else [job.id]
+        )
     except UserError:
         return []
 
