@@ -353,8 +353,7 @@ def publish(site: Site, proposal: Propose, files: Path, checked: DataCheck) -> J
     keep_data_check(files, checked)
     with site.store(writes=True) as store:
         _require_new(store, site, proposal.name)
-        proposal = site.say(store, None, proposal)
-        job = Job(proposal.name, [proposal])
+        job = Job(proposal.name, [site.say(store, None, proposal)])
         site.say(store, job, acceptance(store, site, job, checked))
         claim(files, job.id)
         settle(files, site.place(job))

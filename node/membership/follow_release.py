@@ -154,7 +154,7 @@ class ReleaseFollower(Polling):
 
     async def _advance_with(self, member: str, stub: Stub) -> bool:
         held = self.history[-1] if self.history else None
-        fetch = partial(_fetch, stub, self._mesh_id, held.terms["name"] if held else "")
+        fetch = partial(_fetch, stub, self._mesh_id, held.content["name"] if held else "")
         after = held.number if held and self.begun.is_set() else 0
         if not (data := await fetch_bytes(fetch, f"after/{after}", HISTORY_BYTES_MAX)):
             return False
