@@ -8,7 +8,7 @@ from collections import deque
 from enum import StrEnum
 from typing import NamedTuple
 
-from shoal.node.network.job_service import Report
+from shoal.jobs.network.service import SiteReport
 from shoal.node.telemetry.status_client import StatusReply, newest_height
 from shoal.node.telemetry.validation_text import SCORING
 from shoal.recipe.recipe import DELTA_LOG
@@ -115,13 +115,13 @@ class Activity:
             self._began_s = now
         self.condition, self.cause = condition, cause
 
-    def report(self, now: float, job: str, site: str) -> Report:
+    def report(self, now: float, job: str, site: str) -> SiteReport:
         """Return what this site says about the job."""
         position = self._position or Position()
         is_downloading = self.condition is Condition.DOWNLOADING
         least_s = ENDING_S if self.condition is Condition.ENDING else PATIENCE_S
         patience_s = max(least_s, SLOWER * max(self._steps_s, default=0))
-        return Report(
+        return SiteReport(
             job,
             site,
             self.condition,

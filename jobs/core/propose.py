@@ -39,11 +39,11 @@ from shoal.jobs.models.draft import (
     has_equal_weights,
     read_draft,
 )
+from shoal.jobs.network.service import JobClient, MemberSite
 from shoal.node.common.atomic_files import settle, write_durably
 from shoal.node.common.errors import UnreachableError, UserError
 from shoal.node.common.memory import needed_bytes
 from shoal.node.network.channels import own_channel
-from shoal.node.network.job_service import JobClient, MemberSite
 from shoal.node.settings.access import Access
 from shoal.node.settings.hub import PREFIX
 from shoal.node.settings.node_settings import CONFIG_NAME

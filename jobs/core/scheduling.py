@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterable, Mapping
 
 from shoal.jobs.core.activity import BUSY, Condition
 from shoal.jobs.core.job import Job
-from shoal.node.network.job_service import Report
+from shoal.jobs.network.service import SiteReport
 
 # A model is small up to this many parameters, unless it adapts a base model.
 SMALL_PARAMETERS = 1_000_000
@@ -65,7 +65,7 @@ def last_turn(jobs: Iterable[Job], turns: Mapping[str, Turn]) -> Turn:
     return order, rank + 1
 
 
-def patience_s(awaited: Iterable[str], reports: Collection[Report], pauses: int) -> float:
+def patience_s(awaited: Iterable[str], reports: Collection[SiteReport], pauses: int) -> float:
     """Return how long a job may wait for sites in these conditions while it holds up others.
 
     Making way loses the work of a round, so a slow job must in the end be left to finish one.

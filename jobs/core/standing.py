@@ -19,9 +19,9 @@ from shoal.jobs.core.state import (
 )
 from shoal.jobs.core.store import Progress
 from shoal.jobs.kinds.evaluation.outcome import evaluation_outcome, with_follow_ups
+from shoal.jobs.network.service import SiteReport, own_reports
 from shoal.node.common.clock import time_text
 from shoal.node.network.channels import own_blocking_channel
-from shoal.node.network.job_service import Report, own_reports
 
 # A command that waits asks the daemon no more often than this.
 FRESH_S = 0.5
@@ -40,7 +40,7 @@ class Standing:
     """Derives the states of a site's jobs. It asks the daemon only about those that are open."""
 
     def __init__(
-        self, site: Site, ask: Callable[[], Iterable[Report] | None] | None = None
+        self, site: Site, ask: Callable[[], Iterable[SiteReport] | None] | None = None
     ) -> None:
         """`ask` returns the daemon's reports, or None if it is not running.
 
@@ -51,7 +51,7 @@ class Standing:
         self._asked_at: float | None = None
         self._is_overloaded = False
 
-    def _ask_daemon(self) -> list[Report] | None:
+    def _ask_daemon(self) -> list[SiteReport] | None:
         site = self.site
         with own_blocking_channel(site.settings.node.listen, site.identity, time.time()) as channel:
             return own_reports(channel)
@@ -66,7 +66,7 @@ class Standing:
             self._reports = None if found is None else by_job(found)
             self._asked_at = time.monotonic()
         if self._is_overloaded:
-            return {self.site.id: Report(job.id, self.site.id, Condition.OVERLOADED)}
+            return {self.site.id: SiteReport(job.id, self.site.id, Condition.OVERLOADED)}
         return None if self._reports is None else self._reports.get(job.id, {})
 
     def final(self, job: Job, noted: Progress) -> State | None:

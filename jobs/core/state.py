@@ -14,12 +14,12 @@ from shoal.jobs.core.activity import BUSY, Condition
 from shoal.jobs.core.job import ACCEPTED, UNDECIDED, Job
 from shoal.jobs.core.records import Decline
 from shoal.jobs.core.store import Progress
+from shoal.jobs.network.service import SiteReport
 from shoal.node.common.clock import time_text
-from shoal.node.network.job_service import Report
 from shoal.node.telemetry.learning_state import CAUSES, RUINED
 
 # A job's reports by site.
-Reports = Mapping[str, Report]
+Reports = Mapping[str, SiteReport]
 
 
 class _Text(NamedTuple):
@@ -150,7 +150,7 @@ def final_state(
 def live_state(job: Job, me: str, noted: Progress, reports: Reports | None) -> State:
     """Return the state of a job that has not ended. `reports` is None without a running daemon."""
     if reports is None:
-        reports = {me: Report(job.id, me, Condition.OFFLINE)}
+        reports = {me: SiteReport(job.id, me, Condition.OFFLINE)}
     if not job.start:
         return _proposed(job, me, noted, reports)
     own = reports.get(me)
@@ -164,8 +164,8 @@ def live_state(job: Job, me: str, noted: Progress, reports: Reports | None) -> S
         return State("waiting", job.start.time_s, text, {me: own.condition}, advice=advice)
     departed = [site for site, each in reports.items() if each.condition == Condition.DEPARTED]
     # A site that has not been asked yet gets the benefit of the doubt.
-    unknown = Report(job.id, "", Condition.STARTING)
-    reports = {me: Report(job.id, me, Condition.QUEUED), **reports}
+    unknown = SiteReport(job.id, "", Condition.STARTING)
+    reports = {me: SiteReport(job.id, me, Condition.QUEUED), **reports}
     sites = {
         each: reports.get(each, unknown)
         for each in sorted(job.participants.keys() - job.dropouts(departed), key=job.site_name)
@@ -209,7 +209,7 @@ def _started(job: Job, me: str, sites: Reports, start_s: int) -> State:
     own, reports = sites.get(me), sites.values()
     since_s = max([start_s, *(each.moved_s for each in reports)])
     furthest = max(
-        reports, key=lambda it: (it.done, it.total, it.share), default=Report(job.id, me, "")
+        reports, key=lambda it: (it.done, it.total, it.share), default=SiteReport(job.id, me, "")
     )
     progress, share = _progress(job, furthest), furthest.share
     faults = {site: each.condition for site, each in sites.items() if each.condition in FAULTS}
@@ -281,7 +281,7 @@ def _outlook(awaited: Mapping[str, str], is_needed: bool) -> str:
     return f"the job cannot go on without {whom}"
 
 
-def _arrived(report: Report) -> str:
+def _arrived(report: SiteReport) -> str:
     # Rounded down, so that only a complete download shows 100%.
     return f" ({int(100 * report.download)}%)" if report.download else ""
 
@@ -293,7 +293,7 @@ def _downloads(job: Job, me: str, sites: Reports) -> Iterator[str]:
             yield f"{_subject(job, me, site)} is downloading {what}{_arrived(each)}"
 
 
-def _progress(job: Job, report: Report) -> str:
+def _progress(job: Job, report: SiteReport) -> str:
     if report.total:
         return f"{report.done} of {report.total} rounds done"
     if report.share:
@@ -327,9 +327,9 @@ def _advice(job: Job, me: str, awaited: Mapping[str, str], is_needed: bool) -> s
     return ask + ", or end the job with `shoal job stop {node} {job}`" * (me in job.participants)
 
 
-def by_job(reports: Iterable[Report]) -> dict[str, dict[str, Report]]:
+def by_job(reports: Iterable[SiteReport]) -> dict[str, dict[str, SiteReport]]:
     """Sort reports by job and site."""
-    found: dict[str, dict[str, Report]] = {}
+    found: dict[str, dict[str, SiteReport]] = {}
     for each in reports:
         found.setdefault(each.job, {})[each.site] = each
     return found

@@ -36,6 +36,8 @@ from shoal.jobs.kinds.evaluation.proposing import propose_follow_ups
 from shoal.jobs.kinds.evaluation.runner import run_evaluation
 from shoal.jobs.kinds.model.exposure import begin_record, refusal_to_run
 from shoal.jobs.kinds.model.model_run import ModelRun, last_checkpoint
+from shoal.jobs.network.inspection import ListJobs
+from shoal.jobs.network.service import CALL_S, MemberSite, Pushed, Signed, SiteReport, Streams
 from shoal.jobs.releases.host import ReleaseHost
 from shoal.jobs.sums import runner as analysis_run
 from shoal.node.common.addresses import split_address
@@ -43,9 +45,7 @@ from shoal.node.common.clock import now_ms
 from shoal.node.common.errors import PeerError, UserError
 from shoal.node.common.signals import Signal, Watch
 from shoal.node.common.threads import aside
-from shoal.node.network.job_service import CALL_S, MemberSite, Pushed, Report, Signed, Streams
 from shoal.node.network.links import Links
-from shoal.node.network.status_service import ListJobs
 from shoal.training.process import release_memory
 
 log = structlog.get_logger()
@@ -338,7 +338,7 @@ class Supervisor:
         finally:
             del self._runs[job.id]
 
-    # --- what other sites ask for (job_service.JobHost) -------------------------------------------
+    # --- what other sites ask for (network/service.py) --------------------------------------------
 
     async def receive(self, caller: bytes, records: Sequence[Signed]) -> Pushed:
         """Store the records that are new and valid."""
@@ -362,7 +362,7 @@ class Supervisor:
         members = board.ledger().members
         return [MemberSite(it, self._names.get(it, "")) for it in members]
 
-    def reports(self, caller: bytes) -> list[Report]:
+    def reports(self, caller: bytes) -> list[SiteReport]:
         """Return what the open jobs are doing here, and for the operator also elsewhere."""
         if caller.hex() == self._me:
             return self._watcher.reports()
@@ -371,10 +371,10 @@ class Supervisor:
     def listing(self, loop: asyncio.AbstractEventLoop) -> ListJobs:
         """Return the function with which threads beside this loop list the jobs."""
 
-        async def reports() -> list[Report]:
+        async def reports() -> list[SiteReport]:
             return self._watcher.reports()
 
-        def ask() -> list[Report]:
+        def ask() -> list[SiteReport]:
             return asyncio.run_coroutine_threadsafe(reports(), loop).result(CALL_S)
 
         return lambda name: listing(Standing(self.board.site, ask), name)

@@ -15,9 +15,9 @@ from shoal.jobs.core.scheduling import Turn, blockers, last_turn, patience_s
 from shoal.jobs.core.site import DATA_CHECK_FILE
 from shoal.jobs.core.state import State, by_job, live_state
 from shoal.jobs.core.store import Progress
+from shoal.jobs.network.service import SiteReport
 from shoal.node.common.errors import UserError
 from shoal.node.common.signals import Signal, Watch, scaled
-from shoal.node.network.job_service import Report
 
 log = structlog.get_logger()
 
@@ -34,7 +34,7 @@ class Watcher:
     def __init__(self, board: Board) -> None:
         self._board, self._me = board, board.site.id
         # Each site's last answer, by job.
-        self._heard: dict[str, dict[str, Report]] = {}
+        self._heard: dict[str, dict[str, SiteReport]] = {}
         self._misses: Counter[str] = Counter()
         # The jobs that are waiting: since when, in the loop's time, and why.
         self._stalls: dict[str, tuple[float, State]] = {}
@@ -43,26 +43,26 @@ class Watcher:
         self.paused_for: dict[str, str] = {}
         self._pauses: Counter[str] = Counter()
 
-    def own_reports(self) -> Iterator[Report]:
+    def own_reports(self) -> Iterator[SiteReport]:
         """Yield this site's reports, with their causes."""
         board, now = self._board, time.time()
         for job in board.jobs.values():
             if job.has_finished(self._me):
                 is_removed = not (board.site.place(job) / DATA_CHECK_FILE).exists()
                 condition = Condition.REMOVED if is_removed else Condition.FINISHED
-                yield Report(job.id, self._me, condition)
+                yield SiteReport(job.id, self._me, condition)
             elif activity := board.activities.get(job.id):
                 turn, repeat = board.turns.get(job.id, (0, 0))
                 yield activity.report(now, job.id, self._me)._replace(turn=turn, repeat=repeat)
 
-    def reports(self) -> list[Report]:
+    def reports(self) -> list[SiteReport]:
         """Return what is known about all sites, for this node's operator."""
         found, departed = [*self.own_reports()], self._board.departed
         present = self._board.present
         for job in self._board.jobs.values():
             for site in _sites_of(job) - {self._me}:
                 heard = self._heard.get(site, {}).get(job.id)
-                report = heard or Report(job.id, site, Condition.QUEUED)
+                report = heard or SiteReport(job.id, site, Condition.QUEUED)
                 if site in departed or self._misses[site] >= MISSES:
                     found.append(_unheard(report, site in departed, site in present))
                 elif heard:
@@ -108,7 +108,7 @@ class Watcher:
         board = self._board
         # A site says nothing about a job that it has not begun.
         started = (each.id for each in board.jobs.values() if each.start)
-        heard = {each: Report(each, site, Condition.QUEUED) for each in started}
+        heard = {each: SiteReport(each, site, Condition.QUEUED) for each in started}
         try:
             reports = await board.client(site).reports(ANSWER_S)
         except UserError:
@@ -150,7 +150,9 @@ class Watcher:
             for job_id in known.keys() - board.jobs.keys():
                 del known[job_id]
 
-    def _make_way(self, job: Job, state: State, reports: dict[str, Report], for_s: float) -> None:
+    def _make_way(
+        self, job: Job, state: State, reports: dict[str, SiteReport], for_s: float
+    ) -> None:
         """Move a job behind those that wait for it, if it has stalled for long enough."""
         board, jobs = self._board, [*self._board.jobs.values()]
         held = [
@@ -175,7 +177,7 @@ class Watcher:
             board.changed.notify()
 
 
-def _unheard(last: Report, has_departed: bool, has_link: bool) -> Report:
+def _unheard(last: SiteReport, has_departed: bool, has_link: bool) -> SiteReport:
     """Return what is known about a site that does not answer. A link shows that its node runs."""
     last = last._replace(is_overdue=False, download=0.0)
     if has_departed:
