@@ -5,7 +5,7 @@ from collections.abc import Iterator, Sequence
 from prometheus_client.core import GaugeMetricFamily
 from prometheus_client.metrics_core import Metric
 
-from shoal.jobs.core.job_view import ENDED_SHOWN, Facts, current
+from shoal.jobs.view import ENDED_SHOWN, Facts, current
 
 
 def job_families(jobs: Sequence[Facts]) -> Iterator[Metric]:

@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterable, Mapping
 
 from shoal.jobs.core.activity import BUSY, Condition
 from shoal.jobs.core.job import Job
-from shoal.jobs.network.service import Report
+from shoal.jobs.network.service import SiteReport
 
 # A model is small up to this many parameters, unless it adapts a base model.
 SMALL_PARAMETERS = 1_000_000
@@ -26,9 +26,9 @@ Turn = tuple[int, int]
 
 
 def _class_of(job: Job) -> str:
-    if job.terms.kind == "analysis" or (job.terms.is_summed and not job.terms.is_large):
+    if job.proposal.kind == "analysis" or (job.proposal.is_summed and not job.proposal.is_large):
         return "analysis"
-    return "large" if job.terms.is_large else "small"
+    return "large" if job.proposal.is_large else "small"
 
 
 def _place(job: Job, turns: Mapping[str, Turn]) -> tuple[Turn, str]:
@@ -65,7 +65,7 @@ def last_turn(jobs: Iterable[Job], turns: Mapping[str, Turn]) -> Turn:
     return order, rank + 1
 
 
-def patience_s(awaited: Iterable[str], reports: Collection[Report], pauses: int) -> float:
+def patience_s(awaited: Iterable[str], reports: Collection[SiteReport], pauses: int) -> float:
     """Return how long a job may wait for sites in these conditions while it holds up others.
 
     Making way loses the work of a round, so a slow job must in the end be left to finish one.

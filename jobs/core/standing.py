@@ -19,7 +19,7 @@ from shoal.jobs.core.state import (
 )
 from shoal.jobs.core.store import Progress
 from shoal.jobs.kinds.evaluation.outcome import evaluation_outcome, with_follow_ups
-from shoal.jobs.network.service import Report, own_reports
+from shoal.jobs.network.service import SiteReport, own_reports
 from shoal.node.common.clock import time_text
 from shoal.node.network.channels import own_blocking_channel
 
@@ -40,7 +40,7 @@ class Standing:
     """Derives the states of a site's jobs. It asks the daemon only about those that are open."""
 
     def __init__(
-        self, site: Site, ask: Callable[[], Iterable[Report] | None] | None = None
+        self, site: Site, ask: Callable[[], Iterable[SiteReport] | None] | None = None
     ) -> None:
         """`ask` returns the daemon's reports, or None if it is not running.
 
@@ -51,7 +51,7 @@ class Standing:
         self._asked_at: float | None = None
         self._is_overloaded = False
 
-    def _ask_daemon(self) -> list[Report] | None:
+    def _ask_daemon(self) -> list[SiteReport] | None:
         site = self.site
         with own_blocking_channel(site.settings.node.listen, site.identity, time.time()) as channel:
             return own_reports(channel)
@@ -66,7 +66,7 @@ class Standing:
             self._reports = None if found is None else by_job(found)
             self._asked_at = time.monotonic()
         if self._is_overloaded:
-            return {self.site.id: Report(job.id, self.site.id, Condition.OVERLOADED)}
+            return {self.site.id: SiteReport(job.id, self.site.id, Condition.OVERLOADED)}
         return None if self._reports is None else self._reports.get(job.id, {})
 
     def final(self, job: Job, noted: Progress) -> State | None:
@@ -93,16 +93,16 @@ class Standing:
         if notes := [*_dropout_notes(job, attendance)]:
             summary = outcome.get("summary", [])
             outcome["summary"] = [*summary[:1], *notes, *summary[1:]]
-        if job.terms.kind == "evaluation":
+        if job.proposal.kind == "evaluation":
             outcome |= evaluation_outcome(site, job)
         outcome = with_follow_ups(site, job, outcome)
         return {
             "id": job.id,
             "name": job.name,
-            "kind": job.terms.kind,
-            "dataset": job.terms.dataset,
-            "proposer": job.site_name(job.proposal.author),
-            "proposed_at": time_text(job.proposal.time_s),
+            "kind": job.proposal.kind,
+            "dataset": job.proposal.dataset,
+            "proposer": job.site_name(job.proposer),
+            "proposed_at": time_text(job.first_record.time_s),
             "state": state.name,
             "detail": joined(state.text, state.cause, advice),
             "since_s": state.since_s,
@@ -113,7 +113,7 @@ class Standing:
             ],
             "decision": job.decision(site.id),
             "directory": str(site.place(job)),
-            "sites": [_site_facts(job, it) for it in sorted(job.terms.sites, key=job.site_name)],
+            "sites": [_site_facts(job, it) for it in sorted(job.proposal.sites, key=job.site_name)],
             "outcome": outcome,
         }
 

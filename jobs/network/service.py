@@ -48,7 +48,7 @@ class MemberSite(NamedTuple):
     name: str
 
 
-class Report(NamedTuple):
+class SiteReport(NamedTuple):
     """The fields of JobReport."""
 
     job: str
@@ -76,7 +76,7 @@ class JobHost(Files, Protocol):
     async def sites(self, caller: bytes) -> Sequence[MemberSite]:
         """Return the members."""
 
-    def reports(self, caller: bytes) -> Sequence[Report]:
+    def reports(self, caller: bytes) -> Sequence[SiteReport]:
         """Return what the open jobs are doing."""
 
     def connection(self, caller: bytes, job: str) -> AbstractAsyncContextManager[Streams]:
@@ -175,14 +175,16 @@ def _as_unreachable() -> Iterator[None]:
         raise UnreachableError("the connection was closed") from None
 
 
-def _reports(reply: ReportsReply) -> list[Report]:
-    found = (Report(*(getattr(each, name) for name in Report._fields)) for each in reply.reports)
+def _reports(reply: ReportsReply) -> list[SiteReport]:
+    found = (
+        SiteReport(*(getattr(each, name) for name in SiteReport._fields)) for each in reply.reports
+    )
     # The queue must be able to count on from any turn.
     countable = (it for it in found if it.turn < 1 << 62 and it.repeat < 1 << 31)
     return [it for it in countable if 0 <= it.share <= 1 and 0 <= it.download <= 1]
 
 
-def own_reports(channel: grpc.Channel) -> list[Report] | None:
+def own_reports(channel: grpc.Channel) -> list[SiteReport] | None:
     """Ask this node's own daemon for all reports, or return None if it is not running; blocks.
 
     Raises TimeoutError if it accepts the connection, but does not answer in time.
@@ -218,7 +220,7 @@ class JobClient:
             reply = sound(await self._stub.Sites(SitesRequest(), timeout=CALL_S))
         return [MemberSite(each.node_id, each.name) for each in reply.sites]
 
-    async def reports(self, timeout_s: float) -> list[Report]:
+    async def reports(self, timeout_s: float) -> list[SiteReport]:
         """Ask what the open jobs are doing there."""
         with _as_unreachable():
             return _reports(sound(await self._stub.Reports(ReportsRequest(), timeout=timeout_s)))

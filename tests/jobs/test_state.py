@@ -13,7 +13,7 @@ from shoal.jobs.core.standing import Standing
 from shoal.jobs.core.state import FAULTS, final_state, live_state
 from shoal.jobs.core.store import Progress
 from shoal.jobs.kinds.model.slow_sites import is_awaited
-from shoal.jobs.network.service import Report
+from shoal.jobs.network.service import SiteReport
 from shoal.node.telemetry.learning_state import RUINED
 from tests.jobs.made_up import IDS, accepted, after, started
 
@@ -23,7 +23,7 @@ JOB = started(0, 1, 2)
 
 def state(job, *conditions, me=ME, overdue=(), **facts):
     reports = {
-        site: Report(job.id, site, each, index in overdue, cause=f"cause{index}", **facts)
+        site: SiteReport(job.id, site, each, index in overdue, cause=f"cause{index}", **facts)
         for index, (site, each) in enumerate(zip(IDS, conditions, strict=False))
     }
     return live_state(job, me, Progress(), reports)
@@ -76,7 +76,7 @@ def test_a_download_is_progress_and_shows_its_share():
     updates.update(500, Condition.IDLE, position=Position(received=1000, download=0.5))
 
     def seen(now, first, me):
-        idle = Report(JOB.id, "", Condition.IDLE)
+        idle = SiteReport(JOB.id, "", Condition.IDLE)
         reports = dict.fromkeys(IDS[:3], idle) | {IDS[0]: first.report(now, JOB.id, IDS[0])}
         return live_state(JOB, me, Progress(), reports)
 
@@ -99,7 +99,7 @@ def test_a_daemon_that_is_too_busy_to_answer_is_not_called_stopped():
 def test_the_first_round_waits_only_for_downloads_that_advance():
     cases = [("downloading", False, 900), ("downloading", True, 900), ("queued", False, 1)]
     cases += [("queued", False, 900), ("starting", False, 0)]
-    found = [is_awaited(Report("", "", what, is_overdue), at) for what, is_overdue, at in cases]
+    found = [is_awaited(SiteReport("", "", what, is_overdue), at) for what, is_overdue, at in cases]
     assert found == [True, False, True, False, False]
 
 
@@ -173,7 +173,7 @@ def test_an_error_is_shown_until_another_attempt_has_taken_a_step():
 
 
 def test_a_job_that_may_only_be_slow_keeps_its_place_for_longer():
-    busy, idle = (Report("", "", each) for each in (Condition.WORKING, Condition.IDLE))
+    busy, idle = (SiteReport("", "", each) for each in (Condition.WORKING, Condition.IDLE))
     cases = ("offline", idle, 0), ("working", idle, 0), ("working", idle, 1), ("working", busy, 0)
     waits = [scheduling.patience_s([why], [other], pauses) for why, other, pauses in cases]
     assert waits == sorted({*waits})

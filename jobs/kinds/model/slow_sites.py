@@ -10,7 +10,7 @@ from shoal.gossip.relay.relay import SLOW_BYTES_PER_S
 from shoal.jobs.core.activity import Condition
 from shoal.jobs.core.board import Board
 from shoal.jobs.core.job import Job
-from shoal.jobs.network.service import Report
+from shoal.jobs.network.service import SiteReport
 from shoal.node.common.errors import UserError
 
 PAUSE_S, PAUSE_MAX_S = 0.02, 5.0
@@ -19,7 +19,7 @@ ANSWER_S = 5.0
 BEGIN_S = 3.0
 
 
-def is_awaited(report: Report, waited_s: float) -> bool:
+def is_awaited(report: SiteReport, waited_s: float) -> bool:
     """Whether to go on waiting for a site."""
     if report.condition == Condition.QUEUED:
         return waited_s < BEGIN_S
@@ -35,7 +35,7 @@ async def await_downloads(board: Board, job: Job, size: int) -> None:
     board.report(job, Condition.STARTING)
 
     async def wait_for(site: str) -> None:
-        pause_s, queued = PAUSE_S, Report(job.id, site, Condition.QUEUED)
+        pause_s, queued = PAUSE_S, SiteReport(job.id, site, Condition.QUEUED)
         while True:
             try:
                 reports = await board.client(site).reports(ANSWER_S)
