@@ -109,6 +109,9 @@ nav:
       - gRPC API: reference/grpc.md
       - Data formats: reference/data.md
       - Inference: reference/inference.md
+      - Privacy: reference/privacy.md
+      - Screening: reference/screening.md
+      - Strategies and exact rounds: reference/rounds.md
       - Tested architectures: architectures.md
       - Run logs and trackers: tracking.md
       - Diagnostics: doctor.md

@@ -10,8 +10,8 @@ Each entry names the fields that carry it, as `CHANNEL.PATH`:
     card      the model card, besides the status that it is built from
 
 The code that fills a channel leaves out or refuses a field that is not declared here, so a new
-field is private until it gets an entry. `shoal join` prints the list, and docs/privacy.md has it as
-a table, which a test compares with `disclosure_table`.
+field is private until it gets an entry. `shoal join` prints the list. docs/reference/privacy.md has
+it as a table, which a test compares with `disclosure_table`.
 """
 
 from collections.abc import Iterable, Iterator, Mapping

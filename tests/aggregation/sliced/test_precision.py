@@ -1,4 +1,4 @@
-"""Each tensor of a secure run against NumPy's FedAvg, within the bounds of docs/strategies.md."""
+"""A secure run against NumPy's FedAvg, within the bounds of docs/reference/rounds.md."""
 
 import random
 

@@ -363,4 +363,5 @@ def test_a_mesh_cannot_be_created_with_an_undeclared_key(tmp_path, monkeypatch, 
 
 
 def test_the_manual_has_the_list():
-    assert disclosure_table() in (Path(__file__).parents[3] / "docs" / "privacy.md").read_text()
+    page = Path(__file__).parents[3] / "docs" / "reference" / "privacy.md"
+    assert disclosure_table() in page.read_text()
