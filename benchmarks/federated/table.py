@@ -33,16 +33,13 @@ def table(rows: Sequence[Row], results: Results) -> str:
         values = (_mean(each, "value", number) for each in runs.values())
         quality.append([name, title, error, *values])
         cost.append([name, *map(_cost, timed)])
-    commits, cpus = (
-        ", ".join(dict.fromkeys(run[field] for run in used)) or "none"
-        for field in ("commit", "cpu")
-    )
+    cpus = ", ".join(dict.fromkeys(run["cpu"] for run in used)) or "none"
     return "\n\n".join(
         [
             markdown(["Row", "Metric", "Standard error", *NAMES.values()], quality),
             "CPU seconds, and in parentheses the megabytes sent by all participants:",
             markdown(["Row", *NAMES.values()], cost),
-            f"Commit: {commits}. CPU: {cpus}.",
+            f"CPU: {cpus}.",
         ]
     )
 

@@ -113,10 +113,8 @@ def table(results: Results) -> str:
             lines = ([str(cell(row)) for cell in columns.values()] for row in rows)
             parts += [title, markdown([*columns], lines)]
     machines = {
-        f"commit {row['commit']} on {len(row['cores'])} core(s) of {row['cpu']}"
-        for _, _, rows in sections
-        for row in rows
+        f"{len(row['cores'])} core(s) of {row['cpu']}" for _, _, rows in sections for row in rows
     }
     if not machines:
         return "No results have been recorded."
-    return "\n\n".join([*parts, f"Measured at {'; '.join(sorted(machines))}."])
+    return "\n\n".join([*parts, f"Measured on {'; '.join(sorted(machines))}."])

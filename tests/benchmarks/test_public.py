@@ -168,7 +168,7 @@ def test_baselines_are_tuned_recorded_once_and_tabulated(experiment, tmp_path):
         f"| accuracy, % | 2.0 | {100 * together['value']:.1f} | not run | not run | 85.0 |" in text
     )
     assert "| not run | not run | 10 (20) |" in text
-    assert text.endswith(f"Commit: {together['commit']}, def. CPU: {together['cpu']}, Z80.")
+    assert text.endswith(f"CPU: {together['cpu']}, Z80.")
     del common["cpu_s"]
     results.add(key_of(row, "shoal") | common | {"seed": 0, "value": 0.7})
     assert "| 80.0 |" in (text := table([row], results)) and "| 10 (20) |" in text
