@@ -11,8 +11,9 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
+from shoal.jobs.advice import advice_for
+from shoal.jobs.core.addresses import is_job_address, without_job_addresses
 from shoal.jobs.view import Facts, awaits_decision, current, note_of
-from shoal.node.common.addresses import is_job_address, without_job_addresses
 from shoal.node.common.terminal import duration, loss, new_table, printable, size
 from shoal.node.telemetry.harm_text import harm_lines
 from shoal.node.telemetry.learning_state import (
@@ -29,7 +30,6 @@ from shoal.node.telemetry.status_client import (
     StatusReply,
 )
 from shoal.node.telemetry.validation_text import (
-    advice_to_continue,
     member_rows,
     unit_of,
     validation_state,
@@ -55,7 +55,7 @@ def status_view(reply: StatusReply, jobs: Sequence[Facts] = ()) -> RenderableTyp
     parts: list[RenderableType] = [_headline(reply), state]
     parts += [Text(printable(warning), style="bold red") for warning in reply.warnings]
     parts += [Text(printable(line), style="yellow") for line in harm_lines(reply)]
-    if advice := advice_to_continue(reply):
+    if advice := advice_for(reply):
         parts.append(Text(advice, style="yellow"))
     for part in (
         _facts(reply),
@@ -78,7 +78,8 @@ def status_json(reply: StatusReply, jobs: Sequence[Facts]) -> dict[str, Any]:
 def jobs_table(jobs: Sequence[Facts]) -> RenderableType:
     """Return a table of the jobs that have not ended, and of the newest that have."""
     shown = current(jobs, ENDED_JOBS_SHOWN)
-    table = new_table(f"jobs ({f'{len(shown)} of ' * (len(shown) < len(jobs))}{len(jobs)})")
+    count = f"{len(shown)} of {len(jobs)}" if len(shown) < len(jobs) else len(jobs)
+    table = new_table(f"jobs ({count})")
     for name in ("job", "dataset", "this site", "state", ""):
         table.add_column(name, overflow="fold")
     for job in shown:

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from shoal.dashboard.loss_curves import SHARED, LossCurves, Point, recorded_losses
+from shoal.jobs.advice import advice_for
 from shoal.node.common.errors import UserError
 from shoal.node.identity.identity import Identity
 from shoal.node.identity.key_backup import KEY_NAME
@@ -151,7 +152,7 @@ class MeshWatch:
     def _refresh(self) -> None:
         """Update the state, and record what is new in it."""
         ids = sorted({self._home, *self._addresses} - {""})
-        after = snapshot(ids, self._answers, self._home, self.names)
+        after = snapshot(ids, self._answers, self._home, self.names, advice_for)
         if "trouble" in after:
             after["trouble"] = f"No node answers at {self._target.address}. Is it running?"
             if self._target.records is not None:

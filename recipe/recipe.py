@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field
 from typing import Any, Self
 
+from shoal.recipe.arithmetic import ARITHMETIC, Arithmetic, arithmetic_of
 from shoal.recipe.checked import checked
 
 DEFAULT, PLAIN = "default", "plain"
@@ -19,10 +20,6 @@ EXACT_STRATEGIES = (FEDAVG, "fedprox", "fedadam", "diloco", "trimmed-mean", "med
 # A classifier's output layer: as transformers builds it, fixed at orthogonal rows, fixed at rows
 # that are aligned with the labels' names, trained by an optimiser of its own, or trained alone.
 STOCK, FIXED, ALIGNED, SEPARATE, PROBE = HEADS = ("stock", "fixed", "aligned", "separate", "probe")
-# The version of the arithmetic of exact rounds in a new mesh. Since version 2, weights state their
-# basis, the trimmed mean always trims, and secure sums of small tensors have no error. Since
-# version 3, rounds without secure aggregation may be sliced, and whole secure sums have a range.
-ARITHMETIC = 3
 # Inclusive ranges. The genesis comes from another member, so every number is bounded.
 RANGES = {
     "arithmetic": (1, ARITHMETIC),
@@ -63,7 +60,7 @@ class Recipe:
     # BatchNorm layers are combined like weights.
     update_bits: int = 32
     averages_statistics: bool = False
-    # A mesh keeps the version that has certified its checkpoints.
+    # The version, which only `exact_arithmetic` reads.
     arithmetic: int = 1
     # Each round of a few steps has its own checkpoints, so nodes keep fewer of them.
     thins_checkpoints: bool = False
@@ -105,6 +102,11 @@ class Recipe:
         if len(recipe.reasons) > REASONS_MAX or not all(map(_is_line, texts)):
             raise RecipeError("the recipe's reasons are too long, or are not printable")
         return recipe
+
+    @property
+    def exact_arithmetic(self) -> Arithmetic:
+        """How this mesh computes its exact rounds."""
+        return arithmetic_of(self.arithmetic)
 
     def _check_strategy(self) -> None:
         names = (*EXACT_STRATEGIES, DELTA_LOG)

@@ -7,9 +7,9 @@ from typing import Any
 from shoal.aggregation.rules.mesh_parameters import OF_DELTA_LOG, OF_EXACT_ROUNDS, USUAL_STEPS
 from shoal.aggregation.strategies.built_in import BUILT_IN
 from shoal.aggregation.weighting.contributions import GAIN
+from shoal.recipe.arithmetic import ARITHMETIC
 from shoal.recipe.choose import BY_USER, USUAL_MOMENTUM, Choices
 from shoal.recipe.recipe import (
-    ARITHMETIC,
     DELTA_LOG,
     FEDAVG,
     PACKED_BITS,

@@ -55,6 +55,7 @@ READERS = {
         "daemon/driver",
         "member/voting",
         "storage/genesis",
+        "storage/rule_choice",
         "telemetry/status_client",
         "membership/invitations",
         "membership/issue_invitation",

@@ -5,7 +5,8 @@ from dataclasses import dataclass
 from statistics import median
 
 from shoal.cli.doctor.findings import Finding, fine, not_checked, problem, warning
-from shoal.node.common.addresses import is_job_address, is_loopback
+from shoal.jobs.core.addresses import is_job_address
+from shoal.node.common.addresses import is_loopback
 from shoal.node.identity.certificates import BACKDATED_S, LEAF_LIFETIME_S, ROTATE_AFTER
 from shoal.node.identity.identity import short
 from shoal.node.network.dial_back_messages import LookedBack

@@ -10,10 +10,10 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
+from shoal.jobs.core.addresses import JOB_HOST_SUFFIX
 from shoal.jobs.core.job import Job
 from shoal.jobs.core.records import Body, Record
 from shoal.jobs.core.scheduling import SMALL_PARAMETERS
-from shoal.node.common.addresses import JOB_HOST_SUFFIX
 from shoal.node.common.errors import PeerError, UserError
 from shoal.node.identity.identity import id_text
 from shoal.node.settings.access import Access

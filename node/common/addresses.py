@@ -11,11 +11,8 @@ DEFAULT_SERVE = "127.0.0.1:8000"
 JOIN_PORT_ABOVE = 100
 INSPECT_PORT_ABOVE = 200
 METRICS_PORT_ABOVE = 300
-# A job's processes reach each other at such host names, which only their own daemons resolve.
-JOB_HOST_SUFFIX = ".job.invalid"
 
 _ID_BYTES = 32
-_JOB_ADDRESS = re.compile(rf"\b[a-z0-9]+{re.escape(JOB_HOST_SUFFIX)}(:\d+)?")
 _ADDRESS = re.compile(r"[A-Za-z0-9._:\[\]-]{1,255}")
 
 
@@ -45,16 +42,6 @@ def split_address(address: str) -> tuple[str, int]:
             f"[{host}]:{port}"
         )
     return host, int(port)
-
-
-def is_job_address(address: str) -> bool:
-    """Whether this is the address of a site in the mesh of a job."""
-    return bool(_JOB_ADDRESS.fullmatch(address))
-
-
-def without_job_addresses(text: str) -> str:
-    """Return a message without the addresses within a job, which a user cannot connect to."""
-    return _JOB_ADDRESS.sub("its node", text)
 
 
 def bracketed(host: str) -> str:

@@ -69,7 +69,7 @@ def free_ports(count: int) -> list[int]:
 
 @contextmanager
 def claimed_ports(among: range, count: int) -> Iterator[list[int]]:
-    """Hold up to `count` free loopback ports of a range against other jobs and nodes."""
+    """Hold up to `count` free loopback ports of a range against other processes."""
     ports: list[int] = []
     with ExitStack() as claims:
         for port in among:

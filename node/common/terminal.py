@@ -70,3 +70,8 @@ def new_table(title: str = "") -> Table:
         show_edge=False,
         pad_edge=False,
     )
+
+
+def counted(count: int, noun: str) -> str:
+    """Return a count with its noun, as in "1 member" and "1,200 members"."""
+    return f"1 {noun}" if count == 1 else f"{count:,} {noun}s"

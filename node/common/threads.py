@@ -26,14 +26,14 @@ async def aside[T](work: Callable[[], T], timeout_s: float | None) -> T:
         return await future
 
 
-_Job = tuple[Callable[[], Any], "asyncio.Future[Any]"]
+_Call = tuple[Callable[[], Any], "asyncio.Future[Any]"]
 
 
 class OneThread:
-    """Runs jobs one at a time, in the order of the calls."""
+    """Runs calls one at a time, in order."""
 
     def __init__(self, name: str) -> None:
-        self._jobs: queue.SimpleQueue[_Job | None] = queue.SimpleQueue()
+        self._calls: queue.SimpleQueue[_Call | None] = queue.SimpleQueue()
         self._closed = False
         # A daemon thread, which does not keep a process alive that never calls `close`.
         self._thread = threading.Thread(target=self._work, name=name, daemon=True)
@@ -47,18 +47,18 @@ class OneThread:
         if self._closed:
             raise RuntimeError(f"{self._thread.name} is closed")
         future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
-        self._jobs.put((work, future))
+        self._calls.put((work, future))
         return future
 
     def close(self) -> None:
-        """Finish queued jobs, then end the thread."""
+        """Finish queued calls, then end the thread."""
         self._closed = True
-        self._jobs.put(None)
+        self._calls.put(None)
         self._thread.join()
 
     def _work(self) -> None:
-        while (job := self._jobs.get()) is not None:
-            _run(*job)
+        while (call := self._calls.get()) is not None:
+            _run(*call)
 
 
 def _run[T](work: Callable[[], T], future: asyncio.Future[T]) -> None:

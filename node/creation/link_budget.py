@@ -81,7 +81,11 @@ def describe_sparse(mesh: MeshParameters, members: int, parameters: int) -> str:
     return (
         f"{kept} of every 4096 values are sent every {_steps(rounds)}; each of {members} "
         f"members sends about {sent / 1e6:.2g} MB per round"
-        + ("; a short run with several members uses shorter rounds" * bool(mesh.short_rate_share))
+        + (
+            "; a short run with several members uses shorter rounds"
+            if mesh.short_rate_share
+            else ""
+        )
         + ("" if mesh.muon_scale else "; all parameters use AdamW")
     )
 

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from shoal.node.common.errors import UserError
-from shoal.node.common.terminal import printable
+from shoal.node.common.terminal import counted, printable
 from shoal.node.settings.hub import local_data
 from shoal.tables.source import ENCODING, FILES, FORMAT, RECORD, options_of
 from shoal.training.data.annotations import single_class_columns, unwrapped
@@ -68,7 +68,7 @@ class Share(NamedTuple):
         common = self.labels.most_common(LABELS_SHOWN)
         counts = ", ".join(f"{label:.40} {count:,}" for label, count in common)
         more = ", ..." if len(self.labels) > LABELS_SHOWN else ""
-        values = f"{len(self.labels):,} label{'s' * (len(self.labels) > 1)}"
+        values = counted(len(self.labels), "label")
         labels = f" with {values} ({counts}{more})" if common else ""
         skipped = "".join(f"; skipped for all members: {each}" for each in self.skipped)
         return printable(f"{self.directory} has {self.rows:,} examples{labels}{skipped}")
@@ -117,7 +117,8 @@ def partitioned(
             counts = Counter(labels[row] for row in rows if labels)
             shares.append(Share(folder / target, len(rows), counts))
         shares[-1] = shares[-1]._replace(skipped=skipped)
-        yield f"{folder}/node{{index}}{'?' * bool(kept)}{kept}", shares
+        query = f"?{kept}" if kept else ""
+        yield f"{folder}/node{{index}}{query}", shares
     except BaseException:
         keep = False
         raise

@@ -197,7 +197,9 @@ def with_request(
     except RecipeError as error:
         raise UserError(f"{request.origin}: {error}") from None
     if "batch" in request.train.model_fields_set:
-        turns_off = "; this turns off batches that follow the data" * choices.recipe.fine_tunes
+        turns_off = (
+            "; this turns off batches that follow the data" if choices.recipe.fine_tunes else ""
+        )
         choices = choices.with_reasons({"train.batch": BY_USER + turns_off})
     return choices, MeshParameters(**choices.mesh)
 

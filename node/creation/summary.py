@@ -10,6 +10,7 @@ from shoal.aggregation.rules.sliced import PARAMETERS_MIN
 from shoal.aggregation.sums.ring import WIDE
 from shoal.node.common.addresses import is_loopback
 from shoal.node.common.memory import gib, needed_bytes
+from shoal.node.common.terminal import counted
 from shoal.node.creation.create import CreatedMesh
 from shoal.node.creation.link_budget import (
     describe_dense,
@@ -128,7 +129,7 @@ def _wait(plan: MeshPlan) -> str:
 
 def _end(plan: MeshPlan) -> str:
     if rounds := plan.parameters.rounds:
-        return f"after {rounds} round{'s' * (rounds > 1)}; `shoal parameters` can change that"
+        return f"after {counted(rounds, 'round')}; `shoal parameters` can change that"
     if not plan.parameters.ends:
         return ""
     sizes = [node.size for node in plan.nodes]

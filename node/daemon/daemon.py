@@ -461,6 +461,7 @@ async def _reach_end(node: Node, epochs: float | None, *, until_done: bool) -> N
         directory,
         generates_text=node.state.genesis.workload.generates_text,
         problems=node.state.facts.problems,
+        advise=observer.advice,
     )
     observer.finished(reply, [*lines])
 

@@ -6,6 +6,7 @@ defaults of both classes here give a node that runs by itself.
 
 import asyncio
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from pathlib import Path
 from typing import Any, ClassVar
 
 from prometheus_client.metrics_core import Metric
@@ -15,6 +16,7 @@ from shoal.node.daemon.node_state import NodeState
 from shoal.node.network.services import Services
 from shoal.node.telemetry.learning_state import RUINED, ruin
 from shoal.node.telemetry.status_client import StatusReply
+from shoal.node.telemetry.validation_text import advice_to_continue
 from shoal.training.client.command import INTERRUPTED
 
 
@@ -56,6 +58,10 @@ class RunObserver:
     def may_hurry(self) -> bool:
         """Whether nothing on this machine needs the node once the run has ended."""
         return False
+
+    def advice(self, status: StatusReply, directory: Path) -> str:
+        """Return how to continue a run that was too short, for its summary, or ""."""
+        return advice_to_continue(status, directory)
 
     def finished(self, status: StatusReply, summary: Sequence[str]) -> None:
         """Report the end of a run with `until_done`. A UserError becomes the node's exit code."""

@@ -13,7 +13,7 @@ from typing import Any
 import structlog
 
 from shoal.node.common.signals import Watch
-from shoal.node.common.terminal import printable
+from shoal.node.common.terminal import counted, printable
 from shoal.node.daemon.disclosed_status import disclosed_status
 from shoal.node.daemon.node_state import NodeState
 from shoal.node.daemon.run_status import run_status
@@ -163,7 +163,7 @@ def _data(
     disclosed: Disclosed,
 ) -> Iterator[str]:
     yield "## Training data"
-    unit, members = unit_of(reply), f"{len(sizes)} member{'s' * (len(sizes) != 1)}"
+    unit, members = unit_of(reply), counted(len(sizes), "member")
     if "card.sizes" not in disclosed or reply.training.by_program:
         yield f"The mesh has {members}. They do not report the size of their data."
     else:

@@ -79,7 +79,7 @@ class ScoreSum:
             return
         message, total, *more = json.loads(stored)
         self.message.ParseFromString(bytes.fromhex(message))
-        candidates, masked = more or ([], [self.message.root.hex()] * bool(self.message.masked))
+        candidates, masked = more or ([], [self.message.root.hex()] if self.message.masked else [])
         # The first format has only the message, and the last score with its number of members.
         if total:
             final = _total_message(FINAL, Score.from_json(total[0]))

@@ -132,7 +132,7 @@ class TrainingRun:
         own = self._state.weight
         if privacy is not None and not privacy.weighted:
             return Weight(min(1, own.size))
-        return own if recipe.arithmetic > 1 else Weight(own.size)
+        return own if recipe.exact_arithmetic.weights_state_basis else Weight(own.size)
 
     def restorable(self) -> tuple[list[int], list[int]]:
         """Return the heights that the run needs on disk, and those that it may use."""

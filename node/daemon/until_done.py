@@ -143,6 +143,7 @@ def run_summary(
     *,
     generates_text: bool = True,
     problems: Iterable[str] = (),
+    advise: Callable[[StatusReply, Path], str] = advice_to_continue,
 ) -> Iterator[str]:
     """Yield the lines to print at the end. `generates_text` is as in workloads.py."""
     best = f" The best checkpoint is {reply.best_height}." if reply.best_height else ""
@@ -182,7 +183,7 @@ def run_summary(
             yield printable(f"    before:    {each.before}")
         yield printable(f"    now:       {each.now}")
         yield printable(f"    reference: {each.wanted}")
-    if advice := advice_to_continue(reply, directory):
+    if advice := advise(reply, directory):
         yield advice
     model = directory / (BEST if reply.best_height else f"checkpoints/{last}")
     yield f"The model is in {model}, and its model card in {directory / CARD}."

@@ -43,7 +43,7 @@ UNSHARED = (("grpc.use_local_subchannel_pool", 1),)
 # A connection for bulk data outlasts the pauses of a slow round, since a new one through a relay
 # takes several handshakes. The server closes it after a minute.
 BULK = (*UNSHARED, ("grpc.client_idle_timeout_ms", 55_000))
-# Tells a proxy that a connection is for background traffic (RFC 9218), as jobs/gateway.py needs.
+# Tells a proxy that a connection is for background traffic (RFC 9218).
 BULK_HEADER = "Priority: u=7"
 # Seconds that calls may continue on a channel that is being replaced. A transfer may take longer.
 CLOSE_GRACE_S, BULK_GRACE_S = 60.0, LEAF_LIFETIME_S

@@ -88,7 +88,7 @@ def installed_strategy(recipe: Recipe, allowed: str | None) -> Strategy:
             "as --strategy"
         )
     strategy = build_strategy(name, recipe.strategy_options)
-    if type(strategy) is TrimmedMean and recipe.arithmetic == 1:
+    if type(strategy) is TrimmedMean and not recipe.exact_arithmetic.always_trims:
         return FirstTrimmedMean(strategy.beta)
     if name not in BUILT_IN and fingerprint(name, strategy) != recipe.strategy_fingerprint:
         raise UserError(

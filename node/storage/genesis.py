@@ -17,42 +17,31 @@ from typing import Annotated, Any
 import numpy as np
 from pydantic import BaseModel, BeforeValidator, Field
 
-from shoal.aggregation.rules.clear import ClearRule
-from shoal.aggregation.rules.exact import ExactRule
-from shoal.aggregation.rules.exact_masked import ExactMaskedRule
-from shoal.aggregation.rules.masked import MaskedRule
 from shoal.aggregation.rules.mesh_parameters import (
     MeshParameters,
 )
 from shoal.aggregation.rules.rule import Roster, Rule
-from shoal.aggregation.rules.shrinkage import Initial, ReadInitial, no_initial_weights
-from shoal.aggregation.rules.sliced import PARAMETERS_MIN, SlicedRule
-from shoal.aggregation.rules.sliced_clear import ClearSlicedRule
-from shoal.aggregation.strategies.built_in import BUILT_IN
-from shoal.aggregation.strategies.strategy import Strategy, needs_only_sum
-from shoal.aggregation.weighting import sample
+from shoal.aggregation.rules.shrinkage import Initial
 from shoal.consensus.ledger.admission import Approval
 from shoal.consensus.ledger.epochs import EpochRecord, first_epoch
-from shoal.gossip.anchor import STATE_PREFIX, Anchor
-from shoal.gossip.delta import BLOB_OVERHEAD_BYTES
+from shoal.gossip.anchor import Anchor
 from shoal.gossip.errors import GossipError
 from shoal.gossip.relay.settled import SettledState
-from shoal.gossip.schema import FLOAT32, ModelSchema
+from shoal.gossip.schema import ModelSchema
 from shoal.gossip.terms import DeltaTerms
 from shoal.node.common.atomic_files import write_durably
-from shoal.node.common.errors import DamagedError, PeerError, UserError
-from shoal.node.identity.identity import verify
+from shoal.node.common.errors import DamagedError, PeerError
 from shoal.node.settings.access import Access, approval_rule
-from shoal.node.settings.strategies import NEEDS_UPDATES, STATES_MAX, NotAllowed, installed_strategy
 from shoal.node.storage.checkpoints import OWN_NAMES
 from shoal.node.storage.recovery_advice import new_mesh
+from shoal.node.storage.rule_choice import RuleChoice
 from shoal.node.stored import older_genesis
 from shoal.node.verify.origin import Guarantee, Origin, guarantee_of, history_caveat, parse_origin
-from shoal.recipe.recipe import DELTA_LOG, Recipe
+from shoal.recipe.recipe import Recipe
 from shoal.recipe.run_plan import RunPlan, run_plan
 from shoal.training.errors import validated
 from shoal.training.lora import Lora
-from shoal.training.models.config import ADAPTER_MATRICES, MODULE_FILE, PARAMETERS_MAX, is_statistic
+from shoal.training.models.config import ADAPTER_MATRICES, MODULE_FILE, PARAMETERS_MAX
 from shoal.training.privacy.settings import Privacy
 from shoal.training.workloads import Description, describe
 
@@ -66,8 +55,6 @@ DOCUMENT_BYTES_MAX = 1024 * 1024
 # The limit on JSON lists and objects; a tensor has one of each. A million empty ones parse slowly.
 DOCUMENT_PARTS_MAX = 16_384
 TOKENIZER_FILES_MAX = 16
-# A delta with its header must have a length of 32 bits.
-FRAME_BYTES_MAX = (1 << 32) - 1 - BLOB_OVERHEAD_BYTES
 VALIDATORS_MAX = 31
 # The key that marks the placeholder model of `shoal init --no-model`.
 PLACEHOLDER = "shoal_no_model"
@@ -173,37 +160,30 @@ class Genesis:
         return self.privacy is not None and self.privacy.full_batch
 
     @cached_property
+    def rules(self) -> RuleChoice:
+        """The parts of the genesis that decide its aggregation rule."""
+        return RuleChoice(
+            schema=self.schema,
+            parameters=self.parameters,
+            recipe=self.recipe,
+            privacy=self.privacy,
+            predicts=self.workload.predicts,
+            sampled=self.sampled,
+        )
+
+    @property
     def rule(self) -> Rule:
         """The mesh's aggregation rule, which cannot shrink the weights or run a user's strategy.
 
         Raises PeerError if the mesh's parameters are incompatible with it.
         """
-        if not self.recipe.is_exact:
-            return self._rule(no_initial_weights)
-        if self.recipe.strategy not in BUILT_IN:
-            return self._exact_rule(NotAllowed())
-        try:
-            return self.rule_with_weights(Path())
-        except UserError as error:
-            raise PeerError("genesis-strategy", str(error)) from None
-
-    def first_settled(self) -> SettledState:
-        """Return the settled state before the first checkpoint."""
-        return SettledState.genesis(self.first_terms(), staleness=self.parameters.staleness)
+        return self.rules.limited
 
     def rule_with_weights(self, directory: Path, allowed: str = "") -> Rule:
         """Return the rule for all checkpoints, given a genesis directory with `anchor.bin`.
 
         `allowed` is the module:Class of a strategy that may be imported. Raises UserError.
         """
-        if self.recipe.is_exact:
-            strategy = installed_strategy(self.recipe, allowed)
-            state = self.schema.tensors[len(self.schema.saved.tensors) :]
-            if [each.name for each in state] != [STATE_PREFIX + each for each in strategy.state]:
-                raise UserError("the strategy's state differs from the one in the mesh's genesis")
-            if self.is_secure and not needs_only_sum(strategy):
-                raise UserError(NEEDS_UPDATES.format(self.recipe.strategy))
-            return self._exact_rule(strategy)
 
         def read_initial() -> Initial:
             factors = {n.name for n in self.schema.tensors if n.name.endswith(ADAPTER_MATRICES)}
@@ -214,44 +194,11 @@ class Genesis:
                     "no-initial-weights", f"the initial weights cannot be read: {error}"
                 ) from None
 
-        return self._rule(read_initial)
+        return self.rules.complete(read_initial, allowed)
 
-    def _exact_rule(self, strategy: Strategy) -> Rule:
-        schema, bits = self.schema.trainable, self.recipe.update_bits
-        statistics = {each.name for each in schema.tensors if is_statistic(each.name)}
-        given, version = (schema, verify, strategy, bits, statistics), self.recipe.arithmetic
-        is_large = schema.layout.total >= PARAMETERS_MIN
-        if self.is_secure:
-            rule = SlicedRule if is_large else ExactMaskedRule
-            return rule(*given, has_full=version > 1, has_range=version > 2)
-        sliced = ClearSlicedRule(*given)
-        may_slice = version > 2 and is_large and needs_only_sum(strategy)
-        fits = sliced.frame_bytes_max() <= FRAME_BYTES_MAX
-        return sliced if may_slice and fits else ExactRule(*given)
-
-    def _rule(self, read_initial: ReadInitial) -> Rule:
-        schema, recipe = self.schema.trainable, self.recipe
-        if self.privacy is None or not self.privacy.secure_aggregation:
-            is_dense = recipe.fine_tunes and self.workload.predicts
-            return ClearRule(
-                schema,
-                verify,
-                is_dense or self.sampled,
-                sample.DENSE_PARAMETERS if is_dense else sample.PARAMETERS,
-                1.0 if self.is_full_batch else recipe.outer_rate or None,
-                ignores_timing=is_dense and recipe.ignores_timing,
-                ignores_speed=self.is_full_batch,
-                read_initial=read_initial,
-                sample_rounds=recipe.samples_rounds,
-            )
-        if self.parameters.trust or self.parameters.staleness < 2:
-            raise PeerError(
-                "genesis-privacy",
-                "secure aggregation requires trust = false and a staleness of at least 2",
-            )
-        return MaskedRule(
-            schema, verify, is_weighted=self.privacy.weighted, read_initial=read_initial
-        )
+    def first_settled(self) -> SettledState:
+        """Return the settled state before the first checkpoint."""
+        return SettledState.genesis(self.first_terms(), staleness=self.parameters.staleness)
 
     def public_size(self, member: bytes = b"") -> int:
         """Return the size that a member of a private mesh announces; by default, the mean."""
@@ -507,26 +454,7 @@ def _check_genesis(genesis: Genesis) -> None:
         )
     if problems := genesis.parameters.problems():
         raise PeerError("genesis-parameters", "; ".join(problems))
-    _check_strategy(genesis)
-
-
-def _check_strategy(genesis: Genesis) -> None:
-    schema, mesh, is_exact = genesis.schema, genesis.parameters, genesis.recipe.is_exact
-    state = {(each.shape, each.dtype) for each in schema.tensors[len(schema.saved.tensors) :]}
-    if (
-        {bool(each.dtype) for each in schema.weights.tensors} != {is_exact}
-        or not state <= {((schema.trainable.layout.total,), FLOAT32)}
-        or schema.state > is_exact * STATES_MAX
-        or (is_exact and (mesh.stage_shrink or mesh.staleness != MeshParameters().staleness))
-    ):
-        raise PeerError("genesis-strategy", "the model or a parameter does not match the strategy")
-    # Building the rule validates the parameters that it depends on.
-    if genesis.rule.is_exact and genesis.rule.frame_bytes_max() > FRAME_BYTES_MAX:
-        raise PeerError(
-            "genesis-size",
-            f"a dense update would exceed 4 GiB; use the strategy {DELTA_LOG}, fewer update_bits "
-            "or LoRA adapters",
-        )
+    genesis.rules.check()
 
 
 def write_genesis(

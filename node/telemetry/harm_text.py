@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 
+from shoal.node.common.terminal import counted
 from shoal.node.telemetry.status_client import DifferenceReply, HarmReply, StatusReply
 
 SUSPENDED = "suspended"
@@ -36,7 +37,7 @@ def difference_text(difference: DifferenceReply) -> str:
 def collapse_text(reply: StatusReply) -> str:
     """Return what has happened in a restore that undoes a collapse."""
     restore = reply.restore
-    repeated = f" This is the mesh's restore number {restore.number}." * (restore.number > 1)
+    repeated = f" This is the mesh's restore number {restore.number}." if restore.number > 1 else ""
     return (
         f"The model collapsed, as {restore.collapse_objections} members found, so the mesh "
         f"{'returned' if restore.height else 'returns'} to {checkpoint_name(restore.source)}. "
@@ -53,7 +54,7 @@ def harm_summary(reply: StatusReply) -> str:
         for each in reply.harms[:NAMED_MAX]
         if not is_set_aside(each)
     )
-    undone = ["collapsed rounds were undone"] * bool(reply.restore.collapse_objections)
+    undone = ["collapsed rounds were undone"] if reply.restore.collapse_objections else []
     return "; ".join([*harms, *undone])
 
 
@@ -93,7 +94,7 @@ def _who(member: HarmReply | DifferenceReply) -> str:
 
 
 def _objections(harm: HarmReply) -> str:
-    return f"{harm.objections} member{'s' * (harm.objections != 1)}"
+    return counted(harm.objections, "member")
 
 
 def _about_another(harm: HarmReply, directory: object) -> str:

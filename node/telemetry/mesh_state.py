@@ -8,7 +8,7 @@ from typing import Any, Literal, NamedTuple
 
 from shoal.gossip.relay.due import is_due
 from shoal.node.common.clock import CHECKPOINT_S
-from shoal.node.common.terminal import duration
+from shoal.node.common.terminal import counted, duration
 from shoal.node.telemetry.harm_text import harm_summary
 from shoal.node.telemetry.learning_state import (
     AWAITING_MEMBERS,
@@ -117,7 +117,10 @@ def _readiness(reply: StatusReply, names: Mapping[str, str]) -> MeshState:
         frozen = f"nobody can join or be expelled: {seen.sentence}"
         return MeshState(False, _joined(frozen, away), "bad")
     online = count - len(_down(reply, unheard))
-    ready = f"ready for jobs, with {f'{online} of ' * bool(away)}{count} member{'s' * (count != 1)}"
+    members = counted(count, "member")
+    ready = (
+        f"ready for jobs, with {online} of {members}" if away else f"ready for jobs, with {members}"
+    )
     return MeshState(True, _joined(ready, away), "warn" if away else "good")
 
 

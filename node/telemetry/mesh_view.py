@@ -6,7 +6,7 @@ most of them have. The last status of a node that no longer responds is shown, b
 """
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import combinations, islice
 from math import isfinite
@@ -66,6 +66,7 @@ def snapshot(
     answers: Mapping[str, Answer],
     home: str = "",
     names: Mapping[str, str] | None = None,
+    advise: Callable[[StatusReply], str] = advice_to_continue,
 ) -> Snapshot:
     """Return the view as JSON.
 
@@ -75,6 +76,7 @@ def snapshot(
         answers: The last reply of each node that has ever responded, by id.
         home: The node that single values such as the epoch are taken from, while it responds.
         names: The names of members by id, for those whose name no node reports.
+        advise: Returns how to continue a run that was too short.
     """
     fresh = {node: answer.reply for node, answer in answers.items() if answer.fresh}
     if not fresh:
@@ -106,7 +108,7 @@ def snapshot(
         "done": source.run.done,
         "loss_before": fmean(before) if before else 0.0,
         "unit": unit_of(source),
-        "validation": _validation(source),
+        "validation": _validation(source, advise(source)),
         "privacy": _privacy(replies),
         "committed_s": _finite(source.consensus.commit_seconds),
         "loss": next((each["loss"] for each in checkpoints if each["loss"]), 0.0),
@@ -197,7 +199,7 @@ def _member(
     }
 
 
-def _validation(reply: StatusReply) -> Snapshot | None:
+def _validation(reply: StatusReply, advice: str) -> Snapshot | None:
     """Return the mesh's validation metrics as one node has combined them, or None."""
     metrics = metrics_of(reply.validation.metrics)
     if not metrics:
@@ -209,7 +211,7 @@ def _validation(reply: StatusReply) -> Snapshot | None:
         "metrics": clean(describe_metrics(metrics), TEXT_MAX),
         "scope": clean(validation_scope(reply), TEXT_MAX),
         "rows": [[*map(clean, row)] for row in member_rows(reply)],
-        "advice": advice_to_continue(reply),
+        "advice": advice,
     }
 
 

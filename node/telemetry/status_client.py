@@ -183,7 +183,9 @@ async def ask_status(
     out warnings, errors and examples unless `address` or `home` is the node's directory.
     """
     request = inspect_pb2.StatusRequest()
-    metadata = credentials(address, home) + ((BRIEF_METADATA, "1"),) * brief
+    metadata = credentials(address, home)
+    if brief:
+        metadata += ((BRIEF_METADATA, "1"),)
     with _explained(address, "status", deadline_s):
         reply = await _stub(channel).Status(request, timeout=deadline_s, metadata=metadata)
         _require_own(address, sound(reply))

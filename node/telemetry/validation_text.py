@@ -4,7 +4,7 @@ import math
 from collections.abc import Iterable, Mapping
 from copy import copy
 
-from shoal.node.common.addresses import is_job_address
+from shoal.node.common.terminal import counted
 from shoal.node.telemetry.status_client import MetricReply, StatusReply
 from shoal.training.scores import EXACT_MATCH, MEAN_F1
 
@@ -59,7 +59,7 @@ def in_answers(metrics: Mapping[str, float], answers: int) -> str:
     """Return the sample size of a language model's exact match, to follow its number of tokens."""
     if not (answers and EXACT_MATCH in metrics):
         return ""
-    return f" in {answers:,} answer{'s' * (answers > 1)}"
+    return f" in {counted(answers, 'answer')}"
 
 
 def validation_scope(reply: StatusReply) -> str:
@@ -119,11 +119,11 @@ def member_rows(reply: StatusReply) -> list[list[str]]:
     return [["member", unit_of(reply), *map(metric_title, names)], *sorted(rows)]
 
 
-def advice_to_continue(reply: StatusReply, directory: object = "DIR") -> str:
-    """Return why and how to continue a run that has ended, or "" if there is no reason to."""
+def more_training(reply: StatusReply) -> tuple[str, int] | None:
+    """Return why a run that has ended should continue, and to how many epochs, or None."""
     validation, epochs = reply.validation, reply.run.epochs
     if not (reply.run.done and 0 < epochs < EPOCHS_MAX) or reply.HasField("privacy"):
-        return ""
+        return None
     if validation.absent_members:
         why = (
             f"The run ended with {validation.absent_members} of {validation.mesh_members} members "
@@ -136,10 +136,15 @@ def advice_to_continue(reply: StatusReply, directory: object = "DIR") -> str:
             f"{validation.loss_drop:.0%} in its last part), so more training will probably help."
         )
     else:
+        return None
+    return why, min(EPOCHS_MAX, math.ceil(2 * epochs))
+
+
+def advice_to_continue(reply: StatusReply, directory: object = "DIR") -> str:
+    """Return why and how an operator continues a run, or "" if there is no reason to."""
+    if (found := more_training(reply)) is None:
         return ""
-    more = min(EPOCHS_MAX, math.ceil(2 * epochs))
-    if is_job_address(reply.address):
-        return f"{why} Continue with `--from`, or propose another one with `--epochs {more}`."
+    why, more = found
     return (
         f"{why} To continue to {more} epochs in total, restart every member with "
         f"`shoal run {directory} --epochs {more} --until-done`."

@@ -79,11 +79,13 @@ def guarantee_of(own: Guarantee | None, origin: Sequence[Ancestor]) -> Guarantee
 def origin_lines(origin: Sequence[Ancestor]) -> list[str]:
     """Return one phrase for each of the newest ancestors."""
     lines = [
-        f"{'which ' * bool(number)}started from {each}, "
+        f"{'which started' if number else 'started'} from {each}, "
         + (f"with epsilon {each.epsilon:g}" if each.epsilon else "with no privacy guarantee")
         for number, each in enumerate(origin[:SHOWN_MAX])
     ]
-    return lines + [f"and {len(origin) - SHOWN_MAX} earlier runs"] * (len(origin) > SHOWN_MAX)
+    if len(origin) > SHOWN_MAX:
+        lines.append(f"and {len(origin) - SHOWN_MAX} earlier runs")
+    return lines
 
 
 def history_caveat(own: Guarantee | None, origin: Sequence[Ancestor]) -> str:

@@ -2,8 +2,10 @@
 
 import asyncio
 from collections.abc import Collection, Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
+from shoal.jobs.advice import advice_for
 from shoal.jobs.core.places import owner, trained_rows
 from shoal.jobs.core.site import keep_outcome
 from shoal.jobs.kinds.model.attendance import attendance, dropout_notes, record_attendance
@@ -77,6 +79,10 @@ class JobObserver(RunObserver):
     def may_hurry(self) -> bool:
         """Whether the program has exited. A site that misses the end can still get it later."""
         return self._has_program_exited
+
+    def advice(self, status: StatusReply, directory: Path) -> str:
+        """Advise another job."""
+        return advice_for(status, directory)
 
     def finished(self, status: StatusReply, summary: Sequence[str]) -> None:
         """Store the outcome."""

@@ -10,6 +10,7 @@ import pytest
 
 from shoal.aggregation.weighting.basis import Weight
 from shoal.cli.main import main
+from shoal.jobs.advice import advice_for
 from shoal.jobs.models.draft import job_address
 from shoal.node.common.errors import PeerError
 from shoal.node.daemon import mesh_validation
@@ -223,7 +224,7 @@ def test_the_score_of_an_old_best_checkpoint_is_kept_after_newer_ones():
 
 def test_a_job_that_was_too_short_is_proposed_again_and_not_restarted():
     fields = {"validation": {"loss_drop": 0.1}, "run": {"done": True, "epochs": 3}}
-    advice = advice_to_continue(StatusReply(address=job_address(A.hex()), **fields))
+    advice = advice_for(StatusReply(address=job_address(A.hex()), **fields))
     assert advice.endswith("propose another one with `--epochs 6`.") and "shoal run" not in advice
 
 
