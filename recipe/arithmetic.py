@@ -19,7 +19,7 @@ class Arithmetic(NamedTuple):
     always_trims: bool
     # A secure sum has no rounding error in small tensors.
     sums_small_tensors_exactly: bool
-    # A secure sum that is not sliced has a range for its values.
+    # A secure sum that is not sliced is discarded if no honest updates can add up to it.
     whole_sums_have_range: bool
     # Rounds without secure aggregation may be sliced.
     slices_without_masks: bool

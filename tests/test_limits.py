@@ -74,11 +74,11 @@ READERS = {
         "network/link_messages",
     ),
     "jobs": (
-        "core/draft",
+        "models/draft",
         "core/job",
         "core/records",
         "core/store",
-        "kinds/analysis/summands",
+        "sums/summands",
         "network/messages",
     ),
     "dashboard": ("mesh_poller", "server"),
