@@ -28,7 +28,7 @@ from shoal.node.membership.invitations import (
     refusal_error,
 )
 from shoal.node.network import transfers
-from shoal.node.network.transfer_messages import WantJobFile
+from shoal.node.network.transfer_messages import WantFile
 from shoal.node.replication.release_download import download_version, fetch_bytes
 from shoal.node.storage.releases import discard, is_release
 from shoal.node.verify.formats import Refused
@@ -60,7 +60,7 @@ REFUSED_S = 60.0
 async def _fetch(
     stub: Stub, mesh: bytes, release: str, name: str, take: Callable[[bytes], object], limit: int
 ) -> None:
-    await transfers.fetch_job_file(stub, mesh, WantJobFile(release, name), take, limit_bytes=limit)
+    await transfers.download_file(stub, mesh, WantFile(release, name), take, limit_bytes=limit)
 
 
 async def begin_following_release(
@@ -154,7 +154,7 @@ class ReleaseFollower(Polling):
 
     async def _advance_with(self, member: str, stub: Stub) -> bool:
         held = self.history[-1] if self.history else None
-        fetch = partial(_fetch, stub, self._mesh_id, held.terms["name"] if held else "")
+        fetch = partial(_fetch, stub, self._mesh_id, held.content["name"] if held else "")
         after = held.number if held and self.begun.is_set() else 0
         if not (data := await fetch_bytes(fetch, f"after/{after}", HISTORY_BYTES_MAX)):
             return False
@@ -175,7 +175,7 @@ class ReleaseFollower(Polling):
         await asyncio.to_thread(self._switch, history)
         self.history = history
         self.begun.set()
-        log.info("follow.version", release=step.terms["name"], version=step.version, bytes=size)
+        log.info("follow.version", release=step.content["name"], version=step.version, bytes=size)
         return True
 
     def _switch(self, history: History) -> None:

@@ -10,8 +10,8 @@ Each entry names the fields that carry it, as `CHANNEL.PATH`:
     card      the model card, besides the status that it is built from
 
 The code that fills a channel leaves out or refuses a field that is not declared here, so a new
-field is private until it gets an entry. `shoal join` prints the list, and docs/privacy.md has it as
-a table, which a test compares with `disclosure_table`.
+field is private until it gets an entry. `shoal join` prints the list. docs/reference/privacy.md has
+it as a table, which a test compares with `disclosure_table`.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -255,7 +255,7 @@ DISCLOSURES = (
     ),
 )
 
-# What all members of a mesh learn about a job from its records (node/jobs/records.py), even those
+# What all members of a mesh learn about a job from its records (jobs/core/records.py), even those
 # that take no part in it. The entries above then apply only among the sites of the job.
 JOB_DISCLOSURES = (
     "this site's decision with its reason, its policy.min_members and its limits for analyses",

@@ -10,13 +10,14 @@ import pytest
 
 from shoal.aggregation.weighting.basis import Weight
 from shoal.cli.main import main
+from shoal.jobs.advice import advice_for
+from shoal.jobs.models.draft import job_address
 from shoal.node.common.errors import PeerError
 from shoal.node.daemon import mesh_validation
 from shoal.node.daemon.best_checkpoint import BestCheckpoint
 from shoal.node.daemon.member_scores import MemberScores, ScoreKey
 from shoal.node.daemon.mesh_validation import recent_drop, shown_checkpoint
 from shoal.node.daemon.node_state import NodeState
-from shoal.node.jobs.draft import job_address
 from shoal.node.network.links import Links
 from shoal.node.storage.checkpoint_dirs import CARD, best_height
 from shoal.node.storage.genesis import Genesis
@@ -223,7 +224,7 @@ def test_the_score_of_an_old_best_checkpoint_is_kept_after_newer_ones():
 
 def test_a_job_that_was_too_short_is_proposed_again_and_not_restarted():
     fields = {"validation": {"loss_drop": 0.1}, "run": {"done": True, "epochs": 3}}
-    advice = advice_to_continue(StatusReply(address=job_address(A.hex()), **fields))
+    advice = advice_for(StatusReply(address=job_address(A.hex()), **fields))
     assert advice.endswith("propose another one with `--epochs 6`.") and "shoal run" not in advice
 
 

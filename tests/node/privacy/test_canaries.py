@@ -345,7 +345,7 @@ def test_only_what_is_declared_leaves_a_member(tmp_path, monkeypatch, child, tas
 
     # Only the sliced rounds of a large model have such a check.
     entries = [n for n in Disclosed(seen.genesis.privacy).entries if "a check" not in n.name]
-    # Only a job states rough sizes (tests/node/jobs/test_consent.py).
+    # Only a job states rough sizes (tests/jobs/test_consent.py).
     entries = [n for n in entries if n.name != "rough dataset size"]
     # Only harm leads to objections (tests/integration/test_harmful_members.py).
     entries = [n for n in entries if n.name != "objections"]
@@ -363,4 +363,5 @@ def test_a_mesh_cannot_be_created_with_an_undeclared_key(tmp_path, monkeypatch, 
 
 
 def test_the_manual_has_the_list():
-    assert disclosure_table() in (Path(__file__).parents[3] / "docs" / "privacy.md").read_text()
+    page = Path(__file__).parents[3] / "docs" / "reference" / "privacy.md"
+    assert disclosure_table() in page.read_text()
