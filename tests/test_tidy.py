@@ -3,11 +3,13 @@ links in the package, no unfinished work."""
 
 import ast
 import graphlib
+import io
 import itertools
 import os
 import re
 import subprocess
 import sys
+import tokenize
 import tomllib
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from pathlib import Path
@@ -15,6 +17,8 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
+
+import shoal
 
 ROOT = Path(__file__).parent.parent
 CORE = {
@@ -40,7 +44,9 @@ ALLOWED = {
     "analysis": {"tables"},
     "node": CORE,
     "serving": {*CORE, "node"},
-    "cli": {*CORE, "node", "serving"},
+    "jobs": {*CORE, "node", "serving"},
+    "dashboard": {*CORE, "node", "serving", "jobs"},
+    "cli": {*CORE, "node", "serving", "jobs", "dashboard"},
 }
 FOLDERS = tuple(ALLOWED)
 # The subpackages of node/, from the ground up: each may import those on the lines above its own.
@@ -52,7 +58,6 @@ NODE_FLOORS = (
     {"replication"},
     {"creation"},
     {"membership", "member"},
-    {"jobs"},
     {"daemon"},
 )
 # It converts what earlier releases stored for all of them, so it has no place in that order.
@@ -102,6 +107,7 @@ PROTO_USERS = {
     "node/network/nat_relay.py",
     "jobs/network/messages.py",
     "jobs/network/service.py",
+    "jobs/network/inspection.py",
     "node/network/nat_relay_messages.py",
     "node/network/dial_back.py",
     "node/network/dial_back_messages.py",
@@ -111,6 +117,7 @@ PROTO_USERS = {
     "node/daemon/harm_status.py",
     "node/daemon/node_state.py",
     "node/daemon/status.py",
+    "node/daemon/run_status.py",
     "node/daemon/member_scores.py",
     "node/daemon/score_sum.py",
     "node/daemon/mesh_validation.py",
@@ -182,6 +189,47 @@ def imported_modules(tree: ast.AST) -> Iterator[str]:
             yield from (f"{module}.{alias.name}" for alias in node.names)
 
 
+def named_modules(tree: ast.AST) -> Iterator[str]:
+    """Shoal's modules in strings: entry points of subprocesses, and late imports.
+
+    Any string counts, since a name may reach `-m` or `import_module` through a constant.
+    """
+    nodes = [*ast.walk(tree)]
+    docstrings = {each.value for each in nodes if isinstance(each, ast.Expr)}
+    keys = {key for each in nodes if isinstance(each, ast.Dict) for key in each.keys}
+    for node in nodes:
+        if (
+            isinstance(node, ast.Constant)
+            and isinstance(node.value, str)
+            and node not in docstrings
+        ):
+            assert node.value != "shoal.", "hides which package it names"
+            if node.value == "shoal.node" and node not in keys:
+                # As a program, that is the command line.
+                yield "shoal.cli.entry"
+            else:
+                yield from re.findall(r"(?<![\w./-])shoal(?:\.[a-z_0-9]+)+", node.value)
+
+
+def public_modules(tree: ast.AST) -> Iterator[str]:
+    """The modules behind names such as `shoal.Jobs`, which the package imports on first use."""
+    attributes = (
+        f"shoal.{each.attr}"
+        for each in ast.walk(tree)
+        if isinstance(each, ast.Attribute) and getattr(each.value, "id", "") == "shoal"
+    )
+    for name in (*imported_modules(tree), *attributes):
+        package, _, public = name.partition(".")
+        if package == "shoal" and public in shoal._MODULES:
+            yield "shoal." + shoal._MODULES[public].partition(":")[0]
+
+
+def dependencies(text: str) -> list[str]:
+    """All modules that a file needs, however it reaches them."""
+    tree = ast.parse(text)
+    return [*imported_modules(tree), *named_modules(tree), *public_modules(tree)]
+
+
 def folder_of(module: str) -> str | None:
     parts = module.split(".")
     return parts[1] if parts[0] == "shoal" and len(parts) > 1 and parts[1] in FOLDERS else None
@@ -191,16 +239,70 @@ ALL_SOURCES = [*sources(*FOLDERS)]
 EVERYTHING = [*ALL_SOURCES, *sources("tests", "benchmarks", "scripts", "examples")]
 
 
+def forbidden(folder: str, text: str) -> list[str]:
+    """The dependencies of a file that its package may not have."""
+    allowed = {None, folder, *ALLOWED[folder]}
+    return [each for each in dependencies(text) if folder_of(each) not in allowed]
+
+
 @for_each(ALL_SOURCES)
 def test_imports_point_one_way(path: Path) -> None:
     # `python -m shoal.node` runs the command line.
     folder = "cli" if path == ROOT / "node" / "__main__.py" else relative(path).split("/")[0]
-    for module in imported_modules(ast.parse(path.read_text())):
-        target = folder_of(module)
-        if target is not None and target != folder:
-            assert target in ALLOWED[folder], f"may not import {module}"
-        if target == "proto":
-            assert relative(path) in PROTO_USERS, "may not see protobuf"
+    found = forbidden(folder, path.read_text())
+    assert not found, f"may not depend on {found[0]}"
+
+
+@pytest.mark.parametrize(
+    ("folder", "line"),
+    [
+        ("node", "from shoal.jobs.core.site import Site"),
+        ("node", "from shoal import jobs"),
+        ("node", "def late():\n    import shoal.dashboard.site"),
+        ("node", "if TYPE_CHECKING:\n    from shoal.serving.serve import serve"),
+        ("node", "run([sys.executable, '-m', 'shoal.jobs.core.deciding'])"),
+        ("node", "run([sys.executable, '-c', 'import shoal.cli.main'])"),
+        ("node", "MODULE = 'shoal.serving.llama_process'"),
+        ("node", "resolve_name('shoal.jobs.api:Jobs')"),
+        ("node", "import_module(f'shoal.jobs.kinds.{kind}')"),
+        ("node", "from shoal import Jobs"),
+        ("node", "shoal.Releases(directory)"),
+        ("serving", "import_module('shoal.jobs.api')"),
+        ("jobs", "running('shoal.cli.entry', place)"),
+        ("jobs", "run([sys.executable, '-m', 'shoal.node', 'run'])"),
+        ("jobs", "from shoal.dashboard import site"),
+        ("dashboard", "from shoal.cli.options import AsJson"),
+    ],
+)
+def test_the_check_of_the_layers_sees_every_way_up(folder: str, line: str) -> None:
+    assert forbidden(folder, line)
+    assert not forbidden("cli", line)
+
+
+@pytest.mark.parametrize(
+    "line", ["import_module(f'shoal.{name}')", "resolve_name('shoal.' + name)"]
+)
+def test_the_check_of_the_layers_refuses_a_computed_package(line: str) -> None:
+    with pytest.raises(AssertionError, match="hides which package"):
+        forbidden("node", line)
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        '"""Started by shoal.cli.run."""',
+        "attributes = {'shoal.node': name}",
+        "raise UserError('pass it to `shoal.load`, or see `shoal job list`')",
+    ],
+)
+def test_the_check_of_the_layers_ignores_what_is_no_dependency(line: str) -> None:
+    assert not forbidden("node", line)
+
+
+@for_each(ALL_SOURCES)
+def test_only_the_ends_of_a_connection_see_protobuf(path: Path) -> None:
+    if "proto" in map(folder_of, imported_modules(ast.parse(path.read_text()))):
+        assert relative(path) in PROTO_USERS, "may not see protobuf"
 
 
 MAIN_NOUNS = "Checkpoint Delta Job Member Node Recipe RoundOrder Site Strategy Sum Workload"
@@ -213,9 +315,18 @@ def test_each_main_noun_names_one_class() -> None:
     assert {noun: n for noun in MAIN_NOUNS.split() if (n := classes.count(noun)) != 1} == {}
 
 
-def test_only_the_jobs_package_calls_something_a_job() -> None:
-    modules = [relative(path) for path in sources("node") if path.stem in ("job", "jobs")]
-    assert modules == ["jobs/core/job.py"]
+def test_no_file_of_the_node_is_named_after_jobs() -> None:
+    assert not [relative(path) for path in sources("node") if "job" in relative(path)]
+
+
+@for_each(sources("node/daemon", "node/member", "node/network", "node/replication", "node/common"))
+def test_a_running_node_has_no_name_for_jobs(path: Path) -> None:
+    """Elsewhere, the node reads stored formats and settings that have such fields."""
+    tokens = tokenize.generate_tokens(io.StringIO(path.read_text()).readline)
+    names = {each.string for each in tokens if each.type == tokenize.NAME}
+    # The service Inspect has this method, which the node only refuses.
+    found = {each for each in names if "job" in each.lower() and not each.startswith("ListJobs")}
+    assert not found, f"names {min(found)}"
 
 
 def test_the_recipe_imports_no_pytorch_even_indirectly() -> None:

@@ -35,7 +35,7 @@ from shoal.node.daemon.node_state import CHECKPOINTS_SHOWN, NodeState
 from shoal.node.daemon.peer_selection import PeerSelection, contacts, ledger_version
 from shoal.node.daemon.pushing import push
 from shoal.node.daemon.round_facts import RoundFacts
-from shoal.node.daemon.run_extension import set_epochs
+from shoal.node.daemon.run_epochs import set_epochs
 from shoal.node.daemon.shared_model import SharedModel
 from shoal.node.daemon.state_log import log_state
 from shoal.node.daemon.status import member_status
