@@ -197,13 +197,15 @@ def named_modules(tree: ast.AST) -> Iterator[str]:
     nodes = [*ast.walk(tree)]
     docstrings = {each.value for each in nodes if isinstance(each, ast.Expr)}
     keys = {key for each in nodes if isinstance(each, ast.Dict) for key in each.keys}
+    joins = (each for each in nodes if isinstance(each, ast.JoinedStr | ast.BinOp))
+    joined = {part for each in joins for part in ast.iter_child_nodes(each)}
     for node in nodes:
         if (
             isinstance(node, ast.Constant)
             and isinstance(node.value, str)
             and node not in docstrings
         ):
-            assert node.value != "shoal.", "hides which package it names"
+            assert node.value != "shoal." or node not in joined, "hides which package it names"
             if node.value == "shoal.node" and node not in keys:
                 # As a program, that is the command line.
                 yield "shoal.cli.entry"

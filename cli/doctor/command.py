@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from shoal.cli.doctor.findings import Finding, Report, problem
+from shoal.cli.doctor.findings import Diagnosis, Finding, problem
 from shoal.cli.options import AsJson, answer
 from shoal.node.common.errors import OK, PROBLEMS
 from shoal.node.common.progress import progress_bar
@@ -72,12 +72,12 @@ def _self_test(*, as_json: bool) -> int:
     return PROBLEMS if any(each["problem"] for each in report["checks"]) else OK
 
 
-def _examine(directory: Path | None) -> Report:
+def _examine(directory: Path | None) -> Diagnosis:
     try:
         from shoal.cli.doctor.doctor import examine
     except ImportError as error:
         # Without this import nothing else can be checked, so report the import itself.
-        return Report(
+        return Diagnosis(
             directory=str(directory or ""),
             node_id="",
             mesh_id="",

@@ -30,8 +30,8 @@ from shoal.cli.doctor import (
     torch_checks,
 )
 from shoal.cli.doctor.findings import (
+    Diagnosis,
     Finding,
-    Report,
     fine,
     from_error,
     not_checked,
@@ -114,7 +114,7 @@ async def examine(
     directory: Path | None,
     *,
     clock: Callable[[], float] = time.time,
-) -> Report:
+) -> Diagnosis:
     """Run all checks, in less than 15 s unless the machine is busy. `clock` returns Unix time."""
     began = time.monotonic()
     target, findings = await _load_directory(directory)
@@ -139,7 +139,7 @@ async def examine(
     if target.node is not None:
         findings = [job_checks.within_job(each, target.node) for each in findings]
     genesis = target.genesis
-    return Report(
+    return Diagnosis(
         directory=str(directory) if directory is not None else "",
         node_id=target.identity.node_id.hex() if target.identity is not None else "",
         mesh_id=genesis.mesh_id.hex() if genesis is not None else "",

@@ -105,7 +105,7 @@ def from_error(check: str, error: UserError, fix: str) -> Finding:
 
 
 @dataclass(frozen=True, slots=True)
-class Report:
+class Diagnosis:
     """All findings. `running` says whether the node is running, or is None if unknown."""
 
     directory: str

@@ -6,7 +6,7 @@ from rich.console import Console, Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from shoal.cli.doctor.findings import Finding, Report, Verdict
+from shoal.cli.doctor.findings import Diagnosis, Finding, Verdict
 from shoal.node.common.terminal import new_table
 
 _CHECKS_WIDTH = 30
@@ -24,7 +24,7 @@ def finding_line(finding: Finding) -> Text:
     )
 
 
-def print_report(console: Console, report: Report) -> None:
+def print_report(console: Console, report: Diagnosis) -> None:
     """Print the report; a terminal wraps lines between words, elsewhere each stays one line."""
     console.print(_headline(report), soft_wrap=not console.is_terminal)
     todo = [*report.of(Verdict.PROBLEM), *report.of(Verdict.WARNING)]
@@ -50,7 +50,7 @@ def _folded(findings: Sequence[Finding]) -> RenderableType:
     return grid
 
 
-def _headline(report: Report) -> Text:
+def _headline(report: Diagnosis) -> Text:
     if not report.directory:
         return Text("this machine only (no node directory)", style="bold")
     who = f", node {report.node_id[:8]}" if report.node_id else ""
@@ -59,7 +59,7 @@ def _headline(report: Report) -> Text:
     return Text.assemble((_printable(report.directory), "bold"), f"{who}{mesh}{state}")
 
 
-def _table(report: Report) -> RenderableType:
+def _table(report: Diagnosis) -> RenderableType:
     table = new_table()
     table.add_column("fine", no_wrap=True, style="green")
     table.add_column("", overflow="fold")
@@ -80,7 +80,7 @@ def _table(report: Report) -> RenderableType:
     return Group(table, Text(), rest)
 
 
-def _summary(report: Report) -> Text:
+def _summary(report: Diagnosis) -> Text:
     counts = {verdict: len(report.of(verdict)) for verdict in Verdict}
     text = Text()
     for verdict, word in ((Verdict.PROBLEM, "problem"), (Verdict.WARNING, "warning")):

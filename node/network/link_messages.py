@@ -75,7 +75,7 @@ class Hello:
 
 
 @dataclass(frozen=True, slots=True)
-class Proof:
+class KeyProof:
     """The second frame of a link: a signature over the peer's nonce, and a signed boot."""
 
     signature: bytes
@@ -147,7 +147,7 @@ class Pong:
 
 type LinkMessage = (
     Hello
-    | Proof
+    | KeyProof
     | Announced
     | DeltasWanted
     | DeltasSent
@@ -239,7 +239,7 @@ def parse_frame(frame: Frame) -> LinkMessage:
             len(frame.proof.boot) == BOOT_STATEMENT_BYTES,
             "the start record in the handshake has the wrong length",
         )
-        return Proof(frame.proof.signature, frame.proof.boot)
+        return KeyProof(frame.proof.signature, frame.proof.boot)
     if kind == "announce":
         require(len(frame.announce.deltas) <= ANNOUNCED_MAX, "too many deltas announced")
         return Announced(
@@ -283,7 +283,7 @@ def make_frame(message: LinkMessage) -> Frame:
     match message:
         case Hello():
             return Frame(hello=mesh_pb2.Hello(**asdict(message)))
-        case Proof(signature, boot):
+        case KeyProof(signature, boot):
             return Frame(proof=mesh_pb2.Proof(signature=signature, boot=boot))
         case Announced(deltas):
             return Frame(announce=mesh_pb2.Announce(deltas=map(make_reference, deltas)))

@@ -36,8 +36,8 @@ from shoal.node.network.link_messages import (
     PROTOCOL_VERSION,
     Frame,
     Hello,
+    KeyProof,
     LinkMessage,
-    Proof,
     make_frame,
     parse_frame,
 )
@@ -424,8 +424,8 @@ class Links:
             signed = link_proof_bytes(
                 self._mesh_id, self._identity.node_id, theirs.node_id, theirs.nonce
             )
-            await stream.write(make_frame(Proof(self._identity.sign(signed), self.boots.own)))
-            proof = _expect(Proof, await stream.read())
+            await stream.write(make_frame(KeyProof(self._identity.sign(signed), self.boots.own)))
+            proof = _expect(KeyProof, await stream.read())
         claim = link_proof_bytes(self._mesh_id, theirs.node_id, self._identity.node_id, nonce)
         if not verify(theirs.node_id, claim, proof.signature):
             raise PeerError("bad-signature", "the peer's handshake signature is invalid")
@@ -510,7 +510,7 @@ class Links:
             self._schedule_keepalive()
 
 
-def _expect[M: (Hello, Proof)](kind: type[M], read: object) -> M:
+def _expect[M: (Hello, KeyProof)](kind: type[M], read: object) -> M:
     if not isinstance(read, Frame | PeerError):
         raise PeerError("handshake", "the other side closed the stream")
     message = parse_frame(sound(read))

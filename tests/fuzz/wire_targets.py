@@ -41,10 +41,10 @@ from shoal.node.network.link_messages import (
     Announced,
     ConsensusMessages,
     Hello,
+    KeyProof,
     LinkMessage,
     Ping,
     Pong,
-    Proof,
     SummaryMessage,
     make_frame,
 )
@@ -95,7 +95,7 @@ def link_seeds() -> list[bytes]:
     reference = (member(1), 7, member(2))
     messages: list[LinkMessage] = [
         Hello(PROTOCOL_VERSION, MESH, member(1), member(2), "127.0.0.1:7400"),
-        Proof(bytes(64), bytes(121)),
+        KeyProof(bytes(64), bytes(121)),
         Announced((reference, reference)),
         SummaryMessage(9, {member(1): (3, b"\x05"), member(2): (0, b"")}),
         ConsensusMessages((b"\x02" + bytes(121), b"\x15" + bytes(30))),

@@ -21,8 +21,8 @@ from shoal.cli.doctor.doctor import examine
 from shoal.cli.doctor.findings import (
     CHECKS,
     SCHEMA,
+    Diagnosis,
     Finding,
-    Report,
     Verdict,
     fine,
     not_checked,
@@ -51,12 +51,12 @@ def _torch_is_loaded_already(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch_checks, "sys", SimpleNamespace(executable=PYTHON))
 
 
-def found(report: Report, check: str) -> Finding:
+def found(report: Diagnosis, check: str) -> Finding:
     (one,) = [each for each in report.findings if each.check == check]
     return one
 
 
-def verdicts(report: Report, *checks: str) -> list[Verdict]:
+def verdicts(report: Diagnosis, *checks: str) -> list[Verdict]:
     return [found(report, check).verdict for check in checks]
 
 
@@ -283,8 +283,8 @@ def test_torch_is_never_loaded_into_the_command(tmp_path: Path) -> None:
 # --- what is printed ------------------------------------------------------------------------------
 
 
-def report_of(*findings: Finding) -> Report:
-    return Report("/srv/node", "ab" * 32, "cd" * 32, True, 1.25, findings)
+def report_of(*findings: Finding) -> Diagnosis:
+    return Diagnosis("/srv/node", "ab" * 32, "cd" * 32, True, 1.25, findings)
 
 
 SICK = report_of(
@@ -296,7 +296,7 @@ SICK = report_of(
 )
 
 
-def printed(report: Report, width: int, *, terminal: bool) -> str:
+def printed(report: Diagnosis, width: int, *, terminal: bool) -> str:
     console = Console(width=width, force_terminal=terminal, highlight=False, color_system=None)
     with console.capture() as captured:
         print_report(console, report)

@@ -15,10 +15,10 @@ from shoal.node.network.link_messages import (
     ConsensusMessages,
     Frame,
     Hello,
+    KeyProof,
     LinkMessage,
     Ping,
     Pong,
-    Proof,
     SummaryMessage,
     make_frame,
     parse_frame,
@@ -42,7 +42,7 @@ messages = st.one_of(
         Hello, st.integers(0, 2**32 - 1), ids, ids, ids, st.text(st.characters(codec="ascii"))
     ),
     st.builds(
-        Proof,
+        KeyProof,
         st.binary(min_size=64, max_size=64),
         st.binary(min_size=BOOT_STATEMENT_BYTES, max_size=BOOT_STATEMENT_BYTES),
     ),
