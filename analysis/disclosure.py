@@ -29,7 +29,9 @@ def protection(study: Study) -> str:
         return f"{masks}; all sites have set min_cell_count = 1, so a sum may be one person's"
     if study.is_pooled:
         return f"{masks}; no count or sum is opened that has 1 to {least - 1} of their people"
-    alone = ", which may be one site, as there are fewer than three parties" * study.is_secure
+    alone = (
+        ", which may be one site, as there are fewer than three parties" if study.is_secure else ""
+    )
     return f"{masks}{alone}; no count or sum is opened that has 1 to {least - 1} of a site's people"
 
 

@@ -42,7 +42,7 @@ def run_in_process(
         seed: The source of all secrets, which are therefore repeatable. Without one, the noise of
             a private analysis is unpredictable.
     """
-    seed = seed or os.urandom(32) * bool(request.epsilon)
+    seed = seed or (os.urandom(32) if request.epsilon else b"")
     names = [*sources]
     is_secure = len(names) >= PARTIES_MIN if is_secure is None else is_secure
     with _blamed(names[0]):

@@ -72,7 +72,7 @@ class Result(JsonForm):
             about = f"about {self.rows_used:,}" if self.rows_used else "hardly any"
             first = "Of several rows with one record, only the first counts."
             used = f"{about} records. {first} {self.disclosures[0]}"
-        return [title[0].upper() + title[1:], f"{count} site{'s' * (count > 1)}, {used}"]
+        return [title[0].upper() + title[1:], f"{count} site{'s' if count > 1 else ''}, {used}"]
 
     def all_warnings(self) -> list[str]:
         """Return `warnings`, and those that follow from a p-value."""

@@ -33,7 +33,7 @@ Count = Callable[..., Any]
 def share_keys(study: Study) -> Steps[Integers]:
     """Give the sites outside each party a common key, once `receive_keys` has the result."""
     length = len(study.leaders) * len(study.sites) * KEY_WORDS
-    return (yield from ask(sealed_keys, length * study.is_pooled))
+    return (yield from ask(sealed_keys, length if study.is_pooled else 0))
 
 
 def receive_keys(sealed: Integers) -> Steps[None]:

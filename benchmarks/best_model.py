@@ -136,7 +136,7 @@ def train(node: Path, member: int, run: str, seed: int) -> None:
     if rolls_back:
         with suppress(KeyboardInterrupt):
             new_trainer(transformers.EarlyStoppingCallback(PATIENCE), Interrupt()).train()
-    trainer = new_trainer(*[transformers.EarlyStoppingCallback(PATIENCE)] * rolls_back)
+    trainer = new_trainer(*([transformers.EarlyStoppingCallback(PATIENCE)] if rolls_back else []))
     trainer.train(resume_from_checkpoint=rolls_back)
     state = trainer.state
     steps = {"steps": state.global_step, "of": state.max_steps, "loaded": state.best_global_step}

@@ -76,7 +76,7 @@ class Line:
         with contextlib.suppress(ConnectionError):
             while data := await source.read(READ_BYTES):
                 if not self.is_cut:
-                    self.received_bytes += len(data) * is_received
+                    self.received_bytes += len(data) if is_received else 0
                     target.write(data)
                     await target.drain()
         await _close(target)

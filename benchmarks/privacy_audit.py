@@ -110,7 +110,12 @@ def run(
         if rate or not adapters or epsilon == NONE:
             changes.append(f"mesh.learning_rate={rate or LEARNING_RATE}")
         nodes = mesh(
-            place, place / "model", NODES, settings, *changes, options=["--lora"] * adapters
+            place,
+            place / "model",
+            NODES,
+            settings,
+            *changes,
+            options=["--lora"] if adapters else [],
         )
         about = {
             "benchmark": "privacy_audit",

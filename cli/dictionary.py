@@ -13,7 +13,7 @@ from shoal.tables.errors import printable
 from shoal.tables.source import MAPPING, options_of
 
 commands = typer.Typer(
-    help="Describe a study's variables, and map a site's table onto them.\n\n"
+    help="Describe a study's variables, and map a table onto them.\n\n"
     "The sites share the dictionary. Each site keeps its own mapping.\n\n"
     "Example: shoal dictionary draft patients.csv",
     no_args_is_help=True,
@@ -89,7 +89,7 @@ def draft(
         mapping.write_text(_MAPPING_HEAD + "\n".join([*found.mapping, ""]), "utf-8")
         lines.append(f"wrote {mapping}, which stays at this site")
     else:
-        lines.append(f"kept {mapping}" + "; add under [columns]:" * bool(found.mapping))
+        lines.append(f"kept {mapping}" + ("; add under [columns]:" if found.mapping else ""))
         lines += found.mapping
     if found.to_review:
         lines.append(f"review the mapping of: {', '.join(found.to_review)}")

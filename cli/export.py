@@ -54,7 +54,7 @@ def export(
     trust: Trust = None,
     as_json: AsJson = False,
 ) -> None:
-    """Export a checkpoint as a GGUF file or a transformers model, or a regression as ONNX.
+    """Export a model for transformers, or as GGUF or ONNX.
 
     GGUF files work with llama.cpp, Ollama and LM Studio. The checkpoint is verified before it is
     exported. To check later that a GGUF file was made from it, run `shoal verify FILE --checkpoint

@@ -43,7 +43,7 @@ def follow(
     threads: Threads = 1,
     requests: Requests = 4,
 ) -> None:
-    """Keep a local copy of a mesh's newest model, or of a release, and serve it.
+    """Keep and serve a copy of a mesh's model or of a release.
 
     A follower does not train. It downloads one checkpoint and after that only the signed deltas,
     and it checks each resulting model against the validators' certificate. With an invitation for a

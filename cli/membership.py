@@ -78,7 +78,7 @@ def admit(
     ] = None,
     as_json: AsJson = False,
 ) -> None:
-    """Vote to admit a new member, or list the nodes that are waiting for approval.
+    """Vote to admit a new member, or list those that wait.
 
     A mesh with access.require_approval needs this for every new member. With secure aggregation, it
     is needed once a member has invited so many nodes that they could unmask an update. A quorum of
@@ -271,7 +271,7 @@ def parameters(
     ] = [],  # noqa: B006 - typer reads the default, nobody changes it
     as_json: AsJson = False,
 ) -> None:
-    """Show the recipe and the mesh parameters, or vote to change a parameter.
+    """Show the mesh's parameters, or vote to change one.
 
     A change requires a quorum of the validators to vote for the same values. It takes effect with
     the next validator epoch.

@@ -18,7 +18,7 @@ def strategies(
     ] = [],  # noqa: B006 - typer reads the default, nobody changes it
     as_json: AsJson = False,
 ) -> None:
-    """List the built-in strategies, or check that your own is deterministic.
+    """List the built-in strategies, or check your own.
 
     The check runs a few rounds twice, and again in a process without this CPU's vector
     instructions. It prints a fingerprint, which must be the same on all members' machines.

@@ -30,7 +30,7 @@ def checked(
         expected = _KINDS.get(kind, "a table")
         if name in ranges:
             low, high = ranges[name]
-            expected = f"{'an integer ' * (kind is int)}from {low:g} to {high:g}"
+            expected = f"{'an integer ' if kind is int else ''}from {low:g} to {high:g}"
             kind = Annotated[kind, Field(ge=low, le=high)]
         elif name in choices:
             kind, expected = Literal[*choices[name]], f"one of {', '.join(choices[name])}"

@@ -37,7 +37,7 @@ from shoal.training.lm.chat_template import PLAIN_CHAT_STOP, Render, TemplateRef
 UNTUNED, NEWEST = "untuned", "newest"
 
 
-class Opened(NamedTuple):
+class LoadedModel(NamedTuple):
     """A loaded language model. engine: None if `model` generates with torch."""
 
     model: TextFormat
@@ -51,10 +51,10 @@ class Open(Protocol):
     # The directory of the adapters' base model.
     base: Path | None
 
-    def __call__(self, proofs: Sequence[Proof]) -> Opened:
+    def __call__(self, proofs: Sequence[Proof]) -> LoadedModel:
         """Open the newest of these checkpoints, or their mean."""
 
-    def plain(self, directory: Path) -> Opened:
+    def plain(self, directory: Path) -> LoadedModel:
         """Open a model that no mesh has certified."""
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from shoal.node.storage.genesis import parse_document
 from shoal.node.verify.verify import Proof
-from shoal.serving.checkpoint_watcher import Opened, chat_format
+from shoal.serving.checkpoint_watcher import LoadedModel, chat_format
 from shoal.serving.export.gguf_writer import Label, Source, label_of
 from shoal.serving.llama_engine import EngineSettings, start_engine
 from shoal.serving.model_files import (
@@ -33,7 +33,7 @@ class FileOpener:
         self.base = base
         self._engine = engine
 
-    def __call__(self, proofs: Sequence[Proof]) -> Opened:
+    def __call__(self, proofs: Sequence[Proof]) -> LoadedModel:
         """Open the newest checkpoint; raises UserError if llama.cpp cannot run it."""
         proof = proofs[-1]
         directory = proof.directory
@@ -44,11 +44,11 @@ class FileOpener:
             base = require_base(lora, None if self.base is None else str(self.base))
         return self._opened(directory, base, label_of(proof, self._engine.precision))
 
-    def plain(self, directory: Path) -> Opened:
+    def plain(self, directory: Path) -> LoadedModel:
         """Open a model that no mesh has certified; raises UserError."""
         return self._opened(directory, None, label=lambda writer: None)
 
-    def _opened(self, directory: Path, base: Path | None, label: Label) -> Opened:
+    def _opened(self, directory: Path, base: Path | None, label: Label) -> LoadedModel:
         config = by_usual_names(with_defaults(read_configuration(directory)))
         tokenizer = load_tokenizer(directory)
         text = TextFormat(
@@ -71,4 +71,4 @@ class FileOpener:
         )
         chat = chat_format(directory, sandboxed_template)
         engine = start_engine(self._engine, text, source, label)
-        return Opened(text, engine, chat)
+        return LoadedModel(text, engine, chat)

@@ -91,7 +91,7 @@ def open_model(
     config = served_configuration(directory)
     if (described := describe(config)).unit != "tokens":
         task = f'the task "{described.task:.60}"' if described.task else "a user program"
-        serve = "use `shoal serve`, or " * described.predicts
+        serve = "use `shoal serve`, or " if described.predicts else ""
         raise UserError(
             f"{directory} is a checkpoint of {task}, which does not generate text; {serve}open it "
             "with shoal.load(DIR) in Python"

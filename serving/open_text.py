@@ -11,7 +11,7 @@ from shoal.node.common.errors import UserError
 from shoal.node.storage.base_model import own_base
 from shoal.node.storage.checkpoint_heights import GGUF_WEIGHTS
 from shoal.node.verify.verify import Proof
-from shoal.serving.checkpoint_watcher import Opened, chat_format
+from shoal.serving.checkpoint_watcher import LoadedModel, chat_format
 from shoal.serving.export.average import mean
 from shoal.serving.export.gguf_file import source_of
 from shoal.serving.export.gguf_writer import Label, label_of
@@ -46,7 +46,7 @@ class TextOpener:
         self._engine = engine
         self._engine_required = engine_required
 
-    def __call__(self, proofs: Sequence[Proof]) -> Opened:
+    def __call__(self, proofs: Sequence[Proof]) -> LoadedModel:
         """Open the newest checkpoint, or the mean of several; raises UserError."""
         newest = proofs[-1].directory
         model, tokenizer = open_model(newest, own_base(newest, self.base), compact=True)
@@ -57,7 +57,7 @@ class TextOpener:
         precision = self._engine.precision if self._engine is not None else ""
         return self._opened(newest, model, tokenizer, label_of(proofs[-1], precision))
 
-    def plain(self, directory: Path) -> Opened:
+    def plain(self, directory: Path) -> LoadedModel:
         """Open a model that no mesh has certified; raises UserError."""
         own = directory / GGUF_WEIGHTS
         return self._opened(
@@ -74,7 +74,7 @@ class TextOpener:
         tokenizer: Tokenizer,
         label: Label,
         file: Path | None = None,
-    ) -> Opened:
+    ) -> LoadedModel:
         """label, file: as in `start_engine`."""
         chat = chat_format(directory, open_template)
         model.end_training()
@@ -86,7 +86,7 @@ class TextOpener:
                 # torch now only computes log probabilities, and takes over if llama.cpp fails.
                 free = partial(offload, model.module)
                 engine = start_engine(self._engine, text, source, label, file, before_loading=free)
-                return Opened(text, engine, chat)
+                return LoadedModel(text, engine, chat)
             except UserError as error:
                 if self._engine_required:
                     raise
@@ -96,4 +96,4 @@ class TextOpener:
                 )
                 self._engine = None
         use_float32_if_it_fits(model.module, device)
-        return Opened(text_model(directory, model, tokenizer, device), None, chat)
+        return LoadedModel(text_model(directory, model, tokenizer, device), None, chat)

@@ -64,7 +64,7 @@ class Draft:
         """Add a question to the mapping. Only a likely answer takes effect without a change."""
         self.mapping.append(printable(f"# {name}: {question}"))
         if settings:
-            self.mapping.append("# " * (not is_guess) + toml_line(name, settings))
+            self.mapping.append(("" if is_guess else "# ") + toml_line(name, settings))
         if name not in self.to_review:
             self.to_review.append(name)
 

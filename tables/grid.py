@@ -214,4 +214,4 @@ def _column(rows: Sequence[Texts], at: int) -> list[str]:
 
 
 def _rows(count: int) -> str:
-    return f"{count:,} row{'s' * (count != 1)}"
+    return f"{count:,} row{'s' if count != 1 else ''}"

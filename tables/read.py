@@ -225,10 +225,15 @@ def _place(
         return found[0]
     variable = variable or column
     fault = f'the table has {"more than one" if found else "no"} column "{variable}"'
-    detail = f' (mapped to "{column}")' * (column != variable) + f" among {', '.join(header):.600}"
+    mapped = f' (mapped to "{column}")' if column != variable else ""
+    detail = f"{mapped} among {', '.join(header):.600}"
     line = toml_line(variable, "COLUMN")
     advice = f"if it has another name, add `{line}` under [columns] in the site's mapping"
-    raise fault_in(file, fault, detail, "rename one" if found else advice * (file != "the input"))
+    if found:
+        advice = "rename one"
+    elif file == "the input":
+        advice = ""
+    raise fault_in(file, fault, detail, advice)
 
 
 def _others(part: Part, names: Sequence[str], mapping: SiteMapping) -> list[str]:

@@ -17,7 +17,7 @@ import torch
 
 from shoal.recipe.choose import Choices
 from shoal.training.data.documents import ReadProgress
-from shoal.training.data.report import Report
+from shoal.training.data.report import ReadingReport
 from shoal.training.errors import TrainingError
 from shoal.training.items import Item
 from shoal.training.models.flat_model import FlatModel
@@ -111,7 +111,7 @@ class Preview(NamedTuple):
 
     lines: list[str]
     facts: dict[str, Any]
-    report: Report
+    report: ReadingReport
     # The parts of each example's text, with whether they are training targets.
     examples: list[list[tuple[str, bool]]]
 

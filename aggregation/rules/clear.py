@@ -61,7 +61,7 @@ class Heights(Protocol):
     def terms(self, height: int) -> DeltaTerms: ...
 
 
-class Opened(NamedTuple):
+class DecodedDelta(NamedTuple):
     """A delta's positions, and the integers that it subtracts there: int32 [T, 4]."""
 
     header: DeltaHeader
@@ -71,13 +71,13 @@ class Opened(NamedTuple):
 
 def weigh(
     delta: Delta, base: Heights, schema: ModelSchema, sparse: SparseDelta | None = None
-) -> Opened:
+) -> DecodedDelta:
     """Compute a delta's increments without checking its signature. sparse: its decoded frame."""
     header, terms = delta.header, base.terms(delta.header.height)
     if sparse is None:
         sparse = decode(delta.frame[:], schema.layout, kept_per_chunk=terms.kept_per_chunk)
     increments = terms.increments(sparse, sender=header.sender, steps=header.steps, schema=schema)
-    return Opened(header, sparse, increments)
+    return DecodedDelta(header, sparse, increments)
 
 
 @dataclass
@@ -113,15 +113,17 @@ class ClearRule(Rule):
     def cut_bytes(self, terms: DeltaTerms, count: int) -> float:
         return count * budget_for(terms.kept_per_chunk, members=2) * self.schema.layout.total
 
-    def open(self, delta: Delta, base: DeltaIndex, sparse: SparseDelta | None = None) -> Opened:
+    def open(
+        self, delta: Delta, base: DeltaIndex, sparse: SparseDelta | None = None
+    ) -> DecodedDelta:
         self.require_valid(delta, base)
         return weigh(delta, base, self.schema, sparse)
 
-    def check(self, delta: Delta, base: DeltaIndex) -> Callable[[], Opened]:
+    def check(self, delta: Delta, base: DeltaIndex) -> Callable[[], DecodedDelta]:
         header, schema, terms = delta.header, self.schema, self.require_valid(delta, base)
         frame = parse_frame(delta.frame[:], schema.layout, kept_per_chunk=terms.kept_per_chunk)
         added = terms.increments(frame, sender=header.sender, steps=header.steps, schema=schema)
-        return lambda: Opened(header, expand(frame, schema.layout), added)
+        return lambda: DecodedDelta(header, expand(frame, schema.layout), added)
 
     def terms_after(self, base: Heights, cut: Deltas, roster: Roster) -> DeltaTerms:
         schema = self.schema
@@ -200,7 +202,7 @@ class ClearTally(TimedTally):
     def updates(self) -> Sequence[DeltaHeader]:
         return self.index.pending()
 
-    def add(self, opened: Opened) -> list[Change]:
+    def add(self, opened: DecodedDelta) -> list[Change]:
         self.live.apply(opened.sparse, opened.increments)
         return [opened.header]
 

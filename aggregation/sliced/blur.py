@@ -34,7 +34,7 @@ def noise_for(largest: float, block: float) -> float:
 def level_of(noise: float) -> int:
     """Return the lowest level with at least this standard deviation."""
     if noise <= 1:
-        return 4 * (noise > 0)
+        return 4 if noise > 0 else 0
     fraction, exponent = math.frexp(noise)
     return 4 * exponent + math.ceil(8 * fraction) - 4
 

@@ -33,7 +33,7 @@ import numpy as np
 from shoal.aggregation.sliced.blur import amplitude, blur
 from shoal.aggregation.sliced.messages import (
     Evidence,
-    Proof,
+    PairKeys,
     Repair,
     Said,
     Statement,
@@ -81,7 +81,7 @@ class Stage(IntEnum):
     PROOFS = 4
 
 
-ANSWERS = dict(zip(Stage, (Statement, Repair, Evidence, Proof), strict=True))
+ANSWERS = dict(zip(Stage, (Statement, Repair, Evidence, PairKeys), strict=True))
 
 
 class Total(NamedTuple):
@@ -152,7 +152,7 @@ class Check:
         honest = (
             len(it.senders) - len(it.group) + needed(len(it.group)) for it in committed.groups
         )
-        levels = [each.level * self.round.is_private for each in self._updates.values()]
+        levels = [each.level if self.round.is_private else 0 for each in self._updates.values()]
         self._blur = amplitude(levels, self.round.scale.norm_max, max(1, min(honest) - 1))
         self._pairs = len(self.senders) / len(committed.groups) - 1
         # The expected squared norm of one pair's blur in a row.
@@ -181,10 +181,10 @@ class Check:
         others = (each for each in group.group if each in self.senders and each != me)
         return {each: group.pair_mask(me, each, mask_key) for each in others}
 
-    def proof(self, me: bytes, mask_key: bytes, verdict: Verdict) -> Proof:
+    def proof(self, me: bytes, mask_key: bytes, verdict: Verdict) -> PairKeys:
         """Return a sender's proof for its disputes."""
         group, others = self._group_of[me], (it for one, it in verdict.disputes if one == me)
-        return Proof({group.group.index(it): pair_key(mask_key, it) for it in sorted(others)})
+        return PairKeys({group.group.index(it): pair_key(mask_key, it) for it in sorted(others)})
 
     def statements(self, said: Said) -> dict[bytes, Statement]:
         """The senders' statements that have the right size."""
@@ -381,7 +381,7 @@ class Check:
     ) -> Iterator[tuple[bytes, bytes, int]]:
         """Yield each pair whose first member has revealed its key, and the cell of its mask."""
         for one, other in sorted(disputes):
-            group, proof = self._group_of[one], said.of(Proof).get(one)
+            group, proof = self._group_of[one], said.of(PairKeys).get(one)
             place = group.group.index(other)
             key = proof.keys.get(place) if proof else None
             if key and public_key(key) == group.keys[one].pair_keys[place]:

@@ -118,7 +118,7 @@ class Evidence:
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Proof:
+class PairKeys:
     """A member's private keys for the pairs whose evidence disagrees."""
 
     keys: Mapping[int, bytes]
@@ -134,7 +134,7 @@ class Lost:
         return b"X"
 
 
-type Message = Head | SliceSum | Whole | Statement | Evidence | Proof | Lost
+type Message = Head | SliceSum | Whole | Statement | Evidence | PairKeys | Lost
 
 
 def parse(frame: Blob) -> Message:
@@ -163,7 +163,7 @@ def _parse(frame: Blob) -> Message:
             values = np.frombuffer(frame[_CELL.size :], "<u8").tolist()
             return Evidence(_CELL.unpack(frame[: _CELL.size])[1], values)
         case b"P" if len(frame) <= 1 + GROUP_MAX * _KEY.size:
-            return Proof(dict(_KEY.iter_unpack(frame[1:])))
+            return PairKeys(dict(_KEY.iter_unpack(frame[1:])))
         case b"X" if len(frame) == 1:
             return Lost()
     raise ValueError

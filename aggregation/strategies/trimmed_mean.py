@@ -23,7 +23,7 @@ class TrimmedMean(Strategy):
 
     @property
     def min_updates(self) -> int:  # type: ignore[override]
-        return 1 + 2 * self._trimmed_min * bool(self.beta)
+        return 1 + (2 * self._trimmed_min if self.beta else 0)
 
     def aggregate(self, updates: Values, weights: Values) -> Values:
         least = (min(self.min_updates, len(updates)) - 1) // 2

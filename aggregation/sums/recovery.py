@@ -73,7 +73,7 @@ class RoundMessages:
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Opened:
+class UnmaskedSum:
     """The unmasked sum of the updates of `members`."""
 
     members: tuple[bytes, ...]
@@ -113,7 +113,7 @@ class Round:
         """Positions of the members that may take part, having shared their secrets with the
         group."""
         found = ((place, self.keys.get(member)) for place, member in enumerate(self.group))
-        sizes = len(self.group), len(self.group) * self.has_pair_keys
+        sizes = len(self.group), len(self.group) if self.has_pair_keys else 0
         return tuple(p for p, it in found if it and (len(it.dealt), len(it.pair_keys)) == sizes)
 
     @property
@@ -162,7 +162,7 @@ class Round:
         dealt = self.keys_at(place).dealt[revealer]
         return print_of(share) == (dealt.of_seed if place in self.senders else dealt.of_key)
 
-    def open(self, revealed: Mapping[int, Mapping[int, bytes]]) -> Opened:
+    def open(self, revealed: Mapping[int, Mapping[int, bytes]]) -> UnmaskedSum:
         """Unmask the sum; raises NotOpened. revealed: the shares, by the revealer's position."""
         if not self.counts:
             raise NotOpened(
@@ -172,11 +172,11 @@ class Round:
         left = [mask for place in self.senders for mask in self.known_masks(place, secrets)]
         words = masked(sent.total(lambda member: self.updates[member].quantized.words), left)
         if (total := QuantizedUpdate.of(words)).is_wide:
-            return Opened(tuple(sent.members), total)
+            return UnmaskedSum(tuple(sent.members), total)
         total = QuantizedUpdate.of(words, width_for(len(self.group)))
         # Honest levels add up to no more than this.
         levels = np.minimum(total.levels, np.uint8(LEVEL_MAX * len(self.senders)))
-        return Opened(tuple(sent.members), total._replace(levels=levels))
+        return UnmaskedSum(tuple(sent.members), total._replace(levels=levels))
 
     def revealed_in(self, keys: Mapping[bytes, Keys]) -> dict[int, Mapping[int, bytes]]:
         """The shares in the keys of the next round, by the revealer's position."""
@@ -269,7 +269,7 @@ class MaskedRounds:
 
 def open_all(
     rounds: Iterable[Round], keys: Mapping[bytes, Keys]
-) -> tuple[list[Opened], list[NotOpened]]:
+) -> tuple[list[UnmaskedSum], list[NotOpened]]:
     """Unmask a round's groups; returns their sums and the errors of the groups that have none.
 
     keys: from the deltas that reveal the shares. Groups in which nobody sent an update are skipped.

@@ -19,7 +19,7 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-from shoal.aggregation.sums.recovery import Opened
+from shoal.aggregation.sums.recovery import UnmaskedSum
 from shoal.aggregation.sums.ring import LEVEL_MAX, Levels, Magnitudes, QuantizedUpdate
 from shoal.aggregation.weighting.contributions import GAIN
 from shoal.compression.vectors import Array
@@ -87,7 +87,7 @@ def encode_magnitudes(means: Sequence[float], schema: ModelSchema) -> Magnitudes
     return np.array(bounded, dtype=np.uint32)
 
 
-def step_of(sums: Sequence[Opened], limits: Sequence[float], schema: ModelSchema) -> Step:
+def step_of(sums: Sequence[UnmaskedSum], limits: Sequence[float], schema: ModelSchema) -> Step:
     """Combine the sums of all groups into one step.
 
     limits: the largest allowed magnitude of each tensor. They apply to the sum, because it does not

@@ -97,7 +97,7 @@ def by_loss(
         if ratio <= 1:
             continue
         harm -= STANDARD_ERRORS * each.error
-        strikes = HARMFUL * (ratio > OUTLIER and harm > max(LOSS_MIN, LOSS_SHARE * abs(loss)))
+        strikes = HARMFUL if ratio > OUTLIER and harm > max(LOSS_MIN, LOSS_SHARE * abs(loss)) else 0
         is_grave = ratio > STARK_OUTLIER and harm > max(GRAVE_MIN, GRAVE_SHARE * abs(loss))
         if is_grave or (strikes and is_first and harm > FIRST_SHARE * abs(loss)):
             strikes = STRIKES
@@ -165,7 +165,7 @@ def by_first_slopes(
         return {}
     evidence = f"up to checkpoint {height}, its updates raised this node's validation loss"
     return {
-        member: Result(HARMFUL * (result.strikes >= HARMFUL), evidence)
+        member: Result(HARMFUL if result.strikes >= HARMFUL else 0, evidence)
         for member, result in by_loss(loss, means, members, height).items()
     }
 

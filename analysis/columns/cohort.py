@@ -78,7 +78,8 @@ def count_cohort(study: Study) -> Steps[Cohort]:
         return Cohort(
             (FlowStep("", None, None), FlowStep(names, None, remaining)), used, incomplete
         )
-    flow = [FlowStep("", None, remaining := remaining + sum(rest))] * bool(conditions)
+    remaining += sum(rest)
+    flow = [FlowStep("", None, remaining)] if conditions else []
     for step, excluded in enumerate(rest):
         names = " & ".join(c.name for c, at in zip(conditions, steps, strict=True) if at == step)
         flow.append(FlowStep(names, excluded, remaining := remaining - excluded))

@@ -73,7 +73,11 @@ def small_cells(study: Study, axes: Axes) -> Steps[Mask]:
     flags[~is_chosen], are_large = yield from both(
         few(study, people_at, int((~is_chosen).sum()), axes=axes, cells=~is_chosen),
         enough(
-            study, people_at, int(is_chosen.sum()) * (study.least > 1), axes=axes, cells=is_chosen
+            study,
+            people_at,
+            int(is_chosen.sum()) if study.least > 1 else 0,
+            axes=axes,
+            cells=is_chosen,
         ),
     )
     flags[is_chosen] = ~are_large if study.least > 1 else False

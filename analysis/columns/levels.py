@@ -80,7 +80,9 @@ def levels_of(variable: Variable, profiles: Profiles) -> Levels | None:
             raise AnalysisError(f'"{variable.name}" has no category "{variable.reference}"')
         names.sort(key=lambda name: name != reference)
     axis = Axis.of(variable.value, names, has_rest=has_rare)
-    return Levels(axis, (*(sizes[each] for each in names), *[0] * has_rare), is_binary, is_number)
+    return Levels(
+        axis, (*(sizes[each] for each in names), *([0] if has_rare else [])), is_binary, is_number
+    )
 
 
 def decimals_of(value: Expression, profiles: Profiles) -> int | None:

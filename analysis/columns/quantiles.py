@@ -166,7 +166,7 @@ class Distribution:
         if len(bins) > len(self.bins):
             ends = self.grid.cuts(each.upper for each in bins[: len(bins) - self.hides_total])
             below = yield from ask(counts_below, len(ends), source=self.source, cuts=ends)
-            counts = np.diff(below, prepend=0).tolist() + [0] * self.hides_total
+            counts = np.diff(below, prepend=0).tolist() + ([0] if self.hides_total else [])
         pairs = zip(bins, counts, strict=True)
         self.bins = [_with_count(*each, study.least, self.grid) for each in pairs]
 
@@ -177,7 +177,7 @@ class Distribution:
         call = {"source": self.source, "ranges": ranges}
         is_shared, is_lone = yield from both(
             enough(study, people_between, len(nodes), **call),
-            anywhere(study, has_enough_alone, len(nodes) * parent.is_lone, **call),
+            anywhere(study, has_enough_alone, len(nodes) if parent.is_lone else 0, **call),
         )
         passes = is_shared | is_lone if parent.is_lone else is_shared
         smallest: list[int] = []
@@ -198,7 +198,8 @@ class Distribution:
         if is_first:
             start, end = bins[0].core[0], bins[-1].core[1]
             tails = [Bin(-math.inf, start, (start, start), is_lone=True)]
-            tails += [Bin(end, math.inf, (end, end), is_lone=True)] * (not self.hides_total)
+            if not self.hides_total:
+                tails.append(Bin(end, math.inf, (end, end), is_lone=True))
             bins = [tails[0], replace(bins[0], lower=start), *bins[1:]]
             bins[-1:] = [replace(bins[-1], upper=end), tails[1]] if tails[1:] else bins[-1:]
         old, must_compare = {math.inf, *(each.upper for each in self.bins)}, True

@@ -120,7 +120,7 @@ def outlying_people(
         return integers(beyond(mean, deviation), beyond(middle, np.median(abs(values - middle))))
     if own.count and not 4 * own.deviation() >= deviation > 0:
         return integers(beyond(mean, deviation), beyond(own.mean, own.deviation()))
-    return integers(beyond(mean, deviation), data.study.least * bool(own.count))
+    return integers(beyond(mean, deviation), data.study.least if own.count else 0)
 
 
 def people_outside(data: SiteData, source: Source, ranges: list[tuple[float, float]]) -> Integers:

@@ -32,7 +32,7 @@ def clear(study: Study, design: Design, family: str) -> Steps[Clearance]:
     """Raise AnalysisError if the fit would reveal people."""
     request, formula, outcome = study.request, study.request.parsed, design.outcome
     numbers = [each.value for each in (outcome, *design.factors) if not each.levels]
-    numbers += [*filter(None, [design.offset]), *[WEIGHT] * request.is_weighted]
+    numbers += [*filter(None, [design.offset]), *([WEIGHT] if request.is_weighted else [])]
     terms = {tuple(f for f in term if f.levels): None for term in design.terms}
     crossings = [Crossing(":".join(f.name for f in term), axes_of(term)) for term in terms if term]
     if design.sites:
@@ -47,9 +47,9 @@ def clear(study: Study, design: Design, family: str) -> Steps[Clearance]:
         columns = tuple(each for each in columns if each in used)
     outcomes = tuple(outcome.value.columns)
     tables = [(), *(each.axes for each in crossings)]
-    sums = [Wanted(SUMS, columns, axes) for axes in (*tables, *[status] * bool(status))]
+    sums = [Wanted(SUMS, columns, axes) for axes in (*tables, *([status] if status else []))]
     models = [Wanted(MODEL, outcomes, axes) for axes in tables]
-    others = [Crossing(outcome.name, status)] * (family == BINOMIAL)
+    others = [Crossing(outcome.name, status)] if family == BINOMIAL else []
     # A number that is nearly always 0 or 1 within a category has sums over few people too.
     computed = [*numbers, *(each.value for each in filter(None, [request.weight]))]
     inputs = map(column, columns_of(computed))
@@ -61,7 +61,7 @@ def clear(study: Study, design: Design, family: str) -> Steps[Clearance]:
     sparse, _, are_few = yield from three(
         sparse_pair(study, [*crossings, *others]),
         refuse_spikes(study, values, numbers),
-        few(study, people_in, 2 * (family == COX), axes=status),
+        few(study, people_in, 2 if family == COX else 0, axes=status),
     )
     if are_few[1:].any() or (are_few.any() and request.common_baseline):
         raise AnalysisError(f'"{outcome.name}" has fewer than {study.least} people in a category')
@@ -82,5 +82,5 @@ def clear(study: Study, design: Design, family: str) -> Steps[Clearance]:
     hides_outcome = bool(are_few.any())
     is_concealed = study.is_pooled and study.least > 1 and bool(sparse or design.sites)
     if is_concealed and not shows_sums:
-        sums = [Wanted(SUMS, outcomes)] * (not hides_outcome)
+        sums = [] if hides_outcome else [Wanted(SUMS, outcomes)]
     return Clearance(is_concealed, hides_outcome, (*sums, *models))

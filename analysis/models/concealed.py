@@ -107,7 +107,7 @@ class Concealed:
             turned_shares, 2 * (size + triangle * (1 + bool(scores))), this=this
         )
         solved = yield from ask(
-            solution, 2 + size + triangle * bool(task.forms), this=this, turned=turned
+            solution, 2 + size + (triangle if task.forms else 0), this=this, turned=turned
         )
         sums = yield from ask(turned_back, size + 2 * len(task.forms), this=this, solved=solved)
         decrement = float(_floats(solved)[0])
@@ -180,7 +180,7 @@ def solution(data: SiteData, this: _Round, turned: Integers) -> Integers:
     """
     solver, *holders = data.study.leaders[:3]
     size, triangle = this.size, this.triangle
-    answer = np.zeros(2 + size + triangle * bool(this.task.forms), np.int64)
+    answer = np.zeros(2 + size + (triangle if this.task.forms else 0), np.int64)
     if data.place != solver:
         return answer
     pads = [data.keys[each].of(this.nonce).words(len(turned) // 2) for each in holders]

@@ -44,7 +44,7 @@ class Model(JsonForm):
     ignores_case: bool = False
 
     def __post_init__(self) -> None:
-        shape = [len(self.horizons)] * size_of(self.design.strata_axes) * bool(self.horizons)
+        shape = [len(self.horizons)] * size_of(self.design.strata_axes) if self.horizons else []
         if (
             self.family not in MODELS
             or len(self.coefficients) != self.design.width
@@ -57,7 +57,7 @@ class Model(JsonForm):
     def columns(self) -> list[str]:
         """The columns that a prediction needs."""
         design = self.design
-        factors = [*design.factors, *design.strata * bool(self.horizons)]
+        factors = [*design.factors, *(design.strata if self.horizons else ())]
         return columns_of([*(each.value for each in factors), *filter(None, [design.offset])])
 
     @cached_property

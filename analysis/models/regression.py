@@ -177,7 +177,7 @@ class _Fitting:
     def _problem(self, scaled: Scaled, totals: Totals | None) -> Problem:
         """Set up the search, which starts at the model that has only an intercept."""
         request, family = self._request, self._family
-        labels = [INTERCEPT] * (family != COX) + scaled.design.labels
+        labels = ([INTERCEPT] if family != COX else []) + scaled.design.labels
         start = np.zeros(len(labels))
         if not totals and family == BINOMIAL:
             # From equal probabilities, the first step would be linear in the hidden sums.

@@ -98,14 +98,14 @@ def summary_sections(summary: Summary, by: str, rows: int, least: int) -> list[S
     if any(each.quantile_error for column in summary.columns for each in column.statistics):
         notes.append("A quantile marked ~ is estimated from bins of several people.")
     if smd:
-        pairs = ", averaged over the pairs of groups" * (len(summary.groups) > 2)
+        pairs = ", averaged over the pairs of groups" if len(summary.groups) > 2 else ""
         notes.append(f"SMD is the standardised mean difference{pairs}.")
     return [Section("Summary statistics", lines if smd else [it[:-1] for it in lines], notes)]
 
 
 def _column_rows(column: ColumnSummary) -> list[list[str]]:
     groups = column.statistics
-    rows = [[column.name + f" ({column.unit})" * bool(column.unit), *[""] * len(groups)]]
+    rows = [[column.name + (f" ({column.unit})" if column.unit else ""), *[""] * len(groups)]]
     if column.is_numeric:
         rows.append(["  mean (SD)", *(_pair(each.mean, number(each.sd)) for each in groups)])
         spans = {
@@ -145,7 +145,7 @@ def _quantiles(statistics: Statistics, names: Sequence[str]) -> str:
         return HIDDEN
     first, *rest = (number(found.get(name)) for name in names)
     text = f"{first} to {rest[0]}" if len(rest) == 1 else f"{first} [{', '.join(rest)}]"
-    return "~" * bool(statistics.quantile_error) + text
+    return ("~" if statistics.quantile_error else "") + text
 
 
 def fit_sections(fit: Fit) -> list[Section]:
@@ -164,7 +164,8 @@ def fit_sections(fit: Fit) -> list[Section]:
             "These are the risks over all sites of a typical row, whose values times the estimates "
             f"add up to {number(risks[0]['sum_of_terms'])}."
         ]
-        notes += [f"{UNDEFINED}: nobody is followed for so long."] * (UNDEFINED in cells)
+        if UNDEFINED in cells:
+            notes.append(f"{UNDEFINED}: nobody is followed for so long.")
         sections.append(Section("Absolute risks", rows, notes))
     if fit.propensity:
         sections.append(_coefficient_section(fit.propensity, "Propensity model", "propensity term"))
@@ -175,7 +176,8 @@ def fit_sections(fit: Fit) -> list[Section]:
 
 
 def _coefficient_section(fit: Fit, title: str, corner: str) -> Section:
-    ratio, error = tables.RATIOS.get(fit.model.family), "robust " * fit.is_robust + "std. error"
+    ratio = tables.RATIOS.get(fit.model.family)
+    error = "robust std. error" if fit.is_robust else "std. error"
     header = [ratio.replace("_", " ")] if ratio else []
     rows = [[corner, "estimate", error, *header, "95% interval", "p-value"]]
     rows[0] += ["widened by"] if fit.widening else []
@@ -226,7 +228,8 @@ def _proportionality_section(tests: Sequence[Row], is_robust: bool) -> Section:
         shown = UNDEFINED if p_value is None else _p_value(p_value)
         rows.append([each["term"], statistic, str(each["degrees"]), shown])
     notes = ["A small p-value means that an effect changes with time."]
-    notes += ["This test is not robust: it takes all rows as independent."] * is_robust
+    if is_robust:
+        notes.append("This test is not robust: it takes all rows as independent.")
     return Section("Proportional hazards", rows, notes)
 
 
@@ -261,7 +264,8 @@ def survival_sections(
     """Return each group's median survival, the log-rank test, and the numbers at risk."""
     if not survival.curves:
         return []
-    found, about = tables.of_survival(survival), "~" * (not survival.is_exact)
+    found = tables.of_survival(survival)
+    about = "" if survival.is_exact else "~"
     rows = [[by, "rows", "events", "median survival", "95% interval"]]
     for each in found["groups"]:
         median, lower, upper = (
@@ -274,13 +278,13 @@ def survival_sections(
             median += f" by {number(each['not_reached_by'])}"
         interval = f"{lower} to {upper}"
         if each["median_lower"] is None:
-            interval = HIDDEN * (lower == HIDDEN)
+            interval = HIDDEN if lower == HIDDEN else ""
         rows.append([each["group"], number(each["rows"]), number(each["events"]), median, interval])
     notes = _level_notes(found["levels"])
     for test in found["log_rank"]:
         how = f"stratified by {', '.join(test['strata'])}" if test["strata"] else "not stratified"
         notes.append(
-            f"Log-rank test ({how}{', approximate' * (not test['is_exact'])}): chi-squared "
+            f"Log-rank test ({how}{', approximate' if not test['is_exact'] else ''}): chi-squared "
             f"{number(test['chi_squared'])}, degrees of freedom {test['degrees']}, p-value "
             f"{_p_value(test['p_value'])}."
         )
@@ -295,12 +299,12 @@ def survival_sections(
             notes.append(f"{HIDDEN} is unknown, because the noise outweighs those still at risk.")
     else:
         why = f"Curves and medians (~) are approximate: a step has at least {least} events."
-        notes += [why] * bool(about) + _hidden_note(rows, least)
+        notes += ([why] if about else []) + _hidden_note(rows, least)
     sections = [Section("Survival", rows, notes)]
     if survival.marks:
         rows = [["at risk at time", *map(number, survival.marks)]]
         rows += [[each.group, *map(number, each.at_risk)] for each in survival.curves]
-        notes = ["The numbers at risk are interpolated."] * bool(about)
+        notes = ["The numbers at risk are interpolated."] if about else []
         sections.append(Section("Numbers at risk", rows, notes))
     return sections
 

@@ -228,7 +228,7 @@ def _survival(axes: Any, own: Sequence[Curve], survival: Survival, by: str, axis
         axes.plot(
             times[-1], values[-1], "|" if curve.is_complete else "x", color=colour, clip_on=False
         )
-        name = _label(by + curve.group, 28) + ", at risk:" * bool(marks)
+        name = _label(by + curve.group, 28) + (", at risk:" if marks else "")
         write(2 * at, 0, name, color=colour, weight="bold", size=8)
         for mark, count in zip(marks, curve.at_risk[::stride], strict=True):
             write(2 * at + 1, mark, number(count), color=colour, ha="center", size=8)

@@ -19,7 +19,7 @@ def private_summary_sections(summary: Summary, by: str, records: int) -> list[Se
         ["records", *(f"~{number(each)}" for each in (records, *summary.group_rows))],
     ]
     for column in summary.columns:
-        title = column.name + f" ({column.unit})" * bool(column.unit)
+        title = column.name + (f" ({column.unit})" if column.unit else "")
         lines += [[title, *[""] * len(column.statistics)], *_rows(column)]
     notes = ["All values have noise. Brackets give 95% intervals for the values without it."]
     notes.append("A value that does not fit its column's type or entry counts as missing.")

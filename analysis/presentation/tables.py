@@ -72,7 +72,7 @@ def of_summary(summary: Summary) -> dict[str, list[Row]]:
                 cell = place | {"category": name, "count": count, "percent": percent}
                 if each.share_intervals:
                     cell |= _bounds("percent", [100 * it for it in each.share_intervals[at]])
-                categories.append(_marked(cell, ("count", "percent") * (count is None)))
+                categories.append(_marked(cell, ("count", "percent") if count is None else ()))
         histograms += [{"column": column.name, **each.to_json()} for each in column.histogram]
     sizes = zip(summary.groups, summary.group_rows, strict=True)
     groups = [_marked({"group": group, "rows": rows}, ["rows"]) for group, rows in sizes]
@@ -102,7 +102,7 @@ def _differences(summary: Summary) -> list[Row]:
                 if it.count != 0
             )
             smd = None if is_hidden else standardised_difference(groups)
-            rows.append(_marked({"column": column.name, "smd": smd}, ["smd"] * is_hidden))
+            rows.append(_marked({"column": column.name, "smd": smd}, ["smd"] if is_hidden else []))
     return rows
 
 
@@ -206,7 +206,7 @@ def of_survival(survival: Survival) -> dict[str, list[Row]]:
         known = curve.end if survival.is_exact or not steps else curve.starts[-1]
         row["not_reached_by"] = known if curve.is_complete and row["median"] is None else None
         # Only a complete curve shows that a median is not reached.
-        groups.append(_marked(row, ["events", *[*keys] * (not curve.is_complete)]))
+        groups.append(_marked(row, ["events", *([*keys] if not curve.is_complete else [])]))
         at_risk += [
             _marked({"group": curve.group, "time": time, "at_risk": count}, ["at_risk"])
             for time, count in zip(survival.marks, curve.at_risk, strict=True)
@@ -218,7 +218,7 @@ def of_survival(survival: Survival) -> dict[str, list[Row]]:
             | ({"widening": survival.widening} if survival.widening else {})
         )
     name, _, level = survival.event.partition(" = ")
-    event = [{"model": "outcome", "variable": name, "role": EVENT, "level": level}] * bool(level)
+    event = [{"model": "outcome", "variable": name, "role": EVENT, "level": level}] if level else []
     return {
         "groups": groups,
         "curves": curves,

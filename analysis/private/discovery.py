@@ -100,7 +100,9 @@ def complete(study: Study, budget: Budget) -> Steps[Completed]:
             is_free = not is_code[name] or _is_plain(request, name)
             has_other = each.rest or not each.names or (request.kind == STATS and is_free)
             known = in_order({*each.names} - {*entries[name].missing, OTHER})
-            entries[name] = replace(entries[name], categories=known + (OTHER,) * bool(has_other))
+            entries[name] = replace(
+                entries[name], categories=known + ((OTHER,) if has_other else ())
+            )
     dictionary = plain_dictionary(entries)
     budget.view = json.dumps(dictionary)
     return Completed(replace(request, dictionary=dictionary), frozenset(flags))

@@ -63,7 +63,7 @@ def fit_privately(study: Study, budget: Budget, completed: Completed, people: fl
         is_skewed = (
             request.family == GAUSSIAN and outcome.low >= 0 and outcome.deviation > 2 * outcome.mean
         )
-        for at in sorted({*solution.limited, *[design.width] * is_skewed}):
+        for at in sorted({*solution.limited, *([design.width] if is_skewed else [])}):
             name = [*design.labels, design.outcome.name][at]
             if not scales[at].is_indicator:
                 study.warn(

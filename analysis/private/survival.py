@@ -39,7 +39,7 @@ def estimate_privately(
         study.warn(f"there are no curves: {time.fault}")
         return Survival((), None, meaning)
     names = groups.labels if groups else ("all",)
-    share = budget.left * (1 - _TEST * (len(names) > 1))
+    share = budget.left * (1 - _TEST) if len(names) > 1 else budget.left
     times = _times(request, time.high, people / len(names) / budget.deviation(share) ** 2)
     width = 2 * len(times) + 1
     call = {"follow_up": (time, event), "groups": groups, "times": times}

@@ -42,10 +42,11 @@ class Scoring(JsonForm):
         if self.task:
             return f"collect the names of the labels for {self.task}"
         names = ", ".join(
-            f"job {it.name}" + f" (checkpoint {it.height})" * bool(it.height) for it in self.models
+            f"job {it.name}" + (f" (checkpoint {it.height})" if it.height else "")
+            for it in self.models
         )
-        alone = ", and of the same recipe trained on this site's data alone" * self.alone
-        return f"score the model{'s' * (len(self.models) > 1)} of {names}{alone}"
+        alone = ", and of the same recipe trained on this site's data alone" if self.alone else ""
+        return f"score the model{'s' if len(self.models) > 1 else ''} of {names}{alone}"
 
 
 @dataclass(frozen=True)

@@ -11,14 +11,14 @@ def estimate_text(estimate: Estimate, sign: str = "") -> str:
         each if each is None else format(each, f"{sign}.3f" if abs(each) < 1000 else f"{sign}.4g")
         for each in (estimate.value, estimate.low, estimate.high)
     )
-    return f"{value}" + f" ({low} to {high})" * (low is not None)
+    return f"{value}" + (f" ({low} to {high})" if low is not None else "")
 
 
 def scores_lines(title: str, scores: Scores, models: Sequence[str]) -> list[str]:
     """Return a table with a row for each metric and model."""
     versus = [f"difference from {models[0]}", ""] if len(models) > 1 else ["", ""]
     has_intervals = any(each.values[0].low is not None for each in scores.metrics)
-    rows = [["metric", "model", "value" + " (95% interval)" * has_intervals, *versus]]
+    rows = [["metric", "model", "value" + (" (95% interval)" if has_intervals else ""), *versus]]
     for metric in scores.metrics:
         rows.append([metric.name, models[0], estimate_text(metric.values[0]), "", ""])
         further = zip(
@@ -30,7 +30,7 @@ def scores_lines(title: str, scores: Scores, models: Sequence[str]) -> list[str]
         ]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     table = ("  ".join(["", *map(str.ljust, row, widths, strict=True)]).rstrip() for row in rows)
-    return [title + f", on {scores.records:,} records" * bool(scores.records) + ":", *table]
+    return [title + (f", on {scores.records:,} records" if scores.records else "") + ":", *table]
 
 
 def warnings_of(
@@ -52,7 +52,7 @@ def warnings_of(
 def names_of(result: Evaluation) -> list[str]:
     """Return the models' names, with the checkpoint if a job has several."""
     names = [each.name for each in result.models]
-    return [it.name + f":{it.height}" * (names.count(it.name) > 1) for it in result.models]
+    return [it.name + (f":{it.height}" if names.count(it.name) > 1 else "") for it in result.models]
 
 
 def regression_lines(result: Evaluation, only: int | None = None) -> list[str]:

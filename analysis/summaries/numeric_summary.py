@@ -99,7 +99,7 @@ def describe_numbers(
     hides_moments = any(dominated) or any(
         (yield from together(_has_strays(study, it) for it in found))
     )
-    length = MOMENTS_LENGTH * len(found) * (not hides_moments)
+    length = 0 if hides_moments else MOMENTS_LENGTH * len(found)
     opening = ask(exact_moments, length, sources=[each.source for each in found])
     sums = yield from open_sums(opening, *(each.wanted for each in found))
     if hides_moments:

@@ -63,7 +63,8 @@ def summarise(study: Study, profiles: Profiles, rows: int) -> Steps[Summary]:
     for each in sorted(dict.fromkeys(variables), key=lambda it: it.name in request.derived):
         own = {*each.value.columns}
         taken = [at for at, turn in enumerate(turns) if any(own & {*v.value.columns} for v in turn)]
-        turns += [[]] * (max(taken, default=-1) + 1 == len(turns))
+        if max(taken, default=-1) + 1 == len(turns):
+            turns.append([])
         turns[max(taken, default=-1) + 1].append(each)
     study.overlaps |= len(turns) > 1 or bool(request.derived or request.conditions)
     words = 10 * len(variables) * groups.size * len(study.leaders) * study.least

@@ -186,7 +186,7 @@ class Baselines:
             is_damped=variant == DAMPED,
             is_proportional=is_proportional,
         )
-        name = f"{variant}-{split}-{server_rate:g}" + "-proportional" * is_proportional
+        name = f"{variant}-{split}-{server_rate:g}" + ("-proportional" if is_proportional else "")
         return self._trained(name, rate, seed, train)
 
     def _trained(self, name: str, rate: float, seed: int, train: Callable[[Any], int]) -> Path:

@@ -33,7 +33,7 @@ def current_commit() -> str:
         return subprocess.run(command, cwd=ROOT, capture_output=True, text=True).stdout.strip()
 
     changes = git("status", "--porcelain", "-uno", ":!benchmarks/data", ":!benchmarks/RESULTS.md")
-    return git("describe", "--always") + "-dirty" * bool(changes)
+    return git("describe", "--always") + ("-dirty" if changes else "")
 
 
 def origin() -> dict[str, str]:

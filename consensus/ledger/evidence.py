@@ -24,7 +24,7 @@ STATEMENT_BYTES_MAX = 128 * 1024
 EVIDENCE_EPOCHS = 4
 
 
-class Proof(IntEnum):
+class ProofKind(IntEnum):
     """The type of the two statements."""
 
     VOTES = 1
@@ -37,7 +37,7 @@ class Evict:
     """`member` signed both statements, so it is evicted permanently."""
 
     member: bytes
-    proof: Proof
+    proof: ProofKind
     first: bytes
     second: bytes
 
@@ -48,19 +48,19 @@ class Evict:
 def read_evict(reader: Reader) -> Evict:
     """Read one eviction; raises ConsensusError."""
     member, number = reader.take(ID_BYTES), reader.u8()
-    if number not in Proof.__members__.values():
+    if number not in ProofKind.__members__.values():
         raise ConsensusError(
             "unknown-evidence",
             f"the evidence of a member's misbehavior has the unknown type {number}",
         )
     first, second = reader.blob(STATEMENT_BYTES_MAX), reader.blob(STATEMENT_BYTES_MAX)
-    return Evict(member, Proof(number), first, second)
+    return Evict(member, ProofKind(number), first, second)
 
 
 def evidence_of_votes(first: Vote, second: Vote, key: bytes) -> Evict:
     """Two votes of one signer for one place, in the same order whoever saw which one first."""
     one, other = sorted((first.to_bytes(), second.to_bytes()))
-    return Evict(key, Proof.VOTES, one, other)
+    return Evict(key, ProofKind.VOTES, one, other)
 
 
 def check_evidence(evict: Evict, verifier: Verifier, view_change: ReadStatement) -> str | None:
@@ -71,11 +71,11 @@ def check_evidence(evict: Evict, verifier: Verifier, view_change: ReadStatement)
     if evict.first >= evict.second:
         return "evidence-not-canonical"
     match evict.proof:
-        case Proof.VOTES:
+        case ProofKind.VOTES:
             statements = [_read_vote(data, verifier) for data in (evict.first, evict.second)]
-        case Proof.VIEW_CHANGES:
+        case ProofKind.VIEW_CHANGES:
             statements = [view_change(data) for data in (evict.first, evict.second)]
-        case Proof.STATEMENTS:
+        case ProofKind.STATEMENTS:
             read = verifier.read_statement
             statements = [read(data) if read else None for data in (evict.first, evict.second)]
     first, second = statements

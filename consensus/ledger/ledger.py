@@ -38,7 +38,7 @@ from shoal.consensus.ledger.epochs import (
 from shoal.consensus.ledger.evidence import Evict
 from shoal.consensus.ledger.fields import DIGEST_BYTES, ID_BYTES, Reader, blob, u8, u16, u64
 from shoal.consensus.ledger.members import MemberRecord, enter, invitation_refusal, read_member
-from shoal.consensus.ledger.oversight import Oversight, Report, Restore, read_oversight
+from shoal.consensus.ledger.oversight import CostReport, Oversight, Restore, read_oversight
 from shoal.consensus.ledger.records import Checkpoint, Join, Leave, Null, Operation
 from shoal.consensus.ledger.validators import STABILITY_INTERVAL
 from shoal.consensus.quorum import VALIDATORS_MAX, faults, quorum
@@ -317,7 +317,7 @@ class Ledger:
                 self.oversight.object_to(change, operation.validator, self.judges(change.member))
             case Approve(change=change) if change.kind is ChangeKind.REPORT:
                 self.oversight.wake(self.members)
-                report = Report(change.height, change.cost)
+                report = CostReport(change.height, change.cost)
                 self.oversight.reports[change.member, operation.validator] = report
             case Approve():
                 self._count_approval(operation)

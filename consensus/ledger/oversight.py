@@ -46,7 +46,7 @@ class Suspension(NamedTuple):
     restores: int
 
 
-class Report(NamedTuple):
+class CostReport(NamedTuple):
     """What another member's difference cost a member at a checkpoint."""
 
     height: int = 0
@@ -75,7 +75,7 @@ class Oversight:
     objections: dict[tuple[bytes, bytes], int] = field(default_factory=dict)
     suspended: dict[bytes, Suspension] = field(default_factory=dict)
     # The newest report, by (member, reporter).
-    reports: dict[tuple[bytes, bytes], Report] = field(default_factory=dict)
+    reports: dict[tuple[bytes, bytes], CostReport] = field(default_factory=dict)
     is_dormant: bool = False
     # The newest collapse. A snapshot lists it as the suspension of NOBODY.
     collapse: Suspension | None = None
@@ -143,7 +143,7 @@ class Oversight:
             return "not-a-judge"
         if WHOLE_LOSS < change.cost < COST_UNKNOWN:
             return "bad-change"
-        if change.height <= self.reports.get(pair, Report()).height:
+        if change.height <= self.reports.get(pair, CostReport()).height:
             return "stale-height"
         own = sum(each == reporter for _, each in self.reports)
         is_full = own >= OBJECTIONS_PER_MEMBER or len(self.reports) >= REPORTS_MAX
@@ -211,5 +211,5 @@ def read_oversight(reader: Reader) -> Oversight:
     record.collapse = record.suspended.pop(NOBODY, None)
     for _ in range(0 if reader.is_at_end else reader.count(REPORTS_MAX)):
         pair = reader.take(ID_BYTES), reader.take(ID_BYTES)
-        record.reports[pair] = Report(reader.u64(), reader.u16())
+        record.reports[pair] = CostReport(reader.u64(), reader.u16())
     return record

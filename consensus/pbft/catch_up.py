@@ -100,7 +100,7 @@ def _slot_flags(core: Core, sequence: int) -> int:
     return (
         SLOT_PROPOSED * proposed
         | SLOT_PREPARED * prepared
-        | SLOT_COMMITTED * (sequence in core.committed)
+        | (SLOT_COMMITTED if sequence in core.committed else 0)
     )
 
 

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 
 from shoal.consensus.ledger.certificate import Certificate
 from shoal.consensus.ledger.epochs import EpochChain
-from shoal.consensus.ledger.evidence import Evict, Proof, evidence_of_votes
+from shoal.consensus.ledger.evidence import Evict, ProofKind, evidence_of_votes
 from shoal.consensus.ledger.ledger import Ledger, Result
 from shoal.consensus.ledger.records import NULL_DIGEST
 from shoal.consensus.ledger.validators import ReadStatement, Sign, Validators, Verifier
@@ -262,4 +262,4 @@ class Core:
                 self.evictions.append(evidence_of_votes(first, second, key))
             case ViewChange(), ViewChange():
                 one, two = sorted((first.to_bytes(), second.to_bytes()))
-                self.evictions.append(Evict(key, Proof.VIEW_CHANGES, one, two))
+                self.evictions.append(Evict(key, ProofKind.VIEW_CHANGES, one, two))

@@ -26,7 +26,7 @@ from shoal.training.data.media import AUDIO_SUFFIXES, IMAGE_SUFFIXES
 from shoal.training.data.partition import COLUMN, IID, Scheme, group_indices, partition
 from shoal.training.data.published_splits import TRAIN, VALIDATION
 from shoal.training.data.records import Grouping, level_of
-from shoal.training.data.report import NoColumns, Report, Unreadable
+from shoal.training.data.report import NoColumns, ReadingReport, Unreadable
 from shoal.training.data.rows import DataFile, Row
 from shoal.training.data.source import MEMBERS, SPLIT, DataSource
 from shoal.training.tasks.text_table import FEW_VALUES, LABELS, SCORE, TextTable
@@ -139,7 +139,7 @@ def _read(source: str) -> tuple[list[Item], tuple[str, ...]]:
             f"--partition needs a table, a CoNLL file or a folder of images or audio, but {source} "
             "has none. To divide plain text among the members, append ?split=members to --data"
         )
-    items, grouping = [], parsed.grouping(Report())
+    items, grouping = [], parsed.grouping(ReadingReport())
     for table, split in tables:
         try:
             found = [*parsed.convert(table, lambda _, rows: rows)]

@@ -26,7 +26,7 @@ from shoal.aggregation.weighting.screening import (
     Results,
 )
 from shoal.consensus.ledger.changes import NOBODY, Change, ChangeKind, objection
-from shoal.consensus.ledger.oversight import COST_UNKNOWN, JUDGES_MIN, WHOLE_LOSS, Report
+from shoal.consensus.ledger.oversight import COST_UNKNOWN, JUDGES_MIN, WHOLE_LOSS, CostReport
 from shoal.node.common.signals import Watch
 from shoal.node.daemon.collapses import Collapses
 from shoal.node.daemon.measurements import Contributions, Measurements
@@ -96,7 +96,7 @@ class Screening:
         # The members whose responses are negated, which may include this node.
         self._mirrors: set[bytes] = set()
         # What this node has last measured of the members that differ.
-        self._reports: dict[bytes, Report] = {}
+        self._reports: dict[bytes, CostReport] = {}
         self._largest: dict[bytes, float] = {}
         self._sized = self._testing = self._pause = self._resumes_at = 0
         self._overdue_at, self._held_until = 1, 0.0
@@ -367,7 +367,7 @@ class Screening:
                 await self._by_full_trust(cut, members, loss)
             for member in self._differing().intersection(members if self._suspends else ()):
                 cost = await self._cost(cut, member, loss, effects[member].loss)
-                self._report(member, Report(cut.height, cost))
+                self._report(member, CostReport(cut.height, cost))
         finally:
             self._testing, self._searched = 0, cut.height
             self._state.evaluated.notify()
@@ -468,7 +468,7 @@ class Screening:
             self._record(DIRECTION, rounds[-1].members, results, cut.height)
         if (self._pause or self._state.genesis.budget) and len(rounds) >= response.DIRECTION_ROUNDS:
             for member in self._differing() - self._reports.keys():
-                self._report(member, Report(cut.height, COST_UNKNOWN))
+                self._report(member, CostReport(cut.height, COST_UNKNOWN))
         # The cost of sketched pulls grows with the number of rounds, but they can be made up for.
         is_overdue = self._is_at_end or len(rounds) % response.ROUNDS_MIN == 0
         if not (response.suspects(rounds) and (is_overdue or self._is_affordable)):
@@ -480,10 +480,10 @@ class Screening:
             # An objection that has been made is renewed until enough members agree.
             self._record(RESPONSE, (), results, cut.height)
 
-    def _report(self, member: bytes, report: Report) -> None:
+    def _report(self, member: bytes, report: CostReport) -> None:
         record = self._state.member.replica.ledger.oversight
         known = record.reports.get((member, self._state.node_id))
-        before = self._reports.setdefault(member, known or Report())
+        before = self._reports.setdefault(member, known or CostReport())
         if abs(report.cost - before.cost) > COST_CHANGE * before.cost:
             self._reports[member] = report
             log.info("member.differs", member=short(member), cost_permille=report.cost)

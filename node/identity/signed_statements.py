@@ -11,7 +11,7 @@ signed.
 
 from dataclasses import dataclass
 
-from shoal.consensus.ledger.evidence import Evict, Proof
+from shoal.consensus.ledger.evidence import Evict, ProofKind
 from shoal.consensus.ledger.records import operation_bytes
 from shoal.consensus.ledger.validators import ReadStatement, Statement
 from shoal.gossip.delta import HEADER_BYTES, SIGNATURE_BYTES, Delta, DeltaHeader
@@ -96,4 +96,4 @@ def _read_delta(data: bytes, mesh_id: bytes) -> Statement | None:
 def eviction(member: bytes, one: bytes, other: bytes) -> bytes:
     """The operation that evicts a member for two conflicting statements."""
     first, second = sorted((one, other))
-    return operation_bytes(Evict(member, Proof.STATEMENTS, first, second))
+    return operation_bytes(Evict(member, ProofKind.STATEMENTS, first, second))

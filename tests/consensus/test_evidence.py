@@ -13,7 +13,7 @@ from shoal.consensus.ledger.evidence import (
     EVIDENCE_EPOCHS,
     STATEMENT_BYTES_MAX,
     Evict,
-    Proof,
+    ProofKind,
     Statement,
     evidence_of_votes,
 )
@@ -47,17 +47,19 @@ def vote(digest: bytes = ONE, **changes: object) -> Vote:
     return MESH.vote(digest=digest, **fields)  # type: ignore[arg-type]
 
 
-def evict(one: bytes, other: bytes, proof: Proof = Proof.VOTES, member: int = ATTACKER) -> Evict:
+def evict(
+    one: bytes, other: bytes, proof: ProofKind = ProofKind.VOTES, member: int = ATTACKER
+) -> Evict:
     first, second = sorted((one, other))
     return Evict(MESH.keys[member], proof, first, second)
 
 
 def votes(one: Vote, other: Vote, member: int = ATTACKER) -> Evict:
-    return evict(one.to_bytes(), other.to_bytes(), Proof.VOTES, member)
+    return evict(one.to_bytes(), other.to_bytes(), ProofKind.VOTES, member)
 
 
 def changes(one: ViewChange, other: ViewChange, member: int = ATTACKER) -> Evict:
-    return evict(one.to_bytes(), other.to_bytes(), Proof.VIEW_CHANGES, member)
+    return evict(one.to_bytes(), other.to_bytes(), ProofKind.VIEW_CHANGES, member)
 
 
 def two_stories() -> tuple[ViewChange, ViewChange]:
@@ -92,12 +94,12 @@ def note(author: int, place: bytes, content: bytes) -> bytes:
 
 def test_statements_of_other_parts_are_read_by_whoever_knows_them() -> None:
     reading = Verifier(MESH.validators, MESH.keyring.verify, read_statement=read_note)
-    lie = evict(note(ATTACKER, b"1", b"yes"), note(ATTACKER, b"1", b"no"), Proof.STATEMENTS)
+    lie = evict(note(ATTACKER, b"1", b"yes"), note(ATTACKER, b"1", b"no"), ProofKind.STATEMENTS)
     assert validate(lie, reading) is None
     assert validate(lie, VERIFIER) == "evidence-invalid", "nobody here can read it"
-    apart = evict(note(ATTACKER, b"1", b"yes"), note(ATTACKER, b"2", b"no"), Proof.STATEMENTS)
+    apart = evict(note(ATTACKER, b"1", b"yes"), note(ATTACKER, b"2", b"no"), ProofKind.STATEMENTS)
     assert validate(apart, reading) == "evidence-of-two-things"
-    two = evict(note(ATTACKER, b"1", b"yes"), note(1, b"1", b"no"), Proof.STATEMENTS)
+    two = evict(note(ATTACKER, b"1", b"yes"), note(1, b"1", b"no"), ProofKind.STATEMENTS)
     assert validate(two, reading) == "evidence-of-two-things"
     framed = replace(lie, member=MESH.keys[1])
     assert validate(framed, reading) == "evidence-of-somebody-else"
@@ -135,8 +137,8 @@ USELESS: list[tuple[str, Callable[[], Evict], str]] = [
     ("no validator", lambda: votes(vote(ONE), replace(vote(OTHER), signer=9)), "invalid"),
     ("no votes", lambda: evict(b"a", b"b"), "invalid"),
     ("trailing", lambda: evict(vote(ONE).to_bytes(), vote(OTHER).to_bytes() + b"x"), "invalid"),
-    ("not VIEW-CHANGEs", lambda: replace(LYING, proof=Proof.VIEW_CHANGES), "invalid"),
-    ("not votes", lambda: replace(changes(*two_stories()), proof=Proof.VOTES), "invalid"),
+    ("not VIEW-CHANGEs", lambda: replace(LYING, proof=ProofKind.VIEW_CHANGES), "invalid"),
+    ("not votes", lambda: replace(changes(*two_stories()), proof=ProofKind.VOTES), "invalid"),
     (
         "other views",
         lambda: changes(empty_change(MESH, ATTACKER, 1), empty_change(MESH, ATTACKER, 2)),
@@ -199,7 +201,9 @@ def test_the_operation_comes_back_as_it_went(lie: Evict) -> None:
 
 
 def test_the_largest_evidence_fits_into_an_operation() -> None:
-    full = Evict(ONE, Proof.VIEW_CHANGES, bytes(STATEMENT_BYTES_MAX), bytes(STATEMENT_BYTES_MAX))
+    full = Evict(
+        ONE, ProofKind.VIEW_CHANGES, bytes(STATEMENT_BYTES_MAX), bytes(STATEMENT_BYTES_MAX)
+    )
     assert len(operation_bytes(full)) <= OPERATION_BYTES_MAX
 
 
@@ -307,7 +311,7 @@ def test_the_only_validator_is_not_evicted_whatever_it_did() -> None:
 def test_a_replica_is_told_how_to_read_what_it_does_not_know() -> None:
     mesh = Mesh(4)
     lie = operation_bytes(
-        evict(note(ATTACKER, b"1", b"yes"), note(ATTACKER, b"1", b"no"), Proof.STATEMENTS)
+        evict(note(ATTACKER, b"1", b"yes"), note(ATTACKER, b"1", b"no"), ProofKind.STATEMENTS)
     )
     replica = Replica(
         Config(me=mesh.keys[0], read_statement=read_note),

@@ -26,8 +26,8 @@ from shoal.consensus.ledger.oversight import (
     FORMER_MAX,
     OBJECTIONS_MAX,
     REPORTS_MAX,
+    CostReport,
     Oversight,
-    Report,
     Suspension,
 )
 from shoal.consensus.ledger.records import ADDRESS_BYTES_MAX
@@ -153,7 +153,7 @@ def test_a_full_ledger_fits_where_it_has_to() -> None:
         objections={(each, each): 1 for each in names(OBJECTIONS_MAX)},
         suspended=dict.fromkeys([*names(MEMBERS_MAX + 1)][1:], Suspension(3, 1, 1)),
         collapse=Suspension(3, 1, 1),
-        reports={(each, each): Report(1, 1) for each in names(REPORTS_MAX)},
+        reports={(each, each): CostReport(1, 1) for each in names(REPORTS_MAX)},
     )
     snapshot = ledger.snapshot()
     assert len(snapshot) <= LEDGER_BYTES_MAX
@@ -172,7 +172,7 @@ def test_a_snapshot_is_restored_with_any_of_its_optional_parts(parts):
     ledger = Ledger.genesis(MESH_ID, [], [first])
     if has_admissions:
         ledger.admissions = Admissions(Approval.LIMITED, {}, {second: None})
-    reports = {(first, second): Report(1, 1)} if has_reports else {}
+    reports = {(first, second): CostReport(1, 1)} if has_reports else {}
     ledger.oversight = Oversight(reports=reports) if has_oversight else Oversight(is_dormant=True)
     ledger.inviters = {second: first} if has_inviters else {}
     restored = Ledger.restore(ledger.snapshot())

@@ -69,7 +69,7 @@ def sliced(data: bytes) -> None:
     except DeltaError:
         return
     # A proof may list a place twice.
-    assert found.to_bytes() == data or isinstance(found, messages.Proof)
+    assert found.to_bytes() == data or isinstance(found, messages.PairKeys)
 
 
 def sliced_seeds() -> list[bytes]:
@@ -85,7 +85,7 @@ def sliced_seeds() -> list[bytes]:
         messages.Repair(1, 5, bytes(8)),
         messages.Statement(3, bytes(16)),
         messages.Evidence(9, [0, 1, 2]),
-        messages.Proof({2: bytes(32)}),
+        messages.PairKeys({2: bytes(32)}),
         messages.Lost(),
     )
     return [each.to_bytes() for each in every]

@@ -7,7 +7,7 @@ from unittest.mock import MagicMock, Mock
 import pytest
 
 from shoal.node.common.memory import MemoryFacts
-from shoal.serving.checkpoint_watcher import CheckpointWatcher, Opened
+from shoal.serving.checkpoint_watcher import CheckpointWatcher, LoadedModel
 from shoal.serving.errors import RequestError
 from shoal.serving.on_request import OnRequest
 from shoal.serving.scheduler import Scheduler
@@ -19,7 +19,7 @@ from tests.node.serving_fixtures import certify
 async def test_the_least_recently_used_model_is_unloaded(tmp_path):
     for height in range(11, 16):
         certify(tmp_path, height)
-    opener = Mock(base=tmp_path / "base", side_effect=lambda _: Opened(None, Mock(), None))
+    opener = Mock(base=tmp_path / "base", side_effect=lambda _: LoadedModel(None, Mock(), None))
     watcher = CheckpointWatcher(tmp_path, trust=None, open_text=opener, clock=time.time)
     current = watcher.first()
     more = OnRequest(watcher, lambda: current)
@@ -39,7 +39,7 @@ async def test_the_least_recently_used_model_is_unloaded(tmp_path):
 async def test_a_model_that_exceeds_the_memory_of_the_container_is_refused(tmp_path, monkeypatch):
     for height in (11, 12):
         certify(tmp_path, height)
-    opener = Mock(base=tmp_path / "base", side_effect=lambda _: Opened(None, Mock(), None))
+    opener = Mock(base=tmp_path / "base", side_effect=lambda _: LoadedModel(None, Mock(), None))
     watcher = CheckpointWatcher(tmp_path, trust=None, open_text=opener, clock=time.time)
     current = watcher.first()
     container = MemoryFacts(total=1 << 40, available=1 << 40, limit=9999)

@@ -9,7 +9,7 @@ from dataclasses import replace
 
 from shoal.consensus.ledger.certificate import Certificate
 from shoal.consensus.ledger.epochs import EpochLink, EpochRecord, ledger_digest_of
-from shoal.consensus.ledger.evidence import Evict, Proof
+from shoal.consensus.ledger.evidence import Evict, ProofKind
 from shoal.consensus.ledger.records import operation_bytes
 from shoal.consensus.ledger.votes import Vote, VoteKind
 from shoal.consensus.pbft.messages import Epochs, Request, encode
@@ -110,7 +110,7 @@ class Rewriter(Attacker):
             vote = Vote(VoteKind.COMMIT, epoch, 0, 1, digest, signer, bytes(SIGNATURE_BYTES))
             statements.append(self.coalition.signed(vote).to_bytes())
         first, second = sorted(statements)
-        evict = Evict(book.latest.keys[accused], Proof.VOTES, first, second)
+        evict = Evict(book.latest.keys[accused], ProofKind.VOTES, first, second)
         return encode(Request(operation_bytes(evict)))
 
     def _beyond(self, data: bytes) -> bytes:

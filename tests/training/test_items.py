@@ -1,6 +1,7 @@
 """The rows that a site records as trained on, and the scores of single records."""
 
 import json
+from itertools import compress
 
 import pytest
 import torch
@@ -50,6 +51,23 @@ def test_the_terms_of_conversations_add_up_to_their_loss(workload, tmp_path):
         whole = workload.evaluate_source(module, source, torch.device("cpu")).score
     losses, tokens = zip(*(terms_of(it, has_labels=False)["loss"] for it in scores), strict=True)
     assert (sum(losses) / sum(tokens), sum(tokens)) == (pytest.approx(whole["loss"]), whole.count)
+
+
+def test_a_run_a_job_and_the_command_give_the_same_score_on_the_same_rows(workload, tmp_path):
+    data = workload.read(source := chats(tmp_path / "chats.jsonl", 60))
+    trained = keys_of(workload.trained_items(source, data))
+    items, _ = workload.test_items(source)
+    is_held_out = [not keys_of([each]) & trained for each in items]
+    rows = compress((tmp_path / "chats.jsonl").read_text().splitlines(), is_held_out)
+    (held_out := tmp_path / "held_out.jsonl").write_text("\n".join(rows))
+    model, device = workload.build(0), torch.device("cpu")
+    with evaluating(model.module):
+        run = workload.evaluate(model, data, full=True)
+        contents = [each.content for each in compress(items, is_held_out)]
+        job = workload.score_items(workload.scorer(model.module, device), contents)
+    command = workload.evaluate_source(model.module, str(held_out), device).score
+    assert run.count == job.count == command.count > 0
+    assert [job["loss"], command["loss"]] == pytest.approx([run["loss"]] * 2, rel=1e-5)
 
 
 def test_the_terms_of_other_tasks():

@@ -60,7 +60,7 @@ def ignored_note(names: Iterable[str], used: Collection[str]) -> str:
     """Return a note on the columns that are not used, or "" if there are none."""
     tops = {name.split(".")[0] for name in used}
     ignored = [f'"{n:.40}"' for n in names if n not in {*used, *tops} and not is_identifier(n)]
-    more = " and more" * (len(ignored) > 8)
+    more = " and more" if len(ignored) > 8 else ""
     return f"unused columns: {', '.join(ignored[:8])}{more}" if ignored else ""
 
 

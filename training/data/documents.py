@@ -26,7 +26,7 @@ from shoal.training.data.conversations import Document, InvalidRow, NoDocument, 
 from shoal.training.data.layout import HEAD_ROWS, numbered, split_anywhere
 from shoal.training.data.parallel import parallel_files
 from shoal.training.data.records import Grouping, is_named, level_of
-from shoal.training.data.report import NoColumns, Report, Unreadable
+from shoal.training.data.report import NoColumns, ReadingReport, Unreadable
 from shoal.training.data.rows import CONLL, FORMATS, SNIFFED_FILES, XML, DataFile, Row, Rows
 from shoal.training.data.source import ADVICE, ANSWERS, DATA_SUFFIXES, SPLIT, DataSource
 from shoal.training.errors import TrainingError
@@ -59,7 +59,7 @@ class FileDocuments(DataSource):
     """The documents of a data source, in order. `report` describes the last iteration."""
 
     progress: ReadProgress | None = None
-    report: Report = field(default_factory=Report)
+    report: ReadingReport = field(default_factory=ReadingReport)
 
     @classmethod
     def of(cls, source: str, tell: ReadProgress | None = None, *, for_test: bool = False) -> Self:
@@ -73,7 +73,11 @@ class FileDocuments(DataSource):
         """Identifies these documents, apart from the files' content."""
         columns = (f"{role}={name}" for role, name in self.columns.items())
         record = self.record and f"{RECORD}={self.record}, {STRAYS}={self.keeps_strays}"
-        extra = [record, self.answers and f"{ANSWERS}={self.answers}", SPLIT * self.is_shared]
+        extra = [
+            record,
+            self.answers and f"{ANSWERS}={self.answers}",
+            SPLIT if self.is_shared else "",
+        ]
         extra += [self.format, f"published splits={not self.ignores_splits}"]
         options = (self.encoding or "", str(self.learns_all), *filter(None, extra))
         return (str(self.path.resolve()), *columns, *options, *self.patterns)
@@ -133,9 +137,9 @@ class FileDocuments(DataSource):
 
         With `by_content`, any column with a few recurring values counts, whatever its name.
         """
-        grouping = self.grouping(Report())
+        grouping = self.grouping(ReadingReport())
         for path in islice(self.sizes_and_splits()[0], HEAD_ROWS):
-            file = self.open(path, self._columns().select, Report())
+            file = self.open(path, self._columns().select, ReadingReport())
             file.labelled = True
             with suppress(Unreadable):
                 for _, rows in file.tables() if _is_table(file) else ():
@@ -147,7 +151,7 @@ class FileDocuments(DataSource):
 
     def sizes_and_splits(self) -> tuple[dict[Path, int], dict[Path, str]]:
         """Begin a new report, and return the sizes and splits of the files to read."""
-        self.report = Report()
+        self.report = ReadingReport()
         sizes = {Path(name): size for name, size, _ in self.stamps()}
         self.report.files = len(sizes)
         if self.is_dataset and not self.patterns:
@@ -232,7 +236,7 @@ class FileDocuments(DataSource):
             except InvalidRow as error:
                 raise TrainingError(f"{path}:{number}: {error}") from None
         if skipped:
-            self.report.left_out[name] = f"{skipped} row{'s' * (skipped > 1)}: {reason}"
+            self.report.left_out[name] = f"{skipped} row{'s' if skipped > 1 else ''}: {reason}"
 
     def _chat(
         self, path: Path, messages: Iterable[chats.ChatMessage], *, is_whatsapp: bool = False

@@ -23,7 +23,7 @@ from shoal.training.data.layout import HEAD_ROWS, are_entity_tags
 from shoal.training.data.parallel import parallel_files
 from shoal.training.data.published_splits import TRAIN, named_split
 from shoal.training.data.records import ROW
-from shoal.training.data.report import Report, Unreadable
+from shoal.training.data.report import ReadingReport, Unreadable
 from shoal.training.data.rows import FORMATS, SNIFFED_FILES, XML, DataFile, Row, Rows
 from shoal.training.data.source import ADVICE, DATA_SUFFIXES, DataSource
 from shoal.training.errors import TrainingError
@@ -87,7 +87,7 @@ class ExampleReader:
     ) -> None:
         """With `has_task`, the task is chosen, so even a single folder of texts is a label."""
         self.source, self._has_task = source, has_task
-        self.report = Report()
+        self.report = ReadingReport()
         self._source = parsed = DataSource.parse(source, for_test=for_test)
         # Until the task is chosen, a refusal would be mistaken for data of another task.
         self.keeps_strays = parsed.keeps_strays = parsed.keeps_strays or not has_task

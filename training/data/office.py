@@ -140,5 +140,7 @@ class _TextExtractor(HTMLParser):
         if not self._pre_depth:
             needs_space = data[:1].isspace() and not self._last_character.isspace()
             words = " ".join(data.split())
-            data = " " * needs_space + words + " " * (bool(words) and data[-1:].isspace())
+            before = " " if needs_space else ""
+            after = " " if words and data[-1:].isspace() else ""
+            data = before + words + after
         self._add(data)

@@ -17,7 +17,7 @@ from shoal.tables.header import names_in
 from shoal.training.data.columns import cell, find_column
 from shoal.training.data.conversations import as_seen
 from shoal.training.data.published_splits import VALIDATION, named_split
-from shoal.training.data.report import NoColumns, Report
+from shoal.training.data.report import NoColumns, ReadingReport
 from shoal.training.data.rows import Row
 from shoal.training.errors import TrainingError
 
@@ -73,7 +73,9 @@ class Grouping:
     All methods may raise TrainingError. They add the units that they use to the report.
     """
 
-    def __init__(self, option: str, path: Path, report: Report, *, keeps_strays: bool) -> None:
+    def __init__(
+        self, option: str, path: Path, report: ReadingReport, *, keeps_strays: bool
+    ) -> None:
         """`path` is the file or directory of the source."""
         self._option, self._keeps_strays, self._report = option, keeps_strays, report
         self._root = path if os.path.isdir(path) else path.parent
@@ -204,7 +206,7 @@ def unit_lines(
     if not (is_private or are_grouped(units)):
         return ()
     line = f"the unit of privacy is {' or '.join(sorted(units)) or DOCUMENT}: "
-    line += f"{records:,} record{'s' * (records != 1)}"
+    line += f"{records:,} record{'s' if records != 1 else ''}"
     if are_grouped(units):
         are_rows = all(each.startswith(COLUMN) for each in units)
         line += f" with {items:,} {'rows' if are_rows else noun}"

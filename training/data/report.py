@@ -4,7 +4,7 @@ from dataclasses import dataclass, field
 
 
 @dataclass(slots=True)
-class Report:
+class ReadingReport:
     """How many files were read, and which were skipped or read in an unexpected way."""
 
     files: int = 0

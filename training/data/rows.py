@@ -49,7 +49,7 @@ from shoal.training.data.layout import (
     numbered,
 )
 from shoal.training.data.published_splits import TRAIN, named_split
-from shoal.training.data.report import NoColumns, Report, Unreadable
+from shoal.training.data.report import NoColumns, ReadingReport, Unreadable
 from shoal.training.errors import TrainingError, one_line
 
 Row = dict[str, Any]
@@ -89,7 +89,7 @@ class DataFile:
     # For a directory: the files that are its rows, each with its label.
     texts: Sequence[tuple[Path, str]] = ()
     # Receives notes on guesses.
-    report: Report = field(default_factory=Report)
+    report: ReadingReport = field(default_factory=ReadingReport)
     _stream: TextIO | None = None
     _layout: tuple[str, Header] | None = field(default=None, init=False)
 

@@ -27,7 +27,7 @@ from shoal.training.data.columns import PURPOSES
 from shoal.training.data.layout import Select
 from shoal.training.data.published_splits import TEST, TRAIN, TRAIN_ONLY, VALIDATION, find_splits
 from shoal.training.data.records import Grouping
-from shoal.training.data.report import Report, Unreadable
+from shoal.training.data.report import ReadingReport, Unreadable
 from shoal.training.data.rows import FORMATS, DataFile, Rows
 from shoal.training.errors import TrainingError
 
@@ -146,11 +146,11 @@ class DataSource:
             return [self.path]
         return files_in(self.path, self.patterns)
 
-    def open(self, path: Path, select: Select, report: Report) -> DataFile:
+    def open(self, path: Path, select: Select, report: ReadingReport) -> DataFile:
         """Return one of the files, to be read with these options."""
         return DataFile(path, select, self.encoding, format=self.format, report=report)
 
-    def grouping(self, report: Report) -> Grouping:
+    def grouping(self, report: ReadingReport) -> Grouping:
         """Return what assigns records during one pass over the data."""
         grouping = Grouping(self.record, self.path, report, keeps_strays=self.keeps_strays)
         selected = ",".join([*self.columns.values(), self.label]).split(",")
@@ -162,7 +162,7 @@ class DataSource:
             grouping.keeps_id = True
         return grouping
 
-    def splits(self, files: Sequence[Path], report: Report) -> dict[Path, str]:
+    def splits(self, files: Sequence[Path], report: ReadingReport) -> dict[Path, str]:
         """Return the files to read with their published splits, or "", and report the others."""
         names = {path.relative_to(self.path).as_posix(): path for path in files}
         tables = frozenset(name for name in names if suffix_of(names[name]) in FORMATS)
@@ -190,7 +190,7 @@ class DataSource:
         file.report.left_out |= {name: str(error) for name, error in skipped.items()}
 
     def _chosen(
-        self, names: Sequence[str], tables: frozenset[str], prefix: str, report: Report
+        self, names: Sequence[str], tables: frozenset[str], prefix: str, report: ReadingReport
     ) -> dict[str, str]:
         found = {} if self.ignores_splits else find_splits(names, tables)
         present = {each.split for each in found.values()}

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from functools import lru_cache
 from typing import Any
 
-from shoal.training.data.report import Report
+from shoal.training.data.report import ReadingReport
 
 
 class Spellings:
@@ -22,7 +22,7 @@ class Spellings:
         """Return the known spelling, or the label itself."""
         return label if label in self._exact else self._by_key.get(_key(label), label)
 
-    def apply(self, target: Any, report: Report, file: object) -> Any:
+    def apply(self, target: Any, report: ReadingReport, file: object) -> Any:
         """Respell a label, or those within a list of labels or spans, and report it."""
         if isinstance(target, list | tuple):
             return type(target)(self.apply(each, report, file) for each in target)

@@ -48,7 +48,8 @@ class DocumentEncoder:
     @property
     def identity(self) -> str:
         """A fingerprint that is equal only for encoders with the same output."""
-        return f"{self.tokenizer.identity} {self.one_stream}{' counted records' * self.by_record}"
+        records = " counted records" if self.by_record else ""
+        return f"{self.tokenizer.identity} {self.one_stream}{records}"
 
     def encode(self, documents: Sequence[Document]) -> list[Encoded]:
         """Return the tokens of each document, including those before and after it."""

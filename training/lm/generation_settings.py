@@ -141,7 +141,7 @@ def _number(
     if value is None:
         return None
     if type(value) not in ((int,) if whole else (int, float)) or not least <= value <= most:
-        raise _wrong(content, name, f"a {'whole ' * whole}number from {least} to {most}")
+        raise _wrong(content, name, f"a {'whole ' if whole else ''}number from {least} to {most}")
     return value
 
 

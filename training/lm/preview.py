@@ -6,7 +6,7 @@ from itertools import chain, islice
 import numpy as np
 
 from shoal.training.data.documents import FileDocuments
-from shoal.training.data.report import Report
+from shoal.training.data.report import ReadingReport
 from shoal.training.data.split import DOCUMENTS_SHARE
 from shoal.training.lm.build import outline
 from shoal.training.lm.corpus import (
@@ -57,7 +57,7 @@ def preview(settings: WorkloadSettings, tokenizer: Tokenizer, source: str, count
     counts = {n: getattr(summary, n) for n in ("documents", "conversations", "tokens", "learned")}
     facts = {"files": files, **counts, "lengths": lengths, "sequence": sequence, "longer": longer}
     facts |= {"records": summary.records} if summary.records else {}
-    report = Report(summary.files, summary.left_out, summary.notes)
+    report = ReadingReport(summary.files, summary.left_out, summary.notes)
     return Preview(lines, facts, report, [_segments(each, tokenizer) for each in first])
 
 

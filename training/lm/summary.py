@@ -8,7 +8,7 @@ from typing import Any, Self
 
 from shoal.training.data.conversations import Conversation, Question, question_of
 from shoal.training.data.records import unit_lines
-from shoal.training.data.report import Report
+from shoal.training.data.report import ReadingReport
 
 # Longer documents are counted as this long.
 LENGTH_MAX = 1 << 15
@@ -66,7 +66,7 @@ class Summary:
             total.lengths = dict(Counter(total.lengths) + Counter(each.lengths))
         return total
 
-    def note(self, report: Report) -> None:
+    def note(self, report: ReadingReport) -> None:
         """Record the skipped files, up to LISTED_MAX of them."""
         self.files, self.units = report.files, sorted(report.units)
         self.left_out |= dict(islice(report.left_out.items(), LISTED_MAX))

@@ -352,9 +352,8 @@ class LanguageWorkload(Workload):
 
     def score_items(self, model: LanguageModel, contents: Sequence[Document]) -> Score:
         # The length must not depend on a site's settings, or its losses could not be pooled.
-        sequence = min(EVALUATION_SEQUENCE, model.context_length or EVALUATION_SEQUENCE)
         encoder = DocumentEncoder(self.tokenizer, one_stream=self._masked)
-        return model.score(document_batches(contents, encoder, sequence))
+        return model.score(document_batches(contents, encoder, _usual_sequence(model)))
 
     @property
     def privacy_obstacle(self) -> str:
@@ -385,10 +384,9 @@ class LanguageWorkload(Workload):
 
     def evaluate_source(self, module: Any, source: str, device: torch.device) -> Evaluation:
         documents = documents_of(source, for_test=True)
-        model = LanguageModel(module, device)
-        model.chunks_loss, sequence = True, self.settings.sequence
+        model, sequence = self.scorer(module, device), self.settings.sequence
         if "sequence" not in self.settings.model_fields_set:
-            sequence = min(EVALUATION_SEQUENCE, model.context_length or EVALUATION_SEQUENCE)
+            sequence = _usual_sequence(model)
         if sequence > (context := model.context_length or sequence):
             raise TrainingError(
                 f"--sequence {sequence} exceeds the model's context of {context} tokens"
@@ -404,6 +402,10 @@ class LanguageWorkload(Workload):
         # A larger loss would overflow.
         means = {**score.means, "perplexity": math.exp(min(score["loss"], 700))}
         return Evaluation(replace(score, means=means), skipped, sequence)
+
+
+def _usual_sequence(model: LanguageModel) -> int:
+    return min(EVALUATION_SEQUENCE, model.context_length or EVALUATION_SEQUENCE)
 
 
 def _item(document: Document) -> Item:

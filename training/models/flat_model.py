@@ -131,7 +131,11 @@ class FlatModel(ABC):
 
     @abstractmethod
     def score(self, batches: Iterable[Any]) -> Score:
-        """Return the loss and the metrics over these batches. Call it in evaluation mode."""
+        """Return the loss and the metrics over these batches. Call it in evaluation mode.
+
+        A run's validation, an evaluation job and `shoal evaluate` all get their scores from here.
+        They differ only in which examples they select.
+        """
 
     def end_training(self) -> None:
         """Free the gradients, and drop the flat vectors so that only the module holds weights."""

@@ -93,8 +93,9 @@ class Privacy:
         """The mesh's privacy guarantees, as a sentence."""
         sums = "members see only sums of three or more updates" if self.secure_aggregation else ""
         if not self.has_budget:
-            further = ["dataset sizes"] * self.weighted
-            further += ["validation metrics"] * self.sum_metrics
+            further = ["dataset sizes"] if self.weighted else []
+            if self.sum_metrics:
+                further.append("validation metrics")
             return f"{sums}, and of their {' and '.join(further)}" if further else sums
         batch = "on all records" if self.full_batch else f"of {self.lot} records each"
         budget = (

@@ -11,7 +11,7 @@ from shoal.training.data.examples import Example, ExampleReader
 from shoal.training.data.passages import IRRELEVANT
 from shoal.training.data.published_splits import VALIDATION
 from shoal.training.data.records import ONE_RECORD, RecordError, unit_lines
-from shoal.training.data.report import Report
+from shoal.training.data.report import ReadingReport
 from shoal.training.data.spellings import Spellings
 from shoal.training.data.split import EXAMPLES_SHARE, content_hash, is_held_out
 from shoal.training.errors import TrainingError
@@ -29,7 +29,7 @@ FILES_SHOWN = 4
 class Dataset:
     """The examples of a data source, their label counts, and a report of what was skipped."""
 
-    report: Report
+    report: ReadingReport
     examples: list[Example] = field(default_factory=list)
     labels: Counter[str] = field(default_factory=Counter)
     # The number of examples that the task cannot use, and the labels that the mesh lacks.
@@ -149,7 +149,7 @@ def describe(sources: Sequence[Dataset], *, is_private: bool = False) -> tuple[s
     left_out = [f"{file}: {why}" for each in sources for file, why in each.report.left_out.items()]
     notes = _merged_notes(sources)
     usable, unusable = (sum(len(n.examples) for n in sources), sum(n.unusable for n in sources))
-    found = f"; {len(labels)} label{'s' * (len(labels) > 1)}: {counted}" if labels else ""
+    found = f"; {len(labels)} label{'s' if len(labels) > 1 else ''}: {counted}" if labels else ""
     lines = [f"{usable:,} examples{_negatives_text(sources)}{found}"]
     if unusable:
         unknown = sum((each.unknown_labels for each in sources), Counter[str]())

@@ -93,7 +93,7 @@ def _find(language: str, codes: Collection[str]) -> str:
 
 
 def _some(codes: Collection[str]) -> str:
-    return ", ".join([*codes][:CODES_SHOWN]) + ", ..." * (len(codes) > CODES_SHOWN)
+    return ", ".join([*codes][:CODES_SHOWN]) + (", ..." if len(codes) > CODES_SHOWN else "")
 
 
 def _is_marian(tokenizer: Any) -> bool:

@@ -127,12 +127,14 @@ def _heads(request: ModelRequest, task: BuiltinTask, top: int, *, has_bias: bool
     if request.privacy is not None:
         # DP-SGD has too few steps for a fixed output layer, and a pretrained one is worth keeping.
         is_free = request.lora is None and request.layers is None and not has_declared_outputs(task)
-        return [STOCK, *[PROBE] * (is_free and task.suits_linear_probe)]
+        return [STOCK, PROBE] if is_free and task.suits_linear_probe else [STOCK]
     is_new = request.lora is None and top > 0 and not has_pretrained_rows(task)
-    further = [ALIGNED] * (task.aligns_output and has_bias) + [SEPARATE] * (
-        task.learns_output and is_new
-    )
-    return [STOCK, FIXED, *further]
+    choices = [STOCK, FIXED]
+    if task.aligns_output and has_bias:
+        choices.append(ALIGNED)
+    if task.learns_output and is_new:
+        choices.append(SEPARATE)
+    return choices
 
 
 def with_padding(task: BuiltinTask) -> BuiltinTask:

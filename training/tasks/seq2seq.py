@@ -75,11 +75,10 @@ class TextToText(Seq2SeqTask):
         texts, generation = [each.inputs for each in examples], module.generation_config
         language = language or ":".join(filter(None, self._languages))
         if not (pair := languages.choose_languages(self.processor, generation, language, texts)):
-            return {}, ", ignoring --language since the model has no language tokens" * bool(
-                language
-            )
+            ignored = ", ignoring --language since the model has no language tokens"
+            return {}, ignored if language else ""
         languages.save_languages(files, self.processor, generation, pair)
-        source = f" from {pair[0]}" * bool(pair[0])
+        source = f" from {pair[0]}" if pair[0] else ""
         return {languages.LANGUAGES: [*pair]}, f", translating{source} to {pair[1]} (--language)"
 
     def processor_options(self) -> dict[str, Any]:
@@ -91,7 +90,7 @@ class TextToText(Seq2SeqTask):
 
     def texts(self, rows: Any) -> list[str]:
         # M2M100's tokenizer does not count its language tokens as special.
-        token = f"__{self._languages[1]}__ " * bool(self._languages[1])
+        token = f"__{self._languages[1]}__ " if self._languages[1] else ""
         return [each.removeprefix(token) for each in super().texts(rows)]
 
     def encode(self, inputs: Sequence[str], targets: Sequence[str]) -> Tensors:

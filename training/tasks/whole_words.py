@@ -86,7 +86,7 @@ class WordRule(NamedTuple):
             pair = text[at - 1 : at + 1]
             is_tight = at > 0 and at not in inner and not any(map(str.isspace, pair))
             needs_space = is_tight and any(unicodedata.category(it)[0] in "PS" for it in pair)
-            characters.append(" " * needs_space + character)
+            characters.append((" " if needs_space else "") + character)
             origins += [at] * (1 + needs_space)
         return "".join(characters), [*origins, len(text)]
 

@@ -154,7 +154,9 @@ class BuiltinWorkload(Workload):
         self._kept_rows = pretrained_head.kept_rows(task, output) if output else None
         if self._kept_rows:
             return f", keeping the model's output layer for {len(self._kept_rows.positions)} labels"
-        return ", replacing the model's output layer" * bool(pretrained_head.declared_labels(task))
+        return (
+            ", replacing the model's output layer" if pretrained_head.declared_labels(task) else ""
+        )
 
     @classmethod
     def preview(cls, request: ModelRequest, examples: int) -> Preview:
@@ -322,7 +324,7 @@ class BuiltinWorkload(Workload):
         return BuiltinModel(self.task, module, device, has_adapters=False)
 
     def score_items(self, model: BuiltinModel, contents: Sequence[Example]) -> Score:
-        return model.score(batched(contents, self.task.batch))
+        return model.score(batched(sorted(contents, key=_length), self.task.batch))
 
     @property
     def privacy_obstacle(self) -> str:
@@ -362,11 +364,10 @@ class BuiltinWorkload(Workload):
                 f"the model has no labels for {self.task.name} (id2label in config.json); "
                 "fine-tune it first, or choose another --task"
             )
-        task = self.task.for_test_data(data.examples)
-        model = BuiltinModel(task, module, device, has_adapters=False)
+        model = self.scorer(module, device)
+        model.task = self.task.for_test_data(data.examples)
         with evaluating(module):
-            score = model.score(batched(sorted(data.examples, key=_length), self.task.batch))
-        return Evaluation(score, data.report.left_out)
+            return Evaluation(self.score_items(model, data.examples), data.report.left_out)
 
 
 def _feature_norm(task: BuiltinTask, module: Any, output: str, examples: list[Example]) -> float:

@@ -9,7 +9,7 @@ import pytest
 
 from shoal.aggregation.rules.exact_masked import REJECTED, ExactMaskedRule
 from shoal.aggregation.sliced import check, sketch
-from shoal.aggregation.sliced.messages import Evidence, Lost, Proof, Repair, SliceSum, Statement
+from shoal.aggregation.sliced.messages import Evidence, Lost, PairKeys, Repair, SliceSum, Statement
 from shoal.aggregation.sliced.words import Words
 from shoal.aggregation.sums import wide
 from shoal.aggregation.sums.sum import Mask
@@ -124,8 +124,8 @@ def test_an_error_that_is_passed_on_to_an_honest_member_stays_with_the_last_liar
 
     plot.alter(plot.first, Evidence, lambda it: shifted(it, {plot.second: 1}))
     plot.alter(plot.second, Evidence, lambda it: shifted(it, {plot.first: -1, plot.honest: 1}))
-    proofs = {"forged": Proof({2: bytes(range(32))}), "none": Lost()}
-    plot.alter(plot.second, Proof, lambda it: proofs.get(proof, it))
+    proofs = {"forged": PairKeys({2: bytes(range(32))}), "none": Lost()}
+    plot.alter(plot.second, PairKeys, lambda it: proofs.get(proof, it))
     assert plot.rejected().blamed == {plot.second: check.WRONG_MASK}
 
 

@@ -15,9 +15,9 @@ from shoal.aggregation.sums.member import Masker
 from shoal.aggregation.sums.messages import frame_bytes_max, parse_message
 from shoal.aggregation.sums.recovery import (
     NotOpened,
-    Opened,
     Round,
     RoundMessages,
+    UnmaskedSum,
     open_all,
 )
 from shoal.aggregation.sums.ring import QuantizedUpdate, pack, unpack, width_for
@@ -270,7 +270,7 @@ def test_a_sum_moves_the_anchor_by_what_its_members_say() -> None:
     quantized = [quantize(error.numpy(), SCHEMA) for error in errors]
     members = tuple(bytes([number]) * 32 for number in range(3))
     levels = np.sum([each.levels for each in quantized], axis=0).astype(np.uint8)
-    total = Opened(
+    total = UnmaskedSum(
         members, QuantizedUpdate(levels, np.sum([each.magnitudes for each in quantized], axis=0))
     )
     step = step_of([total], [1.0] * T, SCHEMA)

@@ -8,7 +8,7 @@ import numpy as np
 from shoal.aggregation.rules.rule import Outcome
 from shoal.aggregation.sums import step as sums
 from shoal.aggregation.sums.messages import is_keys, parse_wide_message
-from shoal.aggregation.sums.recovery import Opened, print_of
+from shoal.aggregation.sums.recovery import UnmaskedSum, print_of
 from shoal.aggregation.sums.ring import QuantizedUpdate
 from shoal.consensus.ledger.votes import Vote, VoteKind
 from shoal.consensus.pbft.effects import Decided, Persist
@@ -189,7 +189,7 @@ class Auditor:
         self.require(len(step.members) >= enough, "a sum of too few members is opened")
         said = [self._said[each, height][:2] for each in step.members]
         total = QuantizedUpdate(*(np.sum(parts, axis=0) for parts in zip(*said, strict=True)))
-        right = sums.step_of([Opened(tuple(step.members), total)], limits, self._rule.schema)
+        right = sums.step_of([UnmaskedSum(tuple(step.members), total)], limits, self._rule.schema)
         votes = 2 * total.levels.astype(int) - 3 * len(said)
         is_right = np.array_equal(step.votes, votes) and step.magnitudes == right.magnitudes
         self.require(is_right, "a sum is not what was said")
