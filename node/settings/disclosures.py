@@ -260,7 +260,8 @@ DISCLOSURES = (
 JOB_DISCLOSURES = (
     "this site's decision with its reason, its policy.min_members and its limits for analyses",
     "which sites of an analysis this site counts as one",
-    "the size of its dataset, if the job trains a model with no privacy mode",
+    "the size of its dataset, if the job trains a model without differential privacy; with secure "
+    "aggregation only to within a factor of two, or to two digits for the proposer",
     "how far the job is here, and the kind of any stall, such as a full disk, but no error text",
     "whether the job finished here, and the hash of its result",
     "which sites were in each secure sum of a model, and this site's consent to reveal its updates",
