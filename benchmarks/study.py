@@ -30,7 +30,7 @@ from shoal.analysis.request import Request
 from shoal.analysis.result import Result
 from shoal.cli.jobs import split_names
 from shoal.cli.main import app
-from shoal.jobs.kinds.analysis.analyses import request_with
+from shoal.jobs.kinds.analysis.request import request_with
 from shoal.node.common.free_ports import free_ports
 from shoal.node.storage.result_reading import read_result
 from tests.docs.blocks import read_blocks

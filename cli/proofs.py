@@ -67,7 +67,7 @@ def verify(
         _verify_compressed(directory, checkpoint, mesh_id, as_json=as_json)
         return
     if is_result(directory) and (directory.is_dir() or directory.name == RESULT_FILE):
-        from shoal.jobs.kinds.analysis.analyses import verified_result
+        from shoal.jobs.verify import verified_result
 
         place = directory.parent if directory.is_file() else directory
         with _refusal_as_json(as_json):

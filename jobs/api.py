@@ -2,64 +2,38 @@
 
 import time
 import warnings
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any, Literal
 
-from shoal.analysis.accounting import DEFAULT_EPSILON
 from shoal.jobs import dataset_log
-from shoal.jobs.core import budgets, consent, protection
+from shoal.jobs.core import budgets, consent
 from shoal.jobs.core.activity import Condition
+from shoal.jobs.core.asking import Frame, members_of, new_name, wake_daemon
 from shoal.jobs.core.datasets import add_dataset, new_dataset, read_datasets, remove_dataset
 from shoal.jobs.core.description import described, listing
 from shoal.jobs.core.job import Job
+from shoal.jobs.core.kind import JobResult, kind_named, kind_of
 from shoal.jobs.core.places import clear_out
-from shoal.jobs.core.propose import (
-    Asking,
-    asking,
-    ids_named,
-    members_of,
-    propose_analysis,
-    propose_model,
-    staging,
-    wake_daemon,
-)
 from shoal.jobs.core.records import REASON_MAX, Allow, Decline, Start, Stop
 from shoal.jobs.core.site import DataCheck, Site, keep_data_check
-from shoal.jobs.core.standing import FRESH_S, Standing
+from shoal.jobs.core.standing import Standing
 from shoal.jobs.core.state import FAULTS
-from shoal.jobs.kinds.analysis import analyses
-from shoal.jobs.kinds.analysis.exact_results import chosen_epsilon
-from shoal.jobs.kinds.evaluation.proposing import models_named, propose_evaluation, scoring_with
-from shoal.jobs.kinds.model import exposure
-from shoal.jobs.kinds.model.continuing import (
-    continued,
-    is_following_up,
-    parent_named,
-    plain,
-    program_options,
-)
 from shoal.jobs.models.draft import DRAFT
-from shoal.jobs.sums.runner import keep_certificate
-from shoal.jobs.view import has_ended
+from shoal.jobs.view import has_ended, state_line
 from shoal.node.common.errors import UserError
 from shoal.node.common.grpc_environment import configure_grpc
 from shoal.node.membership.join import MissingOptionsError
 from shoal.node.settings.hub import base_setting
-from shoal.training.tasks.registry import TASKS
 
 if TYPE_CHECKING:
     from shoal.analysis.result import Result
-    from shoal.node.creation.request import MeshRequest
     from shoal.node.creation.user_weights import Model
 else:
     # An alias is evaluated on demand, so `inspect.signature` works and imports nothing.
     type Result = resolve_name("shoal.analysis.result:Result")
-    type MeshRequest = resolve_name("shoal.node.creation.request:MeshRequest")
     type Model = resolve_name("shoal.node.creation.user_weights:Model")
 
 POLL_S, ENDS_S = 0.1, 30.0
@@ -155,12 +129,14 @@ class Jobs:
         """Return what jobs have disclosed of all datasets, or of one under any of its names."""
         return dataset_log.entries(self.site, name)
 
-    def forget_disclosure(self, job: str) -> Facts:
+    def forget_disclosure(self, job: str, *, dry_run: bool = False) -> Facts:
         """Stop comparing new analyses with a job's sums, and return its entry in the log.
 
         A member that has those sums can then subtract them from later ones, and so learn the values
-        of single people. This cannot be undone.
+        of single people. This cannot be undone. With `dry_run`, only return the entry.
         """
+        if dry_run:
+            return dataset_log.remembered(self.site, job)
         return dataset_log.forget(self.site, job)
 
     def list(self) -> Listing:
@@ -177,18 +153,21 @@ class Jobs:
             )
 
     def show(self, job: str) -> Facts:
-        """Return a job with its description and its signed records."""
+        """Return a job with its description and its signed records.
+
+        `brief` has what `shoal job show` prints, and `statements` what `--full` does. `risk` is
+        what `accept` would need the operator's consent to.
+        """
         return described(Standing(self.site), self.site.job(job))
 
     def directory(self, job: str) -> Path:
         """Return a job's directory, which works wherever a node directory does."""
         return self.site.place(self.site.job(job))
 
-    def asking(
+    def _frame(
         self, job: str, dataset: str, sites: Names, min_sites: int | None, wait: float | None
-    ) -> Asking:
-        """Choose the sites that a proposal asks."""
-        return asking(self.site, job, dataset, sites, min_sites, wait)
+    ) -> Frame:
+        return Frame(self.site, job, dataset, sites, min_sites, wait, self._notify)
 
     def propose(
         self,
@@ -198,94 +177,43 @@ class Jobs:
         sites: Names = (),
         min_sites: int | None = None,
         wait: float | None = None,
-        secure_aggregation: bool | None = None,
-        from_job: str | None = None,
-        labels_from: str | None = None,
-        alone: bool = False,
+        kind: str = "training",
         **options: Any,
     ) -> Facts:
         """Propose a model that Shoal trains, with secure aggregation if it asks three sites.
 
-        `options` are those of `shoal init`, such as `model="hub:NAME"`, `lora=True` and
-        `epochs=2`. Pass those of `--set` as a dictionary, `settings={"mesh.learning_rate": 1e-3}`.
-        `from_job` is `--from`.
+        `options` are those of `shoal job propose`, such as `model="hub:NAME"`, `lora=True`,
+        `epochs=2`, `secure_aggregation=False`, `labels_from` and `alone`. Pass those of `--set` as
+        a dictionary, `settings={"mesh.learning_rate": 1e-3}`. `from_job` is `--from`.
+
+        With another `kind`, this proposes a job of that kind, with that kind's options.
         """
-        ask = self.asking(job, dataset, sites, min_sites, wait)
-        from shoal.node.creation.request import request_with
+        frame = self._frame(job, dataset, sites, min_sites, wait)
+        return self._facts(kind_named(kind).propose(frame, options), True)
 
-        request = request_with(Path(), **options)
-        earlier = {"from_job": from_job, "labels_from": labels_from}
-        return self.propose_request(ask, request, secure_aggregation, alone=alone, **earlier)
-
-    def propose_request(
+    def plan(
         self,
-        ask: Asking,
-        request: MeshRequest,
-        secure_aggregation: bool | None = None,
+        job: str,
         *,
-        from_job: str | None = None,
-        labels_from: str | None = None,
-        alone: bool = False,
+        dataset: str,
+        sites: Names = (),
+        min_sites: int | None = None,
+        wait: float | None = None,
+        **options: Any,
     ) -> Facts:
-        """Like `propose`, with the options in a request."""
-        from shoal.node.creation.create import create_mesh
-        from shoal.node.creation.summary import summary_facts
+        """Run `shoal job propose --dry-run`: return the model and the recipe, and send nothing."""
+        from shoal.jobs.kinds.model.proposing import plan_training
 
-        stated = protection.stated_choice(request, secure_aggregation)
-        parent = parent_named(self.site, from_job) if from_job else None
-        further = {"alone": alone, **(parent.proposal if parent else {})}
-        with (
-            self._protecting(ask, stated, request.strategy) as (site, is_secure),
-            staging(site) as directory,
-        ):
-            request = continued(site, request, ask.dataset, parent, labels_from)
-            own = self.own_request(ask, replace(request, directory=directory), is_secure)
-            created = create_mesh(own)
-            facts = summary_facts(created)
-            checked = DataCheck(
-                self.site.dataset(ask.dataset), facts["data"], memory_bytes=facts["memory_bytes"]
-            )
-            given = {**request.preset.settings, **request.flags}
-            return self._facts(
-                propose_model(
-                    site, ask, directory / "node0", checked, given, request.model, **further
-                ),
-                True,
-            )
+        return plan_training(self._frame(job, dataset, sites, min_sites, wait), **options)
 
-    @contextmanager
-    def _protecting(
-        self, ask: Asking, stated: bool | None, recipe: Mapping[str, Any], has_noise: bool = False
-    ) -> Iterator[tuple[Site, bool]]:
-        """Yield the proposing site, and whether its job is secure, before any data is read."""
-        is_secure, why = protection.choice(len(ask.sites), stated, recipe)
-        # Whoever turns it off agrees to that.
-        site = self.site.agreeing(stated is False)
-        risk = protection.readable_risk(site, ask.sites, is_hidden=is_secure or has_noise)
-        risk = f"{risk} ({why})" if why and risk else risk
-        protection.require_job_consent(site, risk, protection.TO_PROPOSE)
-        if why and len(ask.sites) > 1 and not has_noise:
-            self._notify(f"{why}, so the sites see each other's own updates or sums")
-        with protection.naming_the_default(is_secure and stated is None):
-            yield site, is_secure
+    def retrain(self, job: str, *, without: str) -> str:
+        """Run `shoal retrain` for a job, and return what this site has done.
 
-    def own_request(
-        self, ask: Asking, request: MeshRequest, secure_aggregation: bool | None = None
-    ) -> MeshRequest:
-        """Return the request for a mesh in which this site alone trains on the job's dataset."""
-        site, dataset = self.site, self.site.dataset(ask.dataset)
-        if own := sorted(it for it in request.node_flags if not it.startswith("train.")):
-            raise UserError(f"--set {own[0]}: each site sets this in its own node.toml")
-        if unused := sorted(it for it in request.preset.settings if not it.startswith("train.")):
-            self._notify(f"each site uses its own {unused[0]} instead of the preset's")
-        machine = site.settings.train.model_dump(include={*consent.OF_MACHINE}, exclude_unset=True)
-        policy = budgets.policy_for(site.settings.policy, dataset).model_dump(exclude_defaults=True)
-        flags = {f"train.{name}": each for name, each in machine.items()}
-        flags |= {f"policy.{name}": each for name, each in policy.items()}
-        request = replace(request, nodes=1, data=dataset.source, flags={**flags, **request.flags})
-        stated = protection.stated_choice(request, secure_aggregation)
-        is_secure, _ = protection.choice(len(ask.sites), stated, request.strategy)
-        return protection.with_protection(request, is_secure=is_secure)
+        The first site proposes the job again without the named one, and the others accept that.
+        """
+        from shoal.jobs.kinds.model.retraining import retrain_job
+
+        return retrain_job(self.site, self.site.job(job), without)
 
     def propose_program(
         self,
@@ -309,31 +237,20 @@ class Jobs:
         `from_job` continues a job's model instead, by default with its settings. The programs read
         `hyperparameters` as `mesh.hyperparameters`.
         """
-        ask = self.asking(job, dataset, sites, min_sites, wait)
-        from shoal.node.creation.api import create_mesh
-
-        if own := sorted(options.keys() & {"nodes", "host", "port"}):
-            raise UserError(f"{own[0]} does not apply to a job, which runs on the mesh's nodes")
-        further: dict[str, Any] = {"alone": alone, "hyperparameters": plain(hyperparameters or {})}
-        if from_job and model is None:
-            parent = parent_named(self.site, from_job)
-            model, options = parent.checkpoint, program_options(parent, options)
-            inherited = parent.job.proposal.hyperparameters | further["hyperparameters"]
-            further |= {**parent.proposal, "hyperparameters": inherited}
-        elif from_job or model is None:
-            raise UserError("pass either a model or from_job")
-        if options.get("examples"):
-            options["examples"] = -(-options["examples"] // len(ask.sites))
-        with (
-            self._protecting(ask, secure_aggregation, options) as (site, is_secure),
-            staging(site) as directory,
-        ):
-            try:
-                (node,) = create_mesh(directory, model, secure_aggregation=is_secure, **options)
-            except ValueError as error:
-                raise UserError(str(error)) from None
-            checked = DataCheck(self.site.dataset(dataset))
-            return self._facts(propose_model(site, ask, node, checked, {}, model, **further), True)
+        return self.propose(
+            job,
+            dataset=dataset,
+            sites=sites,
+            min_sites=min_sites,
+            wait=wait,
+            kind="program",
+            model=model,
+            secure_aggregation=secure_aggregation,
+            from_job=from_job,
+            alone=alone,
+            hyperparameters=hyperparameters,
+            **options,
+        )
 
     def propose_evaluation(
         self,
@@ -350,12 +267,18 @@ class Jobs:
         exact: bool = False,
     ) -> Facts:
         """Run `shoal job evaluate`. The job's `outcome` will have `own` and `evaluation`."""
-        named = models_named(
-            self.site, [models] if isinstance(models, str) else models, alone=alone
-        )
-        ask = asking(self.site, job, dataset, sites, min_sites, wait, reads_own=False)
-        return self._ask_to_score(
-            ask, sites, epsilon, exact, models=named, by_site=by_site, alone=alone
+        return self.propose(
+            job,
+            dataset=dataset,
+            sites=sites,
+            min_sites=min_sites,
+            wait=wait,
+            kind="evaluation",
+            models=models,
+            by_site=by_site,
+            alone=alone,
+            epsilon=epsilon,
+            exact=exact,
         )
 
     def propose_labels(
@@ -371,18 +294,16 @@ class Jobs:
         exact: bool = False,
     ) -> Facts:
         """Run `shoal job labels`. The labels will be in the job's `outcome["evaluation"]`."""
-        if task not in TASKS:
-            raise UserError(f"--task {task} is not a built-in task; use one of {', '.join(TASKS)}")
-        ask = asking(self.site, job, dataset, sites, min_sites, wait, reads_own=False)
-        return self._ask_to_score(ask, sites, epsilon, exact, models=(), task=task)
-
-    def _ask_to_score(
-        self, ask: Asking, sites: Names, epsilon: float | None, exact: bool, **fields: Any
-    ) -> Facts:
-        request = scoring_with(ask, ids_named(self.site, sites) if sites else ask.sites, **fields)
-        choose = partial(chosen_epsilon, self.site, epsilon=epsilon, exact=exact)
-        return self._facts(
-            propose_evaluation(self.site, ask, request, members_of(self.site), choose), True
+        return self.propose(
+            job,
+            dataset=dataset,
+            sites=sites,
+            min_sites=min_sites,
+            wait=wait,
+            kind="evaluation",
+            task=task,
+            epsilon=epsilon,
+            exact=exact,
         )
 
     def propose_analysis(
@@ -404,49 +325,65 @@ class Jobs:
         Between operators it is differentially private, with an epsilon of 2 by default. With
         `exact`, it has no noise, and each site must consent.
         """
-        request = analyses.request_with(kind, **options)
-        ask = self.asking(
-            job or analyses.new_name(self.site, kind), dataset, sites, min_sites, wait
+        job = job or new_name(self.site, kind)
+        return self.propose(
+            job,
+            dataset=dataset,
+            sites=sites,
+            min_sites=min_sites,
+            wait=wait,
+            kind="analysis",
+            analysis=kind,
+            secure_aggregation=secure_aggregation,
+            epsilon=epsilon,
+            exact=exact,
+            **options,
         )
-        if not (exact or epsilon) and budgets.budget_of(self.site, dataset):
-            epsilon = DEFAULT_EPSILON
-        if epsilon := chosen_epsilon(self.site, ask.sites, epsilon, exact=exact):
-            request = analyses.request_with(kind, epsilon=epsilon, **options)
-        with self._protecting(ask, secure_aggregation, {}, bool(epsilon)) as (site, is_secure):
-            proposed = propose_analysis(site, ask, request, is_secure=is_secure)
-        with self.site.store() as store:
-            if epsilon and (why := budgets.beyond_total(store, self.site, proposed)):
-                self._notify(f"{why}; the other sites probably wait for theirs")
-        if checked := self.site.data_check(proposed):
-            # A private analysis does not fail on unusable cells, so only this notice shows them.
-            problems = checked.summary[1:] if epsilon else ()
-            for note in (*checked.overlaps, *problems):
-                self._notify(f"at this site, {note}")
-        return self._facts(proposed)
 
-    def result(self, job: str, *, report: str | Path | None = None) -> Result:
-        """Wait for an analysis. The result's `frames()` are its tables as pandas data frames."""
-        self.wait(job)
-        done = analyses.finished(self.site, self.site.job(job))
-        for note in done.notes:
+    def result(self, job: str, *, report: str | Path | None = None) -> Any:
+        """Wait for a job, and return its result. Unless it is an analysis, that is its `outcome`.
+
+        The `frames()` of an analysis's result are its tables as pandas data frames.
+        """
+        facts = self.wait(job)
+        if not self.site.job(job).has_finished(self.site.id):
+            raise UserError(f"this site has no result of job {facts['name']}")
+        found = self.read_result(job, report=report)
+        for note in found.notes:
             self._notify(note)
+        return found.value
+
+    def read_result(self, job: str, *, report: str | Path | None = None) -> JobResult:
+        """Return a job's result so far in all of its forms, and write its report to a file."""
+        found = self.site.job(job)
+        result = None
+        if found.has_finished(self.site.id):
+            result = kind_of(found).result(self.site, found)
+        if result is None:
+            facts = self._facts(found)
+            lines = [state_line(facts), *facts["outcome"].get("summary", ())]
+            result = JobResult(facts, lines, facts["outcome"])
         if report:
-            done.write_report(Path(report))
-        return done.result
+            if result.report is None:
+                raise UserError(f"this site has no report of job {found.name}")
+            Path(report).write_text(result.report(), encoding="utf-8")
+        return result
+
+    def _analysed(self, kind: str, report: str | Path | None, **options: Any) -> Result:
+        result: Result = self.result(self.propose_analysis(kind, **options)["name"], report=report)
+        return result
 
     def stats(self, *, report: str | Path | None = None, **options: Any) -> Result:
         """Run `shoal stats` with these options, such as `dataset="patients", by="sex"`."""
-        return self.result(self.propose_analysis("stats", **options)["name"], report=report)
+        return self._analysed("stats", report, **options)
 
     def fit(self, formula: str, *, report: str | Path | None = None, **options: Any) -> Result:
         """Run `shoal fit` with these options, such as `dataset="patients", family="binomial"`."""
-        proposed = self.propose_analysis("fit", formula=formula, **options)
-        return self.result(proposed["name"], report=report)
+        return self._analysed("fit", report, formula=formula, **options)
 
     def survival(self, formula: str, *, report: str | Path | None = None, **options: Any) -> Result:
         """Run `shoal survival` with these options."""
-        proposed = self.propose_analysis("survival", formula=formula, **options)
-        return self.result(proposed["name"], report=report)
+        return self._analysed("survival", report, formula=formula, **options)
 
     def check(self, job: str, **options: Any) -> Facts:
         """Test whether this site may run a job and its data fits. Nothing is sent.
@@ -479,8 +416,8 @@ class Jobs:
         for each in undecided:
             consent.require_open(self.site, each)
             consent.review(self.site, each)
-            # What an analysis must consent to depends on its table.
-            if not each.proposal.analysis:
+            # What exact results reveal can depend on the data, so that consent is asked later.
+            if not kind_of(each).safeguards.risks(self.site, each.proposal, each).is_exact:
                 consent.require_consent(self.site, each.proposal, job=each)
         checks = [
             self._check_data(each, base, task, strategy, settings, beside=undecided[:at])
@@ -508,8 +445,9 @@ class Jobs:
             raise UserError(f"--set {other[0]}: a job takes this from the node or from its dataset")
         options = {"train.base": base_setting(Path(base) if base else None), "train.task": task}
         try:
+            site = replace(self.site, accepting=beside)
             return consent.check_data(
-                self.site, job, {**options, "train.strategy": strategy, **settings}, beside
+                site, job, {**options, "train.strategy": strategy, **settings}
             )
         except MissingOptionsError as error:
             text = consent.missing_options_text(self.site, job, error)
@@ -531,7 +469,7 @@ class Jobs:
         """
         found = self.site.job(job)
         member = found.participant_named(for_site) if for_site else self.site.id
-        if found.proposal.is_summed:
+        if not found.proposal.is_mesh:
             raise UserError(f"job {found.name} trains no model, so it has no updates")
         if member != self.site.id and member in members_of(self.site):
             raise UserError(
@@ -550,7 +488,8 @@ class Jobs:
             consent.require_open(self.site, found)
             if not (ready := found.ready(())):
                 raise UserError(f"too few sites have accepted job {found.name}")
-            if why := exposure.refusal_to_run(self.site, found, [each.author for each in ready]):
+            sites = [each.author for each in ready]
+            if why := kind_of(found).safeguards.refusal(self.site, found, sites):
                 raise UserError(f"job {found.name} cannot start yet: {why}")
             self.site.say(store, found, Start(accepted=[each.id for each in ready]))
         return self._changed(found)
@@ -598,22 +537,12 @@ class Jobs:
                 told = ()
             progress(facts)
             time.sleep(POLL_S)
-        if until == "finished" and (found.proposal.alone or found.proposal.parent_height):
-            while time.monotonic() < deadline and is_following_up(
-                standing, self.site.job(found.id)
-            ):
-                progress(facts | {"detail": "comparing the model"})
-                time.sleep(FRESH_S)
-            return self._facts(found)
-        if until == "finished" and found.proposal.evaluation:
-            self._await_signatures(found)
-        return facts
-
-    def _await_signatures(self, job: Job) -> None:
-        deadline = time.monotonic() + analyses.SIGNATURES_S
-        while not (job := self.site.job(job.id)).is_over(()) and time.monotonic() < deadline:
-            time.sleep(POLL_S)
-        keep_certificate(job, self.site.place(job), unless_kept=True)
+        if until == "running":
+            return facts
+        kind_of(found).settle(
+            self.site, found, deadline, lambda it: progress(facts | {"detail": it})
+        )
+        return self._facts(found)
 
     def remove(self, job: str, *, force: bool = False) -> Facts:
         """Delete the files of a job that has ended. Its records and spent budget remain.

@@ -1,30 +1,23 @@
 """The operator's log of what a site has disclosed: its recorded sums, and the jobs that it ran."""
 
-import time
-from collections.abc import Iterator
-from contextlib import suppress
 from typing import Any
 
 from shoal.analysis.memory import DisclosedSums
-from shoal.analysis.scoring.request import HIDDEN, OPEN
 from shoal.jobs.core.budgets import total_of
-from shoal.jobs.core.consent import request_of
 from shoal.jobs.core.datasets import names_of_data
 from shoal.jobs.core.job import Job
+from shoal.jobs.core.kind import kind_of
 from shoal.jobs.core.site import Site
-from shoal.jobs.kinds.analysis.disclosed_sums import shelf_of
-from shoal.jobs.kinds.evaluation.outcome import read_findings
-from shoal.jobs.kinds.evaluation.owners import scoring_of
+from shoal.jobs.kinds.analysis.forgetting import KIND, disclosed_sums, forget_sums
 from shoal.node.common.clock import time_text
-from shoal.node.common.errors import DamagedError, UserError
-from shoal.tables.errors import TableError
+from shoal.node.common.errors import UserError
 
 Entry = dict[str, Any]
 
 
 def entries(site: Site, dataset: str = "") -> list[Entry]:
     """Return an entry for each job that started here, oldest first; raises UserError."""
-    disclosures = _disclosures(site)
+    disclosures = disclosed_sums(site)
     with site.store() as store:
         jobs = {each.id: each for each in store.jobs() if site.id in each.participants}
     # Either record may have been lost, or be older than the other.
@@ -66,83 +59,39 @@ def remembered(site: Site, job: str) -> Entry:
 def forget(site: Site, job: str) -> Entry:
     """Stop comparing new analyses with a job, and return its entry; raises UserError."""
     job_id = remembered(site, job)["id"]
-    with site.store() as store:
-        analyses = [each for each in store.open_jobs() if each.proposal.kind == "analysis"]
-    # A running analysis writes its own entry again.
-    if active := [each.name for each in analyses if each.is_active_at(site.id, ())]:
-        raise UserError(f"job {active[0]} is running; wait for it, or stop it")
-    shelf_of(site.directory).forget(_disclosures(site)[job_id], time_text(time.time()))
+    forget_sums(site, job_id)
     return next(each for each in entries(site) if each["id"] == job_id)
 
 
-def _disclosures(site: Site) -> dict[str, DisclosedSums]:
-    try:
-        return {each.job: each for each in shelf_of(site.directory).log()}
-    except TableError as error:
-        raise DamagedError(error.local) from None
-
-
 def _entry(site: Site, job: Job | None, disclosure: DisclosedSums | None) -> Entry:
+    logged = kind_of(job).disclosed(site, job) if job else None
     if disclosure is None:
-        assert job and job.start
+        assert job and job.start and logged
         disclosure = DisclosedSums(
             job.id,
             dataset=job.proposal.dataset,
             time=time_text(job.start.time_s),
-            analysis=_work(job),
+            analysis=logged.work,
             sites={each: it.name for each, it in job.participants.items()},
-            is_secure=job.proposal.is_secure or job.proposal.kind == "evaluation",
+            is_secure=kind_of(job).safeguards.has_masks(job.proposal),
         )
+    disclosed = [*dict.fromkeys(each.text for each in disclosure.parts)]
+    if logged and not disclosed:
+        disclosed = [logged.disclosed]
     end = job.ends.get(site.id) if job else None
     return {
         "job": job.name if job else disclosure.name,
         "id": disclosure.job,
         "dataset": disclosure.dataset,
         "time": disclosure.time,
-        "kind": job.proposal.kind if job else "analysis",
+        "kind": job.proposal.kind if job else KIND,
         "description": disclosure.analysis,
         "proposer": job.site_name(job.proposer) if job else None,
         "sites": sorted(disclosure.sites.values()),
         "secure_aggregation": disclosure.is_secure,
         "epsilon": (job and job.epsilon_at(site.id)) or None,
         "outcome": end.body.outcome if end else None,
-        "released": [*dict.fromkeys(_disclosed(site, job, disclosure))],
+        "released": disclosed,
         "is_compared": bool(disclosure.parts) and not disclosure.forgotten,
         "forgotten": disclosure.forgotten or None,
     }
-
-
-def _work(job: Job) -> str:
-    if job.proposal.kind == "analysis":
-        try:
-            return request_of(job).describe()
-        except UserError:
-            # An earlier version may have allowed what is now refused.
-            return f"the analysis {job.proposal.analysis}"
-    if job.proposal.kind == "evaluation":
-        with suppress(UserError):
-            return scoring_of(job.proposal).describe()
-        return "an evaluation"
-    return f"training of {job.proposal.origin or 'a model'}"
-
-
-def _disclosed(site: Site, job: Job | None, disclosure: DisclosedSums) -> Iterator[str]:
-    yield from (each.text for each in disclosure.parts)
-    if job is None or disclosure.parts:
-        return
-    if job.proposal.kind == "evaluation":
-        own, request = read_findings(site.place(job)), job.proposal.evaluation or {}
-        is_silent = request.get("alone") or (own and own.stance not in (OPEN, HIDDEN))
-        what = "the names of frequent labels" if request.get("task") else "metrics"
-        noise = ", with noise" if job.proposal.epsilon else ""
-        yield "nothing" if is_silent else f"at most {what}{noise}"
-    elif job.proposal.kind != "analysis":
-        yield "model updates, and the trained model"
-    elif job.repeats:
-        yield "nothing new: the stored answer to the same question"
-    elif job.proposal.epsilon:
-        yield "sums with noise"
-    elif job.has_finished(site.id):
-        yield "its result; the site has no record of its sums"
-    else:
-        yield "at most the columns' types, frequent categories and rough sizes"

@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from shoal.jobs.core.job import Job
+from shoal.jobs.core.kind import form_of
 from shoal.jobs.core.site import Site
 from shoal.jobs.core.standing import Standing
 from shoal.jobs.view import has_ended
@@ -35,8 +36,8 @@ def chosen_job(directory: Path, name: str | None, *, only_if_sole: bool = False)
         return _chosen(site, site.job(name))
     with site.store() as store:
         jobs = [each for each in store.jobs() if site.id in each.participants]
-    # The comparisons that follow a job have no model of their own.
-    jobs = [each for each in jobs if each.proposal.kind != "evaluation"] or jobs
+    # Other jobs, such as the comparisons that follow one, do not make its model ambiguous.
+    jobs = [each for each in jobs if form_of(each)] or jobs
     if len(jobs) == 1:
         return _chosen(site, jobs[0])
     if only_if_sole:
@@ -62,4 +63,4 @@ def _why_not_running(site: Site, job: Job) -> str:
     facts = (standing := Standing(site)).facts(job, noted)
     if not has_ended(facts) and standing.has_process(job):
         return ""
-    return str(facts["state"]) + f" ({facts['detail']})" * bool(facts["detail"])
+    return f"{facts['state']} ({facts['detail']})" if facts["detail"] else str(facts["state"])

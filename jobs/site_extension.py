@@ -8,8 +8,10 @@ from prometheus_client.metrics_core import Metric
 
 from shoal.jobs.core.site import Site
 from shoal.jobs.core.supervisor import Supervisor
+from shoal.jobs.host import SiteHost
 from shoal.jobs.metrics import job_families
 from shoal.jobs.network.service import JobServices
+from shoal.jobs.releases.host import ReleaseHost
 from shoal.node.common.errors import UserError
 from shoal.node.daemon.extension import Extension
 from shoal.node.daemon.node_state import NodeState
@@ -26,14 +28,17 @@ class SiteExtension(Extension):
             state.links,
             lambda: state.member.replica.ledger,
             state.ledger_changed,
-            state.names,
         )
-        self._list_jobs = self._supervisor.listing(asyncio.get_running_loop())
-        self.services = JobServices(self._supervisor, self._list_jobs)
+        self._releases = ReleaseHost(self._supervisor.board)
+        host = SiteHost(self._supervisor, self._releases, state.names)
+        self._list_jobs = host.listing(asyncio.get_running_loop())
+        self.services = JobServices(host, self._list_jobs)
 
     async def run(self) -> None:
-        """Supervise the jobs until cancelled."""
-        await self._supervisor.run()
+        """Supervise the jobs, and keep the copies of releases complete, until cancelled."""
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._supervisor.run())
+            group.create_task(self._releases.run())
 
     def metrics(self) -> Iterator[Metric]:
         """Yield the states of the jobs."""

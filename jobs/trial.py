@@ -2,11 +2,10 @@
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import get_args
 
 from shoal.jobs.core.datasets import Dataset, add_dataset, new_dataset, require_name
+from shoal.jobs.registry import KINDS
 from shoal.node.common.errors import UserError
-from shoal.node.settings.node_settings import JobKind
 from shoal.node.settings.presets import Preset, apply_preset
 
 TRIAL_NOTE = (
@@ -38,7 +37,7 @@ def trial_datasets(pairs: Sequence[str], nodes: int) -> list[dict[str, Dataset]]
 def set_up_trial(nodes: Mapping[Path, Mapping[str, Dataset]], ids: Sequence[bytes]) -> None:
     """Register each node's datasets. A policy that the user has set is kept."""
     policy = {
-        "policy.accept_jobs": [*get_args(JobKind)],
+        "policy.accept_jobs": [*KINDS],
         "policy.accept_from": [each.hex() for each in ids],
         "policy.allowed_models": ["*"],
     }

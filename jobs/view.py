@@ -1,22 +1,27 @@
-"""A site's jobs and their results, for `shoal status` and the dashboard. Pure.
+"""A site's jobs and their results, for the commands and the dashboard. Pure.
 
 The input is the list that `shoal job list --json` prints. Names and reasons in it come from other
 members.
 """
 
 import re
+import textwrap
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
+from shoal.node.common.terminal import printable
 from shoal.node.telemetry.mesh_view import TEXT_MAX, Snapshot, clean
 from shoal.node.telemetry.validation_text import describe_metrics, in_answers
 
 # Jobs that have not ended are always shown.
 ENDED_SHOWN = 100
 NOTE_MAX = 2000
-# The dashboard has a link in place of this advice.
 _SEE_SHOW = re.compile(r"; see `shoal job show [^`]*`$")
+
+CANNOT_ACCEPT = "this site cannot accept"
+# The columns of the labels in the full description, and the width of the brief one.
+LABEL_COLUMNS, BRIEF_COLUMNS = 18, 100
 
 Facts = Mapping[str, Any]
 
@@ -86,9 +91,9 @@ def job_row(job: Facts) -> Snapshot:
         "awaits_decision": awaits_decision(job),
         # A job goes on without a site for as long as it has its quorum.
         "is_impaired": job["state"] == "running" and bool(job["waiting_for"]),
-        "note": _SEE_SHOW.sub("", note_of(job)),
+        "note": without_advice(note_of(job)),
         "warnings": [clean(each, TEXT_MAX) for each in summary if each.startswith("Warning:")],
-        "detail": _SEE_SHOW.sub("", clean(job["detail"], NOTE_MAX)),
+        "detail": without_advice(clean(job["detail"], NOTE_MAX)),
         "sites": [_site(names[each["node_id"]], each, job) for each in job["sites"]],
     }
 
@@ -98,7 +103,7 @@ def _site(name: str, site: Facts, job: Facts) -> str:
     standing = site["decision"] if site["outcome"] in ("", "finished") else site["outcome"]
     if standing == "accepted":
         is_late = not site["takes_part"] and any(each["takes_part"] for each in job["sites"])
-        standing = "accepted too late" * is_late
+        standing = "accepted too late" if is_late else ""
     return clean(": ".join(filter(None, (name, standing, site["reason"]))), TEXT_MAX)
 
 
@@ -107,8 +112,9 @@ def sample_of(job: Facts, unit: str) -> str:
     validation = _validation(job)
     if not (count := validation.get("count")):
         return "unknown"
-    answers = in_answers(final_metrics(job), validation.get("generated", 0)) * (unit == "tokens")
-    return f"{count:,} {unit}{answers}"
+    if unit != "tokens":
+        return f"{count:,} {unit}"
+    return f"{count:,} tokens{in_answers(final_metrics(job), validation.get('generated', 0))}"
 
 
 def scope_of(job: Facts) -> str:
@@ -119,3 +125,44 @@ def scope_of(job: Facts) -> str:
     names = sorted(known.get(it["node_id"], it["name"]) for it in validation["by_member"])
     is_named = len(names) == validation["members"]
     return clean(", ".join(names), TEXT_MAX) if is_named else f"{validation['members']} sites"
+
+
+def without_advice(detail: str) -> str:
+    """Drop the advice to read `shoal job show`, for a reader who does, or has a link to it."""
+    return _SEE_SHOW.sub("", detail)
+
+
+def state_line(job: Facts) -> str:
+    """Return a job's state in one line."""
+    return printable("; ".join(filter(None, (f"job {job['name']}: {job['state']}", job["detail"]))))
+
+
+def _labelled(statements: Sequence[Facts]) -> Iterator[tuple[str, str]]:
+    """Yield each text in one line. A label that repeats is given only once."""
+    last = ""
+    for each in statements:
+        yield "" if each["label"] == last else each["label"], " ".join(each["text"].splitlines())
+        last = each["label"]
+
+
+def aligned(statements: Sequence[Facts]) -> list[str]:
+    """Return a line for each statement."""
+    return [f"{label:{LABEL_COLUMNS}}{text}" for label, text in _labelled(statements)]
+
+
+def brief_text(job: Facts) -> list[str]:
+    """Return the lines of `shoal job show`."""
+    more = {"label": "details", "text": "`shoal job show --full` lists everything"}
+    rows = [*_labelled([*job["brief"], more])]
+    indent = 2 + max(len(label) for label, _ in rows)
+    lines = []
+    for label, text in rows:
+        # A command stays in one line, so that it can be copied.
+        parts = [text]
+        if not text.startswith("`"):
+            parts = textwrap.wrap(
+                text, BRIEF_COLUMNS - indent - 2, break_long_words=False, break_on_hyphens=False
+            )
+        lines.append(f"{label:{indent}}{''.join(parts[:1])}")
+        lines += (f"{'':{indent + 2}}{each}" for each in parts[1:])
+    return lines

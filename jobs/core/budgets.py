@@ -5,9 +5,10 @@ but beyond a total only the operator accepts.
 """
 
 from collections.abc import Iterable
+from typing import Any
 
-from shoal.analysis.accounting import total_epsilon
-from shoal.jobs.core.datasets import Dataset, names_of_data
+from shoal.analysis.accounting import DELTA, total_epsilon
+from shoal.jobs.core.datasets import Dataset, names_of_data, read_datasets
 from shoal.jobs.core.job import Job
 from shoal.jobs.core.records import Propose
 from shoal.jobs.core.site import Site
@@ -50,11 +51,11 @@ def overdraft(store: Store, site: Site, proposal: Propose, job_id: str = "") -> 
     """Return why a job does not fit the dataset's budget, or ""."""
     if not proposal.epsilon:
         return ""
-    if not (limit := budget_of(site, proposal.dataset)) and proposal.is_summed:
+    if not (limit := budget_of(site, proposal.dataset)) and not proposal.is_mesh:
         return ""
     jobs = jobs_on(store, site, proposal.dataset, job_id)
     # Without a budget, a dataset allows one private model, whatever has been analysed.
-    spent = spent_on(site, (each for each in jobs if limit or not each.proposal.is_summed))
+    spent = spent_on(site, (each for each in jobs if limit or each.proposal.is_mesh))
     # The tolerance lets ten jobs with 0.1 use a budget of 1.
     if spent + proposal.epsilon <= (limit or proposal.epsilon) + 1e-9:
         return ""
@@ -69,7 +70,7 @@ def overdraft(store: Store, site: Site, proposal: Propose, job_id: str = "") -> 
 def beyond_total(store: Store, site: Site, job: Job) -> str:
     """Return why only the operator may accept a job, because of the dataset's total, or ""."""
     proposal = job.proposal
-    if not (proposal.is_summed and proposal.epsilon) or budget_of(site, proposal.dataset):
+    if proposal.is_mesh or not proposal.epsilon or budget_of(site, proposal.dataset):
         return ""
     total = total_of(site, jobs_on(store, site, proposal.dataset, job.id), proposal)
     if total <= EPSILON_MAX:
@@ -78,3 +79,14 @@ def beyond_total(store: Store, site: Site, job: Job) -> str:
         f"a new answer would bring the total epsilon of dataset {proposal.dataset} to {total:g}, "
         f"and above {EPSILON_MAX:g} only a site's operator can accept"
     )
+
+
+def cost_of(epsilon: float) -> dict[str, Any]:
+    """Return the fields of a proposal whose sums have Gaussian noise for this epsilon."""
+    return {"epsilon": epsilon, "delta": DELTA if epsilon else 0.0}
+
+
+def policy_on(site: Site, dataset: str) -> PolicySettings:
+    """Return a site's policy for a dataset, which need not be registered."""
+    found = read_datasets(site.directory).get(dataset, Dataset(""))
+    return policy_for(site.settings.policy, found)

@@ -84,7 +84,7 @@ class Job:
         """The id of the job whose result it takes, if all of its sites have named the same."""
         named = {(it.body.repeats, it.body.repeated_sites) for it in self.participants.values()}
         job, sites = named.pop() if len(named) == 1 else (None, 0)
-        return job if self.proposal.analysis and sites == len(self.participants) else None
+        return job if sites == len(self.participants) else None
 
     def consents(self, site: str) -> Iterator[tuple[str, int]]:
         """Yield who has allowed that a site's updates are worked out, and the order of that."""
@@ -156,7 +156,7 @@ class Job:
             return f"only the proposer, {self.site_name(self.proposer)}, may do that"
         if (
             isinstance(body, Accept)
-            and self.proposal.draft
+            and self.proposal.is_mesh
             and not (self.proposal.size or body.size)
         ):
             return "an acceptance must state the size of the data"
@@ -204,16 +204,17 @@ class Job:
         declined = (each for each in self.decisions.values() if isinstance(each.body, Decline))
         misfits = sorted(it.author for it in declined if cast(Decline, it.body).is_misfit)
         # Leaving a site out over a misspelt column would change a study without anyone's decision.
-        if misfits and self.proposal.kind == "analysis" and self.proposal.wait_s is None:
+        if misfits and not self.proposal.is_mesh and self.proposal.wait_s is None:
             reason = f"{self.site_name(misfits[0])}: {self.reason(misfits[0])}"
-            return f"{reason}. With --min-sites, an analysis runs without such sites"
+            return f"{reason}. With --min-sites, the job runs without such sites"
         if against := [each for each in self.proposal.needed if self.decision(each) == DECLINED]:
             return f"it needs the consent of {self.site_names(against)}, which has declined"
         if self.undecided(departed) or self.ready(departed):
             return ""
-        is_for_masks = self.proposal.is_secure and len(self._willing) < MEMBERS_MIN
-        why = f"; secure aggregation needs {MEMBERS_MIN}" * is_for_masks
-        return "; ".join(("too few sites have accepted", *self.absences())) + why
+        reasons = ["too few sites have accepted", *self.absences()]
+        if self.proposal.is_secure and len(self._willing) < MEMBERS_MIN:
+            reasons.append(f"secure aggregation needs {MEMBERS_MIN}")
+        return "; ".join(reasons)
 
     def undecided(self, departed: Collection[str]) -> list[str]:
         """Return the members that have not answered."""
@@ -240,7 +241,7 @@ class Job:
             return f"{proposer} has left the mesh" if self.proposer in departed else ""
         dropouts, count = self.dropouts(departed), len(self.participants)
         # The sums of an analysis are comparable only if they all cover the same rows.
-        spare = 0 if self.proposal.is_summed else count - quorum(count)
+        spare = count - quorum(count) if self.proposal.is_mesh else 0
         if len(dropouts) <= min(spare, count - self._minimum(self.participants.values())):
             return ""
         first = min(dropouts, key=lambda site: (self._last_order(site), site))
@@ -248,7 +249,7 @@ class Job:
         if first in self.ends and self.ends[first].body.is_general:
             return reason
         is_for_masks = self.proposal.is_secure and count - len(dropouts) < MEMBERS_MIN and spare
-        why = f": {reason}" * bool(reason)
+        why = f": {reason}" if reason else ""
         why += f"; secure aggregation needs {MEMBERS_MIN} sites" if is_for_masks else ""
         return f"it cannot continue without {self.site_name(first)}{why}"
 

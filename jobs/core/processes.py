@@ -95,7 +95,7 @@ def exit_text(code: int) -> str:
     """Say how a process has ended."""
     if code >= 0:
         return f"exited with code {code}"
-    why = ", perhaps because the memory ran out" * (code == -signal.SIGKILL)
+    why = ", perhaps because the memory ran out" if code == -signal.SIGKILL else ""
     return f"was ended by signal {-code} ({signal.strsignal(-code)}){why}"
 
 

@@ -4,73 +4,54 @@ The proposal fixes this, from the number of sites that it asks. If too few of th
 a secure job stops: the sites have not agreed to anything else.
 """
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
-from dataclasses import replace
-from typing import TYPE_CHECKING, Any
 
-from shoal.aggregation.strategies.built_in import BUILT_IN
-from shoal.aggregation.strategies.strategy import Strategy, needs_only_sum
 from shoal.aggregation.sums.groups import MEMBERS_MIN
+from shoal.jobs.core.asking import Frame
 from shoal.jobs.core.parties import initial_members
 from shoal.jobs.core.site import Site
 from shoal.node.common.errors import UserError
 from shoal.node.membership.readable_updates import BY_FLAG, NeedsConsent
-from shoal.node.settings.strategies import build_strategy
-from shoal.recipe.recipe import DELTA_LOG, FEDAVG
-from shoal.training.privacy.settings import NONE
-
-if TYPE_CHECKING:
-    from shoal.node.creation.request import MeshRequest
 
 TO_PROPOSE = "--no-secure-aggregation (in Python, secure_aggregation=False)"
 TO_ACCEPT = f"{BY_FLAG} (in Python, shoal.Jobs(DIR, allow_readable_updates=True))"
-_KEY = "secure_aggregation"
 
 
-def choice(sites: int, stated: bool | None, recipe: Mapping[str, Any]) -> tuple[bool, str]:
-    """Return whether a job that asks this many sites is secure, and why the default is not."""
+def choice(sites: int, stated: bool | None, obstacle: Callable[[], str] = str) -> tuple[bool, str]:
+    """Return whether a job that asks this many sites is secure, and why the default is not.
+
+    `obstacle` returns what else rules secure aggregation out, or "".
+    """
     if stated is not None:
         return stated, ""
-    if sites < MEMBERS_MIN:
-        return False, f"secure aggregation needs {MEMBERS_MIN} sites"
-    name, options = recipe.get("strategy") or DELTA_LOG, recipe.get("strategy_options") or {}
-    if name != DELTA_LOG and not needs_only_sum(_strategy(name, options)):
-        return False, f"the strategy {name} needs each site's update"
-    return True, ""
-
-
-def _strategy(name: str, options: Mapping[str, Any]) -> Strategy:
-    # Creating the mesh reports an unknown name or option better.
-    if isinstance(name, str) and ":" in name:
-        return build_strategy(name, options)
-    return BUILT_IN.get(name, BUILT_IN[FEDAVG])()
-
-
-def stated_choice(request: MeshRequest, option: bool | None) -> bool | None:
-    """Return what the user has said about secure aggregation, in an option or in [privacy]."""
-    stated: bool | None = request.privacy_table.get(_KEY, option)
-    if option not in (None, stated):
-        raise UserError(f"privacy.{_KEY} contradicts the option of that name; pass one of them")
-    return stated
-
-
-def with_protection(request: MeshRequest, *, is_secure: bool) -> MeshRequest:
-    """Return a request with or without secure aggregation. Its differential privacy stays."""
-    table = request.privacy_table
-    if table.get(_KEY):
-        return request
-    table.pop(_KEY, None)
-    if is_secure:
-        table = (table or {"mode": NONE}) | {_KEY: True}
-    elif table == {"mode": NONE}:
-        table = {}
-    flags = {name: it for name, it in request.flags.items() if not name.startswith("privacy.")}
-    return replace(request, preset=replace(request.preset, privacy=table), flags=flags)
+    why = f"secure aggregation needs {MEMBERS_MIN} sites" if sites < MEMBERS_MIN else obstacle()
+    return not why, why
 
 
 @contextmanager
-def naming_the_default(applies: bool) -> Iterator[None]:
+def protecting(
+    frame: Frame,
+    sites: Collection[str],
+    stated: bool | None,
+    obstacle: Callable[[], str] = str,
+    *,
+    has_noise: bool = False,
+) -> Iterator[tuple[Site, bool]]:
+    """Yield the proposing site, and whether its job is secure, before any data is read."""
+    is_secure, why = choice(len(sites), stated, obstacle)
+    # Whoever turns it off agrees to that.
+    site = frame.site.agreeing(stated is False)
+    risk = readable_risk(site, sites, is_hidden=is_secure or has_noise)
+    require_job_consent(site, f"{risk} ({why})" if why and risk else risk, TO_PROPOSE)
+    if why and len(sites) > 1 and not has_noise:
+        frame.notify(f"{why}, so the sites see each other's own updates or sums")
+    with _naming_the_default(is_secure and stated is None):
+        yield site, is_secure
+
+
+@contextmanager
+def _naming_the_default(applies: bool) -> Iterator[None]:
     """Explain a refusal that is due to secure aggregation, which the user has not asked for."""
     try:
         yield

@@ -9,12 +9,12 @@ import hashlib
 from dataclasses import dataclass
 from typing import Annotated, Any, Literal
 
-from pydantic import BaseModel, ConfigDict, Field, ValidationError
+from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError
 
 from shoal.consensus.quorum import VALIDATORS_MAX
+from shoal.jobs.registry import KINDS, known_kind
 from shoal.node.common.errors import PeerError
 from shoal.node.identity.identity import Identity, verify
-from shoal.node.settings.node_settings import JobKind
 
 DOMAIN = b"SHOAL-JOB-RECORD\x01"
 TEXT_BYTES_MAX = 32 * 1024
@@ -46,7 +46,7 @@ class Propose(_Strict):
 
     says: Literal["propose"] = "propose"
     name: _Name
-    kind: JobKind
+    kind: Annotated[str, AfterValidator(known_kind)]
     dataset: _Name
     # The sites that are asked, with the names by which the proposer knows them.
     sites: Annotated[dict[_Hex, _SiteName], Field(min_length=1, max_length=SITES_MAX)]
@@ -60,8 +60,8 @@ class Propose(_Strict):
     epsilon: _Amount = 0.0
     # For a private analysis or evaluation with Gaussian noise, whose costs add up slowly.
     delta: _Amount = 0.0
-    # For a model: the hash of its draft (draft.py), the [train] settings for all sites, and the
-    # proposer's rounded dataset size if sizes are private, or else 0.
+    # For a model: the hash of its draft (models/draft.py), the [train] settings for all sites, and
+    # the proposer's rounded dataset size if sizes are private, or else 0.
     draft: _Hex | None = None
     train: dict[str, bool | int | float] = {}
     size: _Count = 0
@@ -71,6 +71,8 @@ class Propose(_Strict):
     analysis: dict[str, Any] | None = None
     # For an evaluation: its request.
     evaluation: dict[str, Any] | None = None
+    # For any other kind: its request. The records of the kinds above are signed without this key.
+    request: Annotated[dict[str, Any] | None, Field(exclude_if=lambda it: it is None)] = None
     # The sites without which it cannot start, since it gives their model to further sites.
     needed: Annotated[list[_Hex], Field(max_length=SITES_MAX)] = []
     # The job whose model it continues, and the checkpoint of that to compare with afterwards.
@@ -82,14 +84,21 @@ class Propose(_Strict):
     hyperparameters: dict[str, bool | int | float | str] = {}
 
     @property
-    def is_hidden(self) -> bool:
-        """Whether masks hide each site's own part, or the noise of an analysis does."""
-        return self.is_secure or (self.is_summed and self.epsilon > 0)
+    def work(self) -> Any:
+        """The field that says what the sites are to do."""
+        return getattr(self, KINDS[self.kind].field)
 
     @property
-    def is_summed(self) -> bool:
-        """Whether the job is a series of sums over all of its sites, instead of a mesh."""
-        return self.kind in ("analysis", "evaluation")
+    def is_complete(self) -> bool:
+        """Whether it has the field of its own kind, and that of no other."""
+        fields = {"request", *(each.field for each in KINDS.values())}
+        given = {each for each in fields if getattr(self, each) is not None}
+        return given == {KINDS[self.kind].field}
+
+    @property
+    def is_mesh(self) -> bool:
+        """Whether its sites form a mesh, which goes on with a quorum of them."""
+        return KINDS[self.kind].is_mesh
 
 
 class Accept(_Strict):

@@ -2,7 +2,7 @@
 
 import json
 import time
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -12,6 +12,7 @@ from shoal.jobs.core.datasets import Dataset, read_datasets
 from shoal.jobs.core.job import Job
 from shoal.jobs.core.records import Body, Record, signed_record
 from shoal.jobs.core.store import Store, transaction
+from shoal.jobs.registry import known_kind
 from shoal.node.common.atomic_files import TEMPORARY, locked, write_durably
 from shoal.node.common.errors import PeerError, UserError
 from shoal.node.identity.identity import Identity
@@ -25,7 +26,6 @@ FAILURE_FILE = "failure.txt"
 # The summary and the metrics of a finished run, which its process writes last.
 OUTCOME_FILE = "outcome.json"
 ATTENDANCE_FILE = "attendance.json"
-OPENED_SUMS_FILE = "opened_sums.json"
 
 
 class Attendance(NamedTuple):
@@ -58,6 +58,8 @@ class Site:
     mesh: str
     # Whether the operator has consented to exact results for this command, overlaps included.
     allows_exact: bool = False
+    # The other jobs that the operator accepts with this command.
+    accepting: Sequence[Job] = ()
 
     @classmethod
     def load(cls, directory: Path) -> Self:
@@ -71,6 +73,11 @@ class Site:
         genesis, _ = load_document(home / "genesis")
         if genesis.job:
             raise UserError(f"{home} belongs to a job; pass its node, {home.parent.parent}")
+        for kind in settings.policy.accept_jobs:
+            try:
+                known_kind(kind)
+            except ValueError as error:
+                raise UserError(f"policy.accept_jobs: {error}") from None
         return cls(settings, Identity.load(home / "identity.key"), genesis.mesh_id.hex())
 
     @property
@@ -120,10 +127,10 @@ class Site:
             f"{self.directory} {name} SOURCE`"
         )
 
-    def say(self, store: Store, job: Job | None, body: Body) -> Record[Body]:
-        """Sign and store a statement about a job, or a proposal; raises UserError."""
+    def sign(self, store: Store, job: Job | None, body: Body) -> Record[Body]:
+        """Sign a statement about a job, or a proposal, without storing it; raises UserError."""
         try:
-            record = signed_record(
+            return signed_record(
                 self.identity,
                 body,
                 mesh=self.mesh,
@@ -134,7 +141,10 @@ class Site:
             )
         except PeerError as error:
             raise UserError(f"this cannot be recorded: {error}") from None
-        store.add(record)
+
+    def say(self, store: Store, job: Job | None, body: Body) -> Record[Body]:
+        """Sign and store a statement about a job, or a proposal; raises UserError."""
+        store.add(record := self.sign(store, job, body))
         return record
 
     def has_begun(self, job: Job) -> bool:
@@ -179,19 +189,6 @@ def read_outcome(place: Path) -> dict[str, Any]:
         return dict(json.loads((place / OUTCOME_FILE).read_bytes()))
     except FileNotFoundError, ValueError:
         return {}
-
-
-def keep_opened_sums(place: Path, sums: Iterable[Collection[str]]) -> None:
-    """Store the sites in each different sum that this site has helped to unmask."""
-    write_durably(place / OPENED_SUMS_FILE, json.dumps([*map(sorted, sums)]).encode())
-
-
-def read_opened_sums(place: Path) -> list[frozenset[str]] | None:
-    """Return what `keep_opened_sums` has stored, or None if the job keeps no such record."""
-    try:
-        return [*map(frozenset, json.loads((place / OPENED_SUMS_FILE).read_bytes()))]
-    except FileNotFoundError, ValueError, TypeError:
-        return None
 
 
 def keep_attendance(place: Path, attendance: Attendance) -> None:

@@ -1,24 +1,23 @@
 """A job's state and result at a site, as `shoal job list --json` prints them. All calls block."""
 
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from typing import Any
 
 from shoal.jobs.core.activity import Condition
 from shoal.jobs.core.job import Job
-from shoal.jobs.core.site import FAILURE_FILE, Attendance, Site, read_attendance, read_outcome
+from shoal.jobs.core.kind import kind_of
+from shoal.jobs.core.site import FAILURE_FILE, Site, read_attendance
 from shoal.jobs.core.state import (
     Reports,
     State,
     by_job,
-    dropout_text,
     final_state,
     joined,
     live_state,
 )
 from shoal.jobs.core.store import Progress
-from shoal.jobs.kinds.evaluation.outcome import evaluation_outcome, with_follow_ups
 from shoal.jobs.network.service import SiteReport, own_reports
 from shoal.node.common.clock import time_text
 from shoal.node.network.channels import own_blocking_channel
@@ -89,13 +88,6 @@ class Standing:
         """Return a job as `shoal job list --json` prints it."""
         site, state = self.site, self.state(job, noted)
         advice = state.advice.format(node=site.directory, job=job.name)
-        outcome, attendance = read_outcome(site.place(job)), read_attendance(site.place(job))
-        if notes := [*_dropout_notes(job, attendance)]:
-            summary = outcome.get("summary", [])
-            outcome["summary"] = [*summary[:1], *notes, *summary[1:]]
-        if job.proposal.kind == "evaluation":
-            outcome |= evaluation_outcome(site, job)
-        outcome = with_follow_ups(site, job, outcome)
         return {
             "id": job.id,
             "name": job.name,
@@ -114,23 +106,8 @@ class Standing:
             "decision": job.decision(site.id),
             "directory": str(site.place(job)),
             "sites": [_site_facts(job, it) for it in sorted(job.proposal.sites, key=job.site_name)],
-            "outcome": outcome,
+            "outcome": kind_of(job).outcome(site, job),
         }
-
-
-def _dropout_notes(job: Job, attendance: Attendance) -> Iterator[str]:
-    left, newest = job.dropouts(()), max(attendance.last.values(), default=0)
-    # The end of a job that is stopped is no dropout, and an analysis with one has no result.
-    if not any(map(job.has_finished, job.ends)):
-        left &= {*attendance.dropouts}
-    for site in sorted({*left, *attendance.dropouts}, key=job.site_name):
-        what = dropout_text(job, site) if site in left else f"{job.site_name(site)} dropped out"
-        if (height := attendance.last.get(site)) is None:
-            yield f"Note: {what}."
-        elif height:
-            yield f"Note: {what}. Its last update is in checkpoint {height} of {newest}."
-        else:
-            yield f"Note: {what}. The model has none of its updates."
 
 
 def _site_facts(job: Job, site: str) -> Facts:

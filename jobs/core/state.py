@@ -103,7 +103,7 @@ def joined(*parts: str) -> str:
 def dropout_text(job: Job, site: str) -> str:
     """Say how and when a site has left a job that had started."""
     name, end, decision = job.site_name(site), job.ends.get(site), job.decisions[site]
-    reason = f" ({job.reason(site)})" * bool(job.reason(site))
+    reason = f" ({job.reason(site)})" if job.reason(site) else ""
     if isinstance(decision.body, Decline):
         return f"{name} withdrew at {time_text(decision.time_s)}{reason}"
     if end is None:
@@ -171,7 +171,7 @@ def live_state(job: Job, me: str, noted: Progress, reports: Reports | None) -> S
         for each in sorted(job.participants.keys() - job.dropouts(departed), key=job.site_name)
     }
     state = _started(job, me, sites, job.start.time_s)
-    apart = "this site takes no part" * (me not in job.participants)
+    apart = "" if me in job.participants else "this site takes no part"
     return state._replace(text=joined(state.text, *_dropouts(job, departed), apart))
 
 
@@ -253,7 +253,7 @@ def needed_sites(job: Job, count: int) -> int:
 def _advances(job: Job, sites: Reports) -> bool:
     """Whether enough sites are up, and one of them is at work or has just seen progress."""
     up = [each for each in sites.values() if each.condition not in _DOWN]
-    needed = len(sites) if job.proposal.is_summed else needed_sites(job, len(sites))
+    needed = needed_sites(job, len(sites)) if job.proposal.is_mesh else len(sites)
     # Once a site has finished, the others need only its last checkpoint.
     if len(up) < needed and not any(map(job.has_finished, sites)):
         return False
@@ -262,7 +262,7 @@ def _advances(job: Job, sites: Reports) -> bool:
 
 def _goes_on_without(job: Job, sites: Reports, awaited: Collection[str]) -> bool:
     """Whether the other sites are enough to close a round and to agree on its checkpoint."""
-    if job.proposal.is_summed or not awaited or any(map(job.has_finished, sites)):
+    if not job.proposal.is_mesh or not awaited or any(map(job.has_finished, sites)):
         return False
     others = [each for site, each in sites.items() if site not in awaited]
     online = sum(each.condition not in _DOWN for each in sites.values())
@@ -298,8 +298,8 @@ def _progress(job: Job, report: SiteReport) -> str:
         return f"{report.done} of {report.total} rounds done"
     if report.share:
         return f"{report.share:.0%} done"
-    unit = "sum" if job.proposal.is_summed else "checkpoint"
-    return f"at {unit} {report.done}" * bool(report.done)
+    unit = "checkpoint" if job.proposal.is_mesh else "sum"
+    return f"at {unit} {report.done}" if report.done else ""
 
 
 def _subject(job: Job, me: str, site: str) -> str:
@@ -320,11 +320,13 @@ def _advice(job: Job, me: str, awaited: Mapping[str, str], is_needed: bool) -> s
     if not is_needed:
         return ""
     if not awaited:
-        return "see `shoal doctor {node} --job {job}`" * (me in job.participants)
+        return "see `shoal doctor {node} --job {job}`" if me in job.participants else ""
     ask = "ask them to run `shoal job list`, which shows the cause there"
     if {*awaited.values()} == {Condition.OFFLINE}:
         ask = "ask them to start their node"
-    return ask + ", or end the job with `shoal job stop {node} {job}`" * (me in job.participants)
+    if me in job.participants:
+        ask += ", or end the job with `shoal job stop {node} {job}`"
+    return ask
 
 
 def by_job(reports: Iterable[SiteReport]) -> dict[str, dict[str, SiteReport]]:

@@ -219,13 +219,8 @@ class Store:
             )
 
     def _add_job(self, record: Record[Body], proposal: Propose) -> None:
-        work = bool(proposal.draft), bool(proposal.analysis), bool(proposal.evaluation)
-        expected = (
-            not proposal.is_summed,
-            proposal.kind == "analysis",
-            proposal.kind == "evaluation",
-        )
-        if not {record.author, *proposal.needed} <= proposal.sites.keys() or work != expected:
+        is_asked = {record.author, *proposal.needed} <= proposal.sites.keys()
+        if not (is_asked and proposal.is_complete):
             raise Refused("the proposal is incomplete")
         self.require_capacity(record.author)
         name = name_for(self._directory, proposal.name, record.id, self._is_used)

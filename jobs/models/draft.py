@@ -54,10 +54,8 @@ def draft_of(genesis: Genesis, name: str) -> bytes:
 
 def facts_of(genesis: Genesis) -> dict[str, Any]:
     """Return the fields of a proposal that follow from its draft."""
-    kind = "program" if genesis.workload.needs_program else "training"
     is_large = genesis.lora is not None or genesis.schema.layout.total > SMALL_PARAMETERS
     return {
-        "kind": kind,
         "is_secure": genesis.is_secure,
         "is_large": is_large,
         "epsilon": float(genesis.budget.epsilon) if genesis.budget else 0.0,
@@ -123,3 +121,16 @@ def _with_members(content: Mapping[str, Any], sizes: Mapping[str, int]) -> Genes
         for site, size in sizes.items()
     ]
     return parse_document(document_bytes({**content, "founders": members}))
+
+
+def require_alone(genesis: Genesis) -> None:
+    """Refuse a job whose recipe a site cannot follow by itself."""
+    mesh = genesis.parameters
+    if genesis.budget:
+        raise UserError(
+            "--alone does not apply to differential privacy, whose recipe is for a mesh"
+        )
+    if genesis.workload.runs_user_code:
+        raise UserError("--alone does not apply to a custom task")
+    if not (mesh.ends or (mesh.rounds and genesis.recipe.is_exact)):
+        raise UserError("--alone needs a job with an end; pass --epochs or --rounds")

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from shoal.jobs.core.propose import wake_daemon
+from shoal.jobs.core.asking import wake_daemon
 from shoal.jobs.core.records import NAME_PATTERN, NAME_RULE, REASON_MAX, Refuse, Sign, StepContent
 from shoal.jobs.core.site import Site
 from shoal.jobs.core.store import Store
@@ -174,8 +174,9 @@ class Releases:
                 raise UserError(
                     f"release {release.name} has several proposals; add --proposal {ids}"
                 )
+        which = f"proposal {proposal}" if proposal else "proposal"
         raise UserError(
-            f"release {release.name} has no open proposal{f' {proposal}' * bool(proposal)}; see "
+            f"release {release.name} has no open {which}; see "
             f"`shoal release show {self.site.directory} {release.name}`"
         )
 

@@ -2,16 +2,17 @@
 
 import json
 import shutil
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from shoal.jobs.core.job import Job
+from shoal.jobs.core.kind import ModelForm, form_of
 from shoal.jobs.core.records import Decline, Stop
 from shoal.jobs.core.site import Site
 from shoal.jobs.core.store import Store
-from shoal.jobs.kinds.evaluation.results import Evaluated, evaluated
+from shoal.jobs.kinds.evaluation.results import signed_evaluations
 from shoal.jobs.releases.release import Release
 from shoal.node.common.atomic_files import locked, settle, write_durably
 from shoal.node.common.errors import UserError
@@ -42,7 +43,7 @@ def model_of(site: Site, job: Job, height: int | None) -> dict[str, Any]:
         why = "has not finished here" if site.id in job.participants else "did not run at this site"
         raise UserError(f"job {job.name} {why}; only a site that finished a job can propose it")
     place = site.place(job)
-    if (place / RESULT).is_file() and job.proposal.draft is None:
+    if (place / RESULT).is_file() and form_of(job) in (ModelForm.FIT, None):
         if height is not None:
             raise UserError(f"job {job.name} is an analysis, so --checkpoint does not apply")
         open_fit(place)
@@ -130,7 +131,7 @@ def keep_copies(site: Site) -> list[tuple[Job, Step]]:
     with site.store() as store:
         releases = releases_in(store, site).values()
         jobs = {each.id: each for each in store.jobs()} if releases else {}
-    evaluations = [*_evaluations(site, jobs.values())]
+    evaluations = [*signed_evaluations(site, jobs.values())]
     missing = []
     for release in releases:
         wanted = {each.folder: each for each in (*release.history, *release.open)}
@@ -146,13 +147,6 @@ def keep_copies(site: Site) -> list[tuple[Job, Step]]:
             if any(model.root in roots for model in result.models):
                 _keep_evaluation(directory, site.place(job), job)
     return missing
-
-
-def _evaluations(site: Site, jobs: Iterable[Job]) -> Iterator[Evaluated]:
-    for job in jobs:
-        if job.proposal.kind == "evaluation" and all(map(job.has_finished, job.participants)):
-            with suppress(UserError):
-                yield evaluated(site, job)
 
 
 def _keep_evaluation(directory: Path, place: Path, job: Job) -> None:

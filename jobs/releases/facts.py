@@ -7,7 +7,7 @@ from shoal.analysis.scoring.result import Evaluation
 from shoal.analysis.scoring.text import regression_lines
 from shoal.jobs.core.site import Site
 from shoal.jobs.kinds.evaluation.follow_ups import follow_ups, proposed_for
-from shoal.jobs.kinds.evaluation.owners import JobsById
+from shoal.jobs.models.lineage import JobsById
 from shoal.jobs.releases.copies import place_of, releases_in
 from shoal.jobs.releases.release import OPEN, Release
 from shoal.node.common.errors import one_line
@@ -150,7 +150,7 @@ def step_lines(step: Mapping[str, Any]) -> Iterator[str]:
 
 def step_statements(step: Mapping[str, Any]) -> tuple[str, list[tuple[str, str]]]:
     """Return a step's title, and its details with their labels."""
-    checkpoint = f"checkpoint {step['checkpoint']} of " * bool(step["checkpoint"])
+    checkpoint = f"checkpoint {step['checkpoint']} of " if step["checkpoint"] else ""
     followers = "none get this version"
     if step["followers"]:
         followers = "any device that a site of this release invites gets the model and its proof"

@@ -1,31 +1,28 @@
-"""Runs an analysis of tables: the daemon moves the summands, and a process does the rest."""
+"""Runs a series of sums: the daemon moves the summands, and a process does the rest."""
 
 import asyncio
 import json
 import time
 from asyncio.subprocess import Process
-from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from functools import partial
-from pathlib import Path
 from typing import Any
 
-from shoal.analysis.result_file import RESULT_FILE
 from shoal.jobs.core.activity import Condition, Position
 from shoal.jobs.core.board import Board
-from shoal.jobs.core.files import follow_summands
 from shoal.jobs.core.job import Job
-from shoal.jobs.core.parties import parties_of
 from shoal.jobs.core.processes import exit_text, first_of, next_line
-from shoal.jobs.core.records import REASON_MAX, End
+from shoal.jobs.core.records import End
+from shoal.jobs.core.runner import JobFailed, Runner
 from shoal.jobs.core.site import DataCheck
-from shoal.jobs.sums.summands import SEED_FILE
-from shoal.node.common.atomic_files import locked, sync, write_durably
+from shoal.jobs.sums.certificate import keep_certificate
+from shoal.jobs.sums.plan import plan_of
+from shoal.jobs.sums.streams import SUMMAND, follow_summands, stream_summands
 from shoal.node.common.clock import time_text
 from shoal.node.common.errors import UserError
 from shoal.node.common.signals import Signal, Watch
-from shoal.node.verify.agreement import CERTIFICATE
+from shoal.node.common.threads import aside
 
 # A process that is killed starts again, from the stored summands.
 ATTEMPTS = 3
@@ -34,56 +31,45 @@ PATIENCE_S = 3.0
 Starter = Callable[[], AbstractAsyncContextManager[Process]]
 
 
-class AnalysisFailed(UserError):
-    """An analysis cannot go on. `end` tells the other sites why, without any of the data."""
+class SumsRunner(Runner):
+    """A runner whose `run` calls `sum_up`."""
 
-    def __init__(self, local: str, shared: str, is_general: bool = False) -> None:
-        super().__init__(local)
-        self.end = End(outcome="failed", reason=shared[:REASON_MAX], is_general=is_general)
+    private_files = SUMMAND
 
+    async def sum_up(self, job: Job, checked: DataCheck, start: Starter) -> End:
+        """Run the sums with the process that `start` yields (summer.py); raises UserError."""
+        board, site, plan = self.board, self.board.site, plan_of(job)
+        order = {
+            "plan": plan._asdict(),
+            "place": str(site.place(job)),
+            "node": str(site.directory),
+            "disclosure": {
+                "job": job.id,
+                "name": job.proposal.name,
+                "dataset": job.proposal.dataset,
+                "time": time_text(time.time()),
+            },
+            "source": checked.dataset.source,
+            "settings": site.settings.model_dump_json(
+                exclude_unset=True, exclude={"node": {"proxy"}}
+            ),
+        }
+        board.report(job, Condition.STARTING)
+        (site.place(job) / "sums").mkdir(exist_ok=True)
+        parts = _Parts(board, job, [*plan.sites])
+        root = await first_of(_drive(board, order, parts, start), parts.follow())
+        return End(outcome="finished", root=root)
 
-def plan_of(job: Job) -> dict[str, Any]:
-    """Return the fields of the `Plan` of a job that has started (analysis_process.py)."""
-    assert job.start is not None
-    sites, is_evaluation = job.participants, job.proposal.kind == "evaluation"
-    uses = Counter(each.name for each in sites.values())
-    names = {
-        site: each.name if uses[each.name] == 1 else f"{each.name} ({site[:8]})"
-        for site, each in sites.items()
-    }
-    return {
-        "start": job.start.id,
-        # By name, because the first site is the reference of a term for the site.
-        "sites": dict(sorted(names.items(), key=lambda item: item[1])),
-        "request": job.proposal.analysis or job.proposal.evaluation,
-        "limits": [each.body.limits or {} for each in sites.values()],
-        "is_secure": job.proposal.is_secure or is_evaluation,
-        "parties": parties_of(job),
-        **({"scored": job.proposal.dataset} if is_evaluation else {}),
-    }
+    async def close(self, job: Job) -> None:
+        """Store the signatures beside the result."""
+        await aside(partial(keep_certificate, job, self.board.site.place(job)), None)
 
-
-async def run(board: Board, job: Job, checked: DataCheck, start: Starter) -> str:
-    """Return the hash of the result of the process that `start` yields; raises UserError."""
-    site = board.site
-    plan = plan_of(job)
-    order = {
-        "plan": plan,
-        "place": str(site.place(job)),
-        "node": str(site.directory),
-        "disclosure": {
-            "job": job.id,
-            "name": job.proposal.name,
-            "dataset": job.proposal.dataset,
-            "time": time_text(time.time()),
-        },
-        "source": checked.dataset.source,
-        "settings": site.settings.model_dump_json(exclude_unset=True, exclude={"node": {"proxy"}}),
-    }
-    board.report(job, Condition.STARTING)
-    (site.place(job) / "sums").mkdir(exist_ok=True)
-    parts = _Parts(board, job, [*plan["sites"]])
-    return str(await first_of(_drive(board, order, parts, start), parts.follow()))
+    def read(self, job: Job, caller: str, name: str) -> AsyncGenerator[bytes]:
+        """Yield a file. A summand is followed by all later ones of its site."""
+        if not (summand := SUMMAND.fullmatch(name)):
+            return super().read(job, caller, name)
+        require_reader = partial(self.require_reader, job, caller, name)
+        return stream_summands(self.board, job, int(summand[1]), int(summand[2]), require_reader)
 
 
 async def _drive(
@@ -104,7 +90,7 @@ async def _drive(
                 if "root" in message:
                     return str(message["root"])
                 if "sum" not in message:
-                    raise AnalysisFailed(**message)
+                    raise JobFailed(**message)
                 board.written.notify()
                 await parts.wait(message["sum"])
                 if process.returncode is None:
@@ -155,20 +141,3 @@ class _Parts:
                 )
             await watch.wait(PATIENCE_S)
         board.report(job, Condition.WORKING)
-
-
-def keep_certificate(job: Job, place: Path, *, unless_kept: bool = False) -> None:
-    """Store the records of an analysis beside its result, so that both can be verified offline."""
-    if not job.proposal.is_summed or not place.is_dir():
-        return
-    # The daemon and a command both get here at the job's end, and `shoal job remove` may follow.
-    with locked(place):
-        # Without it, a key that is stolen later unmasks no stored part.
-        (place / SEED_FILE).unlink(missing_ok=True)
-        if not (place / RESULT_FILE).is_file() or (unless_kept and (place / CERTIFICATE).exists()):
-            return
-        for path in (place / "sums").glob("*-*"):
-            with path.open("rb") as file:
-                sync(file.fileno())
-        content = json.dumps([each.to_json() for each in job.history], indent=1).encode()
-        write_durably(place / CERTIFICATE, content)

@@ -101,7 +101,6 @@ Address = Annotated[str, AfterValidator(_checked_address)]
 PeerAddress = Annotated[str, AfterValidator(_checked_peer)]
 ProxyUrl = Annotated[str, AfterValidator(_checked_proxy), PlainSerializer(without_password)]
 Tracker = Literal["tensorboard", "wandb", "mlflow"]
-JobKind = Literal["training", "program", "analysis", "evaluation"]
 NodeId = Annotated[str, Field(pattern="^[0-9a-f]{64}$")]
 IdOrAll = Annotated[str, Field(pattern=r"^([0-9a-f]{64}|\*)$")]
 Height = Annotated[int, Field(ge=1, lt=1 << 62)]
@@ -221,7 +220,7 @@ class PolicySettings(_Section):
     """whether other members may receive this node's losses and validation metrics"""
     budget_directory: str = ""
     """where spent privacy budgets are recorded; default: ~/.local/state/shoal/privacy"""
-    accept_jobs: Annotated[list[JobKind], NoDecode, BeforeValidator(_comma_separated)] = []
+    accept_jobs: Annotated[list[str], NoDecode, BeforeValidator(_comma_separated)] = []
     """kinds of jobs to accept without the operator: training, program, analysis, evaluation"""
     accept_from: Annotated[list[NodeId], NoDecode, BeforeValidator(_comma_separated)] = []
     """ids of the members whose jobs are accepted automatically; default: all members"""

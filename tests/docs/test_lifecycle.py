@@ -11,7 +11,7 @@ import httpx
 import pytest
 
 import shoal
-from shoal.jobs.core.propose import members_of
+from shoal.jobs.core.asking import members_of
 from shoal.jobs.releases.facts import not_compared, step_lines
 from shoal.node.settings.node_settings import load_settings
 from tests.docs.blocks import read_blocks

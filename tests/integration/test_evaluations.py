@@ -8,7 +8,7 @@ import pytest
 from sklearn.metrics import roc_auc_score
 
 import shoal
-from shoal.jobs.core.propose import members_of
+from shoal.jobs.core.asking import members_of
 from tests.support.consortium import Consortium, write_table
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]

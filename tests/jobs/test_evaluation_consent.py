@@ -8,9 +8,9 @@ from shoal.jobs.core import consent
 from shoal.jobs.core.files import may_read
 from shoal.jobs.core.job import Job
 from shoal.jobs.core.records import Accept, Propose, Start
-from shoal.jobs.kinds.analysis.exact_results import sends_nothing
 from shoal.jobs.kinds.evaluation.follow_ups import follow_ups, is_agreed
 from shoal.jobs.kinds.evaluation.owners import owners_needed
+from shoal.jobs.kinds.evaluation.request import sends_nothing
 from tests.jobs.made_up import IDS, accepted, after, lone_site, proposal, record, started
 from tests.jobs.test_consent import with_policy
 

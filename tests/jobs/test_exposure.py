@@ -10,8 +10,9 @@ from shoal.cli.main import main
 from shoal.gossip.terms import Restored
 from shoal.jobs.core import consent
 from shoal.jobs.core.records import Accept, Allow, Decline, End, Start
-from shoal.jobs.core.site import DataCheck, keep_data_check, read_opened_sums
+from shoal.jobs.core.site import DataCheck, keep_data_check
 from shoal.jobs.kinds.model import exposure
+from shoal.jobs.kinds.model.exposure import read_opened_sums
 from shoal.jobs.kinds.model.opened_sums import OpenedSums
 from shoal.node.membership.readable_updates import NeedsConsent
 from tests.jobs.made_up import IDS, WEIGHTS, lone_site, proposal, record

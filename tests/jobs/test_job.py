@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from shoal.jobs.core.job import INCOMPLETE, REPEATS_MAX, Job
 from shoal.jobs.core.records import Accept, Decline, End, Start, Stop, parse_record
 from shoal.jobs.core.scheduling import blockers, last_turn
-from shoal.jobs.sums.runner import plan_of
+from shoal.jobs.sums.plan import plan_of
 from shoal.node.common.errors import PeerError
 from tests.jobs import made_up
 from tests.jobs.made_up import IDS, accepted, after, proposal, record, started

@@ -8,8 +8,7 @@ import shoal
 from shoal.analysis.request import Request
 from shoal.cli.main import main
 from shoal.jobs.core import consent
-from shoal.jobs.core.budgets import overdraft
-from shoal.jobs.core.propose import cost_of
+from shoal.jobs.core.budgets import cost_of, overdraft
 from shoal.jobs.core.records import Accept, Start
 from shoal.node.membership.readable_updates import NeedsConsent
 from tests.jobs.made_up import IDS, accepted, after, lone_site, proposal

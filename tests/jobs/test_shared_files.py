@@ -12,7 +12,7 @@ from shoal.jobs.core.job import Job
 from shoal.jobs.core.places import clear_out
 from shoal.jobs.core.records import Propose
 from shoal.jobs.models.draft import DRAFT
-from shoal.jobs.sums.runner import keep_certificate
+from shoal.jobs.sums.certificate import keep_certificate
 from shoal.node.common import atomic_files
 from shoal.node.verify.agreement import CERTIFICATE
 from tests.support.fakes import fake

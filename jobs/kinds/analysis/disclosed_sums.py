@@ -5,10 +5,11 @@ from pathlib import Path
 from shoal.analysis.memory import Shelf
 from shoal.node.common.atomic_files import locked, write_durably
 
-# Operators back it up under this name. Named releases are in `models`.
-DIRECTORY = "releases"
+# The manual tells operators to back it up under this name, so the name stays. It has nothing to do
+# with the releases of `shoal release`, which are in `models`.
+DISCLOSED_SUMS_DIRECTORY = "releases"
 
 
 def shelf_of(node: Path) -> Shelf:
     """Return the record of a node directory. It covers all datasets, whatever their names."""
-    return Shelf(node / DIRECTORY, write_durably, locked)
+    return Shelf(node / DISCLOSED_SUMS_DIRECTORY, write_durably, locked)

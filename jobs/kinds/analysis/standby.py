@@ -11,11 +11,13 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 
-from shoal.jobs.core.consent import Unacceptable, decide, request_of, review
+from shoal.jobs.core.consent import decide, review
 from shoal.jobs.core.job import Job
 from shoal.jobs.core.processes import exit_text, resident_bytes, running
+from shoal.jobs.core.safeguards import Unacceptable
 from shoal.jobs.core.site import DataCheck, Site
-from shoal.jobs.kinds.analysis.exact_results import check_order
+from shoal.jobs.kinds.analysis.check_order import check_order
+from shoal.jobs.kinds.analysis.request import request_of
 from shoal.node.common.errors import UserError
 from shoal.node.common.threads import aside
 
@@ -75,12 +77,12 @@ class Standby:
     async def prepare(self, job: Job, decided: Decided | None = None) -> None:
         """Read a job's table. With `decided`, also accept or decline the job."""
         try:
-            dataset, _ = await aside(partial(review, self._site, job), None)
+            dataset = await aside(partial(review, self._site, job), None)
             request_of(job)
         except Unacceptable as error:
             await self._decide(job, error, decided)
             return
-        check = await aside(partial(check_order, self._site, job.proposal, dataset, job.id), None)
+        check = await aside(partial(check_order, self._site, job, dataset), None)
         async with AsyncExitStack() as stack:
             async with self._checking:
                 process = await self._take(stack)
@@ -96,7 +98,7 @@ class Standby:
                 elif decided:
                     await self._decide(job, Unacceptable(found["local"], found["shared"]), decided)
                     return
-                await asyncio.sleep(STANDBY_S * (job.id in self._ready))
+                await asyncio.sleep(STANDBY_S if job.id in self._ready else 0)
             finally:
                 self._ready.pop(job.id, None)
 

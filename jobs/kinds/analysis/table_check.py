@@ -50,7 +50,7 @@ class Reading:
 
 
 def check(order: Mapping[str, Any], reading: Reading) -> dict[str, Any]:
-    """Return fields of a `DataCheck` for a `check_order` (exact_results.py); raises TableError."""
+    """Return fields of a `DataCheck` for an order of check_order.py; raises TableError."""
     reading.refresh(source := order["source"])
     request, limits = Request.from_json(order["request"]), Limits.from_json(order["limits"])
     found: dict[str, Any] = {"fingerprint": reading.fingerprint}

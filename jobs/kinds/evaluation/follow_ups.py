@@ -9,7 +9,8 @@ from typing import NamedTuple
 
 from shoal.analysis.accounting import DEFAULT_EPSILON
 from shoal.jobs.core.job import Job
-from shoal.jobs.kinds.evaluation.owners import JobsById, lineage, scoring_of
+from shoal.jobs.kinds.evaluation.request import scoring_of
+from shoal.jobs.models.lineage import JobsById, lineage
 from shoal.node.common.errors import UserError
 
 
@@ -30,7 +31,7 @@ class FollowUp(NamedTuple):
 def follow_ups(jobs: JobsById, job: Job) -> list[FollowUp]:
     """Return the evaluations that follow a job."""
     proposal, sites = job.proposal, frozenset(job.participants)
-    found = [FollowUp("alone", proposal.dataset, (job.id,), sites)] * proposal.alone
+    found = [FollowUp("alone", proposal.dataset, (job.id,), sites)] if proposal.alone else []
     if proposal.parent_height and (ancestors := [*lineage(jobs, proposal.parent)]):
         parent, sites = ancestors[0], sites.union(*(each.participants for each in ancestors))
         found.append(FollowUp("comparison", proposal.dataset, (parent.id, job.id), sites))

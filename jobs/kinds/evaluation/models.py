@@ -5,12 +5,10 @@ import re
 from pathlib import Path
 
 from shoal.analysis.scoring.result import ModelId
-from shoal.jobs.core.job import Job
 from shoal.jobs.core.site import Site
 from shoal.node.common.atomic_files import write_durably
 from shoal.node.common.errors import UserError
-from shoal.node.storage.checkpoint_dirs import chosen_checkpoint, kept
-from shoal.node.storage.history import history_of
+from shoal.node.storage.checkpoint_dirs import kept
 from shoal.node.storage.releases import released_files, share
 from shoal.node.verify.agreement import CERTIFICATE, RESULT, agreement_in, verify_result
 from shoal.node.verify.formats import Refused
@@ -25,29 +23,6 @@ def folder_of(number: int) -> str:
     return f"models/m{number}"
 
 
-def model_named(site: Site, text: str) -> tuple[Job, ModelId]:
-    """Return the model JOB, which is its best checkpoint, or JOB:HEIGHT; raises UserError."""
-    name, _, height = text.partition(":")
-    job = site.job(name)
-    place, end = site.place(job), job.ends.get(site.id)
-    if end is None or end.body.root is None:
-        raise UserError(f"this site has no model of job {job.name}; use a site that finished it")
-    if job.proposal.draft is None:
-        if height or (job.proposal.analysis or {}).get("kind") != "fit":
-            raise UserError(f"{text} is not a model; name a job that trained or fitted one")
-        return job, ModelId(job.id, job.proposal.name, end.body.root)
-    is_height = height.isascii() and height.isdecimal()
-    if not (place / "checkpoints" / height).is_dir() or (height and not is_height):
-        raise UserError(f"this site does not store the model {text}")
-    checkpoint = chosen_checkpoint(place / "checkpoints" / height if height else place)
-    own, lora = history_of(checkpoint)[0], _document(checkpoint).get("lora") or {}
-    return job, ModelId(job.id, job.proposal.name, own.root, own.height, lora.get("base", ""))
-
-
-def _document(checkpoint: Path) -> dict[str, dict[str, str]]:
-    return dict(json.loads((checkpoint / "genesis.json").read_bytes()))
-
-
 def copy_model(site: Site, model: ModelId, place: Path, number: int) -> bool:
     """Link this site's files of a model into an evaluation. Returns whether it has them."""
     listing = place / f"{folder_of(number)}.json"
@@ -56,7 +31,7 @@ def copy_model(site: Site, model: ModelId, place: Path, number: int) -> bool:
     if job is None or site.id not in job.ends or listing.exists():
         return listing.exists()
     source = site.place(job) / (f"checkpoints/{model.height}" if model.height else "")
-    with kept([source] * bool(model.height)):
+    with kept([source] if model.height else []):
         files = released_files(source) if model.height else [source / RESULT, source / CERTIFICATE]
         if not (files and all(map(Path.is_file, files))):
             return False

@@ -1,29 +1,11 @@
 """Who has trained a model, who has it, and whose consent further sites need. No I/O."""
 
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable
 
-from shoal.analysis.errors import AnalysisError
-from shoal.analysis.scoring.request import Scoring
 from shoal.jobs.core.job import Job
-from shoal.jobs.core.records import Propose
+from shoal.jobs.kinds.evaluation.request import scoring_of
+from shoal.jobs.models.lineage import JobsById, lineage
 from shoal.node.common.errors import UserError
-
-JobsById = Mapping[str, Job]
-
-
-def scoring_of(proposal: Propose) -> Scoring:
-    """Return the request of an evaluation; raises UserError."""
-    try:
-        return Scoring.from_json(proposal.evaluation)
-    except AnalysisError as error:
-        raise UserError(f"job {proposal.name} is invalid: {error}") from None
-
-
-def lineage(jobs: JobsById, job_id: str | None) -> Iterator[Job]:
-    """Yield a job, and then those whose models it has continued."""
-    while job := jobs.get(job_id or ""):
-        yield job
-        job_id = job.proposal.parent
 
 
 def _carried(job: Job) -> list[str]:

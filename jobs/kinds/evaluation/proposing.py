@@ -9,30 +9,56 @@ from shoal.analysis.errors import AnalysisError
 from shoal.analysis.request import TO_EXACT
 from shoal.analysis.scoring.request import Scoring
 from shoal.analysis.scoring.result import ModelId
-from shoal.jobs.core.consent import check_evaluation
+from shoal.jobs.core.asking import Asking, Frame, ids_named, members_of
+from shoal.jobs.core.budgets import cost_of
+from shoal.jobs.core.exact_results import chosen_epsilon
 from shoal.jobs.core.job import Job
-from shoal.jobs.core.propose import Asking, cost_of, publish, require_alone, staging
+from shoal.jobs.core.kind import ModelForm, form_of
+from shoal.jobs.core.propose import publish, staging
 from shoal.jobs.core.records import SITES_MAX
 from shoal.jobs.core.site import Site
-from shoal.jobs.kinds.analysis.exact_results import chosen_epsilon
-from shoal.jobs.kinds.evaluation.models import copy_model, model_named
+from shoal.jobs.kinds.evaluation.models import copy_model
 from shoal.jobs.kinds.evaluation.outcome import later_jobs
 from shoal.jobs.kinds.evaluation.owners import owners_needed
-from shoal.jobs.models.draft import read_draft
+from shoal.jobs.models.draft import read_draft, require_alone
+from shoal.jobs.models.naming import model_named
 from shoal.node.common.errors import UserError
+from shoal.training.tasks.registry import TASKS
 
 
-def models_named(site: Site, names: Sequence[str], *, alone: bool) -> tuple[ModelId, ...]:
+def propose_evaluation(
+    frame: Frame,
+    *,
+    models: str | Sequence[str] = (),
+    task: str = "",
+    by_site: bool = False,
+    alone: bool = False,
+    epsilon: float | None = None,
+    exact: bool = False,
+) -> Job:
+    """Ask the sites to score `models`, or for the labels that they have for a `task`."""
+    site = frame.site
+    if task and task not in TASKS:
+        raise UserError(f"--task {task} is not a built-in task; use one of {', '.join(TASKS)}")
+    named = _models_named(site, [models] if isinstance(models, str) else models, alone=alone)
+    ask = frame.ask(reads_own=False)
+    scorers = ids_named(site, frame.sites) if frame.sites else ask.sites
+    request = _scoring_with(ask, scorers, models=named, task=task, by_site=by_site, alone=alone)
+    choose = partial(chosen_epsilon, site, epsilon=epsilon, exact=exact)
+    return _publish(site, ask, request, members_of(site), choose)
+
+
+def _models_named(site: Site, names: Sequence[str], *, alone: bool) -> tuple[ModelId, ...]:
     """Return models whose metrics can be compared."""
     found = [model_named(site, each) for each in names]
-    kinds = {_kind(site, job): job.name for job, _ in found}
-    if len(kinds) > 1:
+    tasks = {_task_of(site, job): job.name for job, _ in found}
+    if len(tasks) > 1:
         raise UserError(
-            f"jobs {' and '.join(kinds.values())} differ in their task, outcome or vocabulary, so "
+            f"jobs {' and '.join(tasks.values())} differ in their task, outcome or vocabulary, so "
             "their metrics cannot be compared; evaluate them separately"
         )
     for job, _ in found if alone else ():
-        if job.proposal.draft is None:
+        if form_of(job) is ModelForm.FIT:
             raise UserError(
                 "--alone applies to a trained model; for a fit, use `shoal fit --sites`"
             )
@@ -40,9 +66,9 @@ def models_named(site: Site, names: Sequence[str], *, alone: bool) -> tuple[Mode
     return tuple(model for _, model in found)
 
 
-def _kind(site: Site, job: Job) -> str:
-    if job.proposal.draft is None:
-        request = job.proposal.analysis or {}
+def _task_of(site: Site, job: Job) -> str:
+    if form_of(job) is ModelForm.FIT:
+        request = job.proposal.work
         return json.dumps([request["family"], "".join(request["formula"].split("~")[0].split())])
     genesis = read_draft(job, site.place(job))
     workload = genesis.workload
@@ -52,7 +78,7 @@ def _kind(site: Site, job: Job) -> str:
     return json.dumps([workload.task, workload.pipeline, vocabulary])
 
 
-def scoring_with(ask: Asking, scorers: Collection[str], **fields: object) -> Scoring:
+def _scoring_with(ask: Asking, scorers: Collection[str], **fields: object) -> Scoring:
     """Return a request to those among the asked sites."""
     try:
         return Scoring(scorers=tuple(it for it in ask.sites if it in scorers), **fields)  # type: ignore[arg-type]
@@ -60,7 +86,7 @@ def scoring_with(ask: Asking, scorers: Collection[str], **fields: object) -> Sco
         raise UserError(str(error)) from None
 
 
-def propose_evaluation(
+def _publish(
     site: Site,
     ask: Asking,
     request: Scoring,
@@ -83,7 +109,7 @@ def propose_evaluation(
         request = replace(request, epsilon=0.0 if request.alone else choose_epsilon(sites))
     except AnalysisError as error:
         raise UserError(str(error)) from None
-    is_of_programs = any(jobs[each].proposal.kind == "program" for each in ids)
+    is_of_programs = any(form_of(jobs[each]) is ModelForm.ARRAYS for each in ids)
     if request.epsilon and is_of_programs and not request.follows:
         raise UserError(f"the metrics of a program have no private form; {TO_EXACT}")
     proposal = replace(ask, sites=sites).proposal(
@@ -94,12 +120,11 @@ def propose_evaluation(
         needed=sorted(needed),
         **cost_of(request.epsilon),
     )
-    checked = check_evaluation(site, proposal, {})
     with staging(site) as directory:
         for number, model in enumerate(request.models):
             if not copy_model(site, model, directory / "job", number):
                 raise UserError(f"this site no longer has the files of job {model.name}")
-        return publish(site, proposal, directory / "job", checked)
+        return publish(site, proposal, directory / "job")
 
 
 def propose_follow_ups(site: Site, job: Job, departed: Collection[str]) -> None:
@@ -110,15 +135,15 @@ def propose_follow_ups(site: Site, job: Job, departed: Collection[str]) -> None:
         jobs = site.jobs_by_id()
         names = {it: name for each in jobs.values() for it, name in each.proposal.sites.items()}
         members = {each: names[each] for each in planned.sites - {*departed}}
-        texts = [
-            each + f":{job.proposal.parent_height}" * (each != job.id) for each in planned.models
-        ]
-        models = models_named(site, texts, alone=planned.is_alone)
+        parent = f"{job.proposal.parent}:{job.proposal.parent_height}"
+        texts = [each if each == job.id else parent for each in planned.models]
+        models = _models_named(site, texts, alone=planned.is_alone)
         with site.store() as store:
             name = f"{job.proposal.name[:32]}-{planned.suffix}"
-            name += f"-{job.id[:4]}" * (not store.is_free(name))
+            if not store.is_free(name):
+                name += f"-{job.id[:4]}"
         sites = {it: members[it] for it in sorted(members.keys() - job.dropouts(departed))}
         ask = Asking(name, planned.dataset, sites, None, None)
         how = {"alone": planned.is_alone, "by_site": not planned.is_alone}
-        request = scoring_with(ask, sites, models=models, follows=job.id, **how)
-        propose_evaluation(site, ask, request, members, partial(chosen_epsilon, site))
+        request = _scoring_with(ask, sites, models=models, follows=job.id, **how)
+        _publish(site, ask, request, members, partial(chosen_epsilon, site))

@@ -1,6 +1,7 @@
 """Read the signed results of evaluation jobs. All calls block."""
 
 import json
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -40,12 +41,9 @@ def evaluated(site: Site, job: Job) -> Evaluated:
     return Evaluated(job, read_evaluation(site.place(job), digest), digest)
 
 
-def evaluations_of(site: Site, root: str) -> list[Evaluated]:
-    """Return this site's evaluations of the model with a root, oldest first."""
-    with site.store() as store:
-        jobs = [each for each in store.jobs() if each.proposal.kind == "evaluation"]
-    found = []
+def signed_evaluations(site: Site, jobs: Iterable[Job]) -> Iterator[Evaluated]:
+    """Yield the evaluations among some jobs that have finished at all of their sites."""
     for job in jobs:
-        with suppress(UserError):
-            found.append(evaluated(site, job))
-    return [it for it in found if any(model.root == root for model in it.result.models)]
+        if job.proposal.evaluation and all(map(job.has_finished, job.participants)):
+            with suppress(UserError):
+                yield evaluated(site, job)

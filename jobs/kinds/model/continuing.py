@@ -3,28 +3,26 @@
 import math
 import re
 import time
-from collections import Counter, defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from shoal.jobs.core.activity import Condition
 from shoal.jobs.core.job import Job
+from shoal.jobs.core.kind import ModelForm, form_of
 from shoal.jobs.core.site import Site
 from shoal.jobs.core.standing import Standing
 from shoal.jobs.core.state import FAULTS
 from shoal.jobs.core.store import Progress
-from shoal.jobs.kinds.evaluation.models import model_named
 from shoal.jobs.kinds.evaluation.outcome import later_jobs
 from shoal.jobs.kinds.evaluation.results import evaluated
 from shoal.jobs.models.draft import read_draft
+from shoal.jobs.models.labels import common_labels, labels_by_record
+from shoal.jobs.models.naming import model_named
 from shoal.jobs.view import has_ended
 from shoal.node.common.errors import UserError
-from shoal.node.settings.hub import local_data
 from shoal.node.storage.genesis import Genesis
-from shoal.training.models.config import BUILTIN_TASK
-from shoal.training.scores import RARE_BELOW
 
 if TYPE_CHECKING:
     from shoal.node.creation.request import MeshRequest
@@ -42,7 +40,7 @@ class Parent(NamedTuple):
     genesis: Genesis
 
     @property
-    def proposal(self) -> dict[str, Any]:
+    def fields(self) -> dict[str, Any]:
         """The fields of the proposal that continues it."""
         return {"parent": self.job.id, "parent_height": self.height}
 
@@ -50,28 +48,10 @@ class Parent(NamedTuple):
 def parent_named(site: Site, text: str) -> Parent:
     """Return the model JOB or JOB:HEIGHT; raises UserError."""
     job, model = model_named(site, text)
-    if job.proposal.draft is None:
+    if form_of(job) is ModelForm.FIT:
         raise UserError(f"job {job.name} is a regression, which cannot be continued; fit it again")
     place = site.place(job)
     return Parent(job, model.height, place / f"checkpoints/{model.height}", read_draft(job, place))
-
-
-def labels_by_record(task: str, source: str) -> list[set[str]]:
-    """Return the labels of each record of a dataset."""
-    from shoal.training.tasks.dataset import read_examples
-    from shoal.training.tasks.registry import task_of
-
-    reader, labels = task_of({BUILTIN_TASK: task}, Path()), defaultdict[object, set[str]](set)
-    for number, each in enumerate(read_examples(reader, local_data(source)).examples):
-        labels[each.record or number].update(reader.labels_in(each.target))
-    return [*labels.values()]
-
-
-def common_labels(site: Site, labels: Iterable[set[str]]) -> list[str]:
-    """Return the labels that enough records have for their names to be public."""
-    least = max(RARE_BELOW, site.settings.policy.min_cell_count)
-    counts = Counter(label for own in labels for label in own)
-    return sorted(label for label, count in counts.items() if count >= least)
 
 
 def continued(

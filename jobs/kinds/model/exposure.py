@@ -4,16 +4,20 @@ The site at risk is often not in the later job, so each site of that job protect
 signed records. Every member is taken to know every sum, since models are passed on.
 """
 
+import json
 from collections.abc import Collection, Iterable, Iterator, Mapping
+from pathlib import Path
 
 from shoal.jobs.core.datasets import names_of_other_data
 from shoal.jobs.core.job import DECLINED, Job
 from shoal.jobs.core.protection import has_one_operator
 from shoal.jobs.core.records import Propose
-from shoal.jobs.core.site import Site, keep_opened_sums, read_opened_sums
+from shoal.jobs.core.site import Site
 from shoal.jobs.kinds.model.differences import Summands, exposed_by
+from shoal.node.common.atomic_files import write_durably
 from shoal.node.membership.readable_updates import EPSILON_MAX
 
+OPENED_SUMS_FILE = "opened_sums.json"
 # For a member that has left, no single site may consent.
 PROXIES_MIN = 2
 # Each exposed site's secure jobs that its consent does not cover, oldest first.
@@ -22,7 +26,7 @@ Exposed = Mapping[str, list[Job]]
 
 def has_exact_updates(proposal: Propose) -> bool:
     """Whether a job trains a model without enough noise to hide a site's records."""
-    return not proposal.is_summed and not 0 < proposal.epsilon <= EPSILON_MAX
+    return proposal.is_mesh and not 0 < proposal.epsilon <= EPSILON_MAX
 
 
 def _readable(proposal: Propose, sums: Iterable[Summands]) -> set[Summands]:
@@ -154,3 +158,16 @@ def _steps(found: Exposed) -> Iterator[str]:
         # Consent covers a site's earlier jobs on the same dataset too.
         for job in {each.proposal.dataset: each for each in jobs}.values():
             yield f"{job.site_name(member)} must run `shoal job allow DIR {job.name}`"
+
+
+def keep_opened_sums(place: Path, sums: Iterable[Collection[str]]) -> None:
+    """Store the sites in each different sum that this site has helped to unmask."""
+    write_durably(place / OPENED_SUMS_FILE, json.dumps([*map(sorted, sums)]).encode())
+
+
+def read_opened_sums(place: Path) -> list[frozenset[str]] | None:
+    """Return what `keep_opened_sums` has stored, or None if the job keeps no such record."""
+    try:
+        return [*map(frozenset, json.loads((place / OPENED_SUMS_FILE).read_bytes()))]
+    except FileNotFoundError, ValueError, TypeError:
+        return None

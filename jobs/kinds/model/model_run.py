@@ -11,13 +11,12 @@ from typing import Any
 
 from shoal.consensus.ledger.changes import Change, ChangeKind
 from shoal.consensus.ledger.records import Checkpoint, parse_operation
-from shoal.jobs.core.activity import Condition, condition_of, position_of
+from shoal.jobs.core.activity import Condition
 from shoal.jobs.core.board import Board
 from shoal.jobs.core.budgets import policy_for
-from shoal.jobs.core.consent import OF_MACHINE, Unacceptable
-from shoal.jobs.core.files import fetch_weights
 from shoal.jobs.core.job import Job
 from shoal.jobs.core.processes import exit_text, first_of, is_busy, running
+from shoal.jobs.core.safeguards import Unacceptable
 from shoal.jobs.core.site import (
     FAILURE_FILE,
     OUTCOME_FILE,
@@ -26,9 +25,13 @@ from shoal.jobs.core.site import (
     read_attendance,
     read_outcome,
 )
+from shoal.jobs.kinds.model.data_check import OF_MACHINE
+from shoal.jobs.kinds.model.files import fetch_weights
 from shoal.jobs.kinds.model.gateway import gateway
+from shoal.jobs.kinds.model.observing import condition_of, position_of
 from shoal.jobs.models.draft import job_address, job_genesis
-from shoal.node.common.addresses import INSPECT_PORT_ABOVE
+from shoal.jobs.network.service import Streams
+from shoal.node.common.addresses import INSPECT_PORT_ABOVE, split_address
 from shoal.node.common.atomic_files import write_durably
 from shoal.node.common.errors import NO_SPACE, UnreachableError, UserError
 from shoal.node.common.free_ports import claimed_ports, free_ports
@@ -102,6 +105,7 @@ class ModelRun:
         self._place = board.site.place(job)
         # Where the process accepts other sites, while it runs.
         self.listen = self._inspect = ""
+        self._connections: list[asyncio.StreamWriter] = []
 
     async def train(self) -> None:
         """Return when training has finished. The process resumes after a crash."""
@@ -140,6 +144,20 @@ class ModelRun:
     async def serve(self) -> None:
         """Run the process of a finished job without training, for a site that missed the end."""
         await self._run_process(trains=False)
+
+    async def connect(self) -> Streams | None:
+        """Open a connection for another site, or return None if the process does not listen yet."""
+        with suppress(OSError):
+            if self.listen:
+                reader, writer = await asyncio.open_connection(*split_address(self.listen))
+                self._connections = [*self.connections, writer]
+                return reader, writer
+        return None
+
+    @property
+    def connections(self) -> list[asyncio.StreamWriter]:
+        """The connections of other sites that are open."""
+        return [each for each in self._connections if not each.is_closing()]
 
     async def _prepare(self) -> None:
         board, job, place = self._board, self._job, self._place

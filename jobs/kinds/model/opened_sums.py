@@ -17,9 +17,9 @@ from shoal.aggregation.sums.groups import MEMBERS_MIN
 from shoal.aggregation.sums.messages import GROUP_MAX
 from shoal.gossip.terms import DeltaTerms
 from shoal.jobs.core.places import owner
-from shoal.jobs.core.site import Site, keep_opened_sums, read_opened_sums
+from shoal.jobs.core.site import Site
 from shoal.jobs.kinds.model.differences import Summands
-from shoal.jobs.kinds.model.exposure import refusal_to_run
+from shoal.jobs.kinds.model.exposure import keep_opened_sums, read_opened_sums, refusal_to_run
 from shoal.node.common.errors import UnreachableError, UserError
 from shoal.node.common.threads import aside
 from shoal.node.daemon.node_state import NodeState

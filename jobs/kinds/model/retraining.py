@@ -10,10 +10,10 @@ import time
 from pathlib import Path
 
 from shoal.jobs.core import consent
+from shoal.jobs.core.asking import RETRY_S, Frame, wake_daemon
 from shoal.jobs.core.job import ACCEPTED, Job
-from shoal.jobs.core.places import owner
-from shoal.jobs.core.propose import RETRY_S, asking, propose_again, wake_daemon
 from shoal.jobs.core.site import Site
+from shoal.jobs.kinds.model.publishing import propose_again
 from shoal.jobs.models.draft import DRAFT, TOKENIZER, read_draft
 from shoal.node.common.errors import UserError
 from shoal.node.storage.genesis import document_bytes
@@ -22,12 +22,13 @@ from shoal.node.storage.genesis import document_bytes
 ARRIVAL_S = 20.0
 
 
-def retrain_job(place: Path, without: str, agrees: bool = False) -> str:
-    """Propose the job in `place` without a site, or accept that proposal; raises UserError."""
-    site = Site.load(place.absolute().parents[1])
-    job = site.job(owner(place) or place.name)
-    # Without masks, the site has agreed to readable updates on the same proposal with more sites.
-    site = site.agreeing(agrees or not job.proposal.is_secure)
+def retrain_job(site: Site, job: Job, without: str) -> str:
+    """Propose a job again without a site, or accept that proposal; raises UserError."""
+    if not job.proposal.is_mesh:
+        raise UserError(f"job {job.name} trains no model, so it cannot be retrained")
+    place = site.place(job)
+    # Without masks, the site has agreed to readable updates in the same job with more sites.
+    site = site.agreeing(not job.proposal.is_secure)
     left_out = job.participant_named(without)
     if left_out == site.id:
         raise UserError(f"the other sites of job {job.name} run this command, not the one left out")
@@ -42,7 +43,7 @@ def retrain_job(place: Path, without: str, agrees: bool = False) -> str:
     with site.store() as store:
         again = store.named(name)
     if again is None:
-        ask = asking(site, name, job.proposal.dataset, sorted(sites))
+        ask = Frame(site, name, job.proposal.dataset, sorted(sites)).ask()
         again = propose_again(site, ask, job, draft, consent.check_data(site, job, options))
         done = "proposed"
     else:

@@ -9,7 +9,7 @@ import pytest
 import shoal
 from shoal.cli.main import main
 from shoal.jobs.core.records import Accept, End, Start
-from shoal.jobs.sums.runner import keep_certificate
+from shoal.jobs.sums.certificate import keep_certificate
 from shoal.node.common.errors import DAMAGED
 from tests.analysis.cohort import cohort, fitted
 from tests.jobs.made_up import lone_site, proposal

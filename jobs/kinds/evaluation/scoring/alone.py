@@ -7,7 +7,7 @@ from pathlib import Path
 import numpy as np
 import torch
 
-from shoal.jobs.core.propose import require_alone
+from shoal.jobs.models.draft import require_alone
 from shoal.node.common.errors import UserError
 from shoal.node.daemon.daemon import worker_configuration
 from shoal.node.settings.node_settings import CONFIG_NAME, load_settings

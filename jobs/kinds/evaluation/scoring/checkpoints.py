@@ -8,11 +8,13 @@ import torch
 
 from shoal.analysis.scoring.fits import Scored, hash_of
 from shoal.jobs.core.job import Job
+from shoal.jobs.core.kind import ModelForm, form_of
 from shoal.jobs.core.places import trained_rows
 from shoal.jobs.core.site import DataCheck, Site
-from shoal.jobs.kinds.evaluation.owners import lineage, scoring_of
+from shoal.jobs.kinds.evaluation.request import scoring_of
 from shoal.jobs.kinds.evaluation.scoring.alone import train_alone
 from shoal.jobs.models.draft import read_draft
+from shoal.jobs.models.lineage import lineage
 from shoal.node.common.errors import UserError
 from shoal.node.settings.hub import local_data
 from shoal.node.storage.genesis import Genesis, parse_document
@@ -105,7 +107,7 @@ def _trained(
             keys |= read_keys(path)
             continue
         # A program, or an earlier version of Shoal, has left no hashes.
-        if run.proposal.kind != "training":
+        if form_of(run) is not ModelForm.CHECKPOINTS:
             raise UserError(f"this site cannot tell which rows job {run.name} has used")
         checked = site.data_check(run)
         own = local_data(

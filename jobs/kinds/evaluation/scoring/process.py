@@ -1,6 +1,6 @@
 """The process that holds one site's data and models during one evaluation.
 
-It talks to the daemon as the process of an analysis does. The site's findings are stored before the
+It talks to the daemon as sums/summer.py describes. The site's findings are stored before the
 first sum, so that a restart sends the same summands.
 """
 
@@ -37,16 +37,17 @@ from shoal.analysis.scoring.request import (
 from shoal.analysis.scoring.result import Evaluation
 from shoal.analysis.scoring.text import names_of
 from shoal.jobs.core.job import Job
+from shoal.jobs.core.kind import ModelForm, form_of
 from shoal.jobs.core.site import DataCheck, Site
 from shoal.jobs.kinds.analysis.disclosed_sums import shelf_of
-from shoal.jobs.kinds.analysis.exact_results import sends_nothing
-from shoal.jobs.kinds.analysis.process import Plan, Summer
 from shoal.jobs.kinds.evaluation.models import verified_copy
 from shoal.jobs.kinds.evaluation.outcome import FINDINGS_FILE, read_findings
-from shoal.jobs.kinds.evaluation.owners import scoring_of
+from shoal.jobs.kinds.evaluation.request import scoring_of, sends_nothing
 from shoal.jobs.kinds.evaluation.scored_records import ScoredRecords
-from shoal.jobs.kinds.model.continuing import common_labels, labels_by_record
-from shoal.jobs.sums.runner import plan_of
+from shoal.jobs.kinds.evaluation.steps import evaluation_steps
+from shoal.jobs.models.labels import common_labels, labels_by_record
+from shoal.jobs.sums.plan import plan_of
+from shoal.jobs.sums.summer import Plan, Summer
 from shoal.node.common.atomic_files import write_durably
 from shoal.node.common.errors import UserError
 from shoal.node.settings.node_settings import Settings
@@ -86,7 +87,7 @@ def findings_of(site: Site, job: Job, checked: DataCheck) -> tuple[Findings, Rec
 
 def _has_programs(site: Site, request: Scoring) -> bool:
     jobs = site.jobs_by_id()
-    return any(jobs[it.job].proposal.kind == "program" for it in request.models if it.job in jobs)
+    return any(form_of(jobs[it.job]) is ModelForm.ARRAYS for it in request.models if it.job in jobs)
 
 
 def _measured(
@@ -105,8 +106,11 @@ def _measured(
     sources = [jobs[each.job] for each in request.models]
     if request.alone and site.id not in sources[0].participants:
         raise UserError(f"only the sites of job {sources[0].name} can train its recipe alone")
-    names = ("alone",) * request.alone + tuple(names_of(Evaluation("", request.models, ())))
-    if all(each.proposal.kind == "program" for each in sources):
+    names = tuple(names_of(Evaluation("", request.models, ())))
+    if request.alone:
+        names = ("alone", *names)
+    forms = {*map(form_of, sources)}
+    if forms == {ModelForm.ARRAYS}:
         from shoal.jobs.kinds.evaluation.scoring.programs import score_programs
 
         alone = site.place(sources[0]) if request.alone else None
@@ -114,13 +118,13 @@ def _measured(
         totals = totals_of(terms, 0)
         found = Findings(ONLY_EXACT, names, scores_of(totals), totals, weight=weight, records=whole)
         return found, NO_RECORDS
-    if all(each.proposal.kind == "analysis" for each in sources):
+    if forms == {ModelForm.FIT}:
         scored = score_fits(
-            [*map(_fitted, [site] * len(folders), sources, folders, strict=True)],
+            [_fitted(site, *each) for each in zip(sources, folders, strict=True)],
             dataset.source,
             is_forgiving=bool(request.epsilon),
         )
-    elif all(each.proposal.kind == "training" for each in sources):
+    elif forms == {ModelForm.CHECKPOINTS}:
         from shoal.jobs.kinds.evaluation.scoring.checkpoints import score_checkpoints
 
         scored = score_checkpoints(site, job, checked, folders, alone=request.alone)
@@ -133,9 +137,11 @@ def _measured(
 
 
 def _findings(scored: Scored, names: Sequence[str]) -> Findings:
-    notes = [f"{scored.trained:,} rows are left out because a model was trained on them"]
-    notes *= bool(scored.trained)
-    notes += [f"{scored.unusable:,} rows cannot be scored by every model"] * bool(scored.unusable)
+    notes = []
+    if scored.trained:
+        notes.append(f"{scored.trained:,} rows are left out because a model was trained on them")
+    if scored.unusable:
+        notes.append(f"{scored.unusable:,} rows cannot be scored by every model")
     if not scored.records:
         raise UserError("; ".join(["the dataset has no held-out rows", *notes]))
     totals = totals_of(scored.terms, len(scored.records))
@@ -154,7 +160,7 @@ def _fitted(site: Site, job: Job, folder: Path) -> Fitted:
             f"the table that job {job.name} was fitted to has changed, so this site cannot tell "
             "which rows are held out"
         )
-    return Fitted(request, fit.model, source, [*plan_of(job)["sites"]].index(site.id))
+    return Fitted(request, fit.model, source, [*plan_of(job).sites].index(site.id))
 
 
 def _take_part(order: Mapping[str, Any], tell: Callable[[object], None]) -> str:
@@ -182,10 +188,10 @@ def _take_part(order: Mapping[str, Any], tell: Callable[[object], None]) -> str:
         mechanism = Mechanism(
             guarantee, summer.own, lambda view: own, Key(secret), least, findings.stance
         )
-        return summer.run(lambda query, _: mechanism.answer(query))
+        return summer.run(evaluation_steps(job), lambda query, _: mechanism.answer(query))
     earlier = ScoredRecords(site.directory, job.id, findings.records)
     scorer = Scorer([*plan.sites], summer.own, findings, earlier, secret)
-    return summer.run(lambda query, _: scorer.answer(query))
+    return summer.run(evaluation_steps(job), lambda query, _: scorer.answer(query))
 
 
 def _rules(site: Site) -> str:

@@ -1,0 +1,58 @@
+"""Propose an analysis of a table, after checking this site's own. Calls block."""
+
+from typing import Any
+
+from shoal.analysis.accounting import DEFAULT_EPSILON
+from shoal.analysis.private.reading import with_header
+from shoal.jobs.core.asking import Frame
+from shoal.jobs.core.budgets import beyond_total, budget_of, cost_of
+from shoal.jobs.core.exact_results import chosen_epsilon
+from shoal.jobs.core.job import Job
+from shoal.jobs.core.propose import publish
+from shoal.jobs.core.protection import protecting
+from shoal.jobs.core.site import Site
+from shoal.jobs.kinds.analysis.request import request_with
+from shoal.node.common.errors import UserError
+from shoal.tables.errors import InputError
+
+
+def propose_analysis(
+    frame: Frame,
+    *,
+    analysis: str = "stats",
+    secure_aggregation: bool | None = None,
+    epsilon: float | None = None,
+    exact: bool = False,
+    **options: Any,
+) -> Job:
+    """Propose `analysis`, which is stats, fit or survival, with the options of that command."""
+    request, ask = request_with(analysis, **options), frame.ask()
+    if not (exact or epsilon) and budget_of(frame.site, ask.dataset):
+        epsilon = DEFAULT_EPSILON
+    if epsilon := chosen_epsilon(frame.site, ask.sites, epsilon, exact=exact):
+        request = request_with(analysis, epsilon=epsilon, **options)
+    with protecting(frame, ask.sites, secure_aggregation, has_noise=bool(epsilon)) as (
+        site,
+        is_secure,
+    ):
+        try:
+            request = with_header(request, site.dataset(ask.dataset).source)
+        except InputError as error:
+            raise UserError(getattr(error, "local", str(error))) from None
+        fields = {"analysis": request.to_json(), **cost_of(request.epsilon)}
+        job = publish(site, ask.proposal(kind="analysis", is_secure=is_secure, **fields))
+    for note in _notes(frame.site, job):
+        frame.notify(note)
+    return job
+
+
+def _notes(site: Site, job: Job) -> list[str]:
+    notes = []
+    with site.store() as store:
+        if why := beyond_total(store, site, job):
+            notes.append(f"{why}; the other sites probably wait for theirs")
+    if checked := site.data_check(job):
+        # A private analysis does not fail on unusable cells, so only this note shows them.
+        problems = checked.summary[1:] if job.proposal.epsilon else ()
+        notes += (f"at this site, {each}" for each in (*checked.overlaps, *problems))
+    return notes

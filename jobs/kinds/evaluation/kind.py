@@ -1,0 +1,87 @@
+"""The kind `evaluation`: the scores of models on the sites' data, or the names of its labels."""
+
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, Any, override
+
+from shoal.analysis.scoring.request import HIDDEN, OPEN
+from shoal.jobs.core.asking import Frame, call_with_options
+from shoal.jobs.core.datasets import Dataset
+from shoal.jobs.core.job import Job
+from shoal.jobs.core.kind import Description, LogEntry
+from shoal.jobs.core.site import DataCheck, Site
+from shoal.jobs.kinds.evaluation.outcome import evaluation_outcome, read_findings
+from shoal.jobs.kinds.evaluation.request import scoring_of
+from shoal.jobs.kinds.evaluation.safeguards import EvaluationSafeguards
+from shoal.jobs.sums.certificate import await_signatures, keep_certificate
+from shoal.jobs.sums.kind import SumsKind
+from shoal.node.common.errors import UserError
+
+if TYPE_CHECKING:
+    from shoal.analysis.query import Steps
+    from shoal.jobs.core.board import Board
+    from shoal.jobs.core.runner import Runner
+
+
+class EvaluationKind(SumsKind):
+    """`shoal job evaluate`, `shoal job labels`, and the comparisons after a model's job."""
+
+    safeguards = EvaluationSafeguards()
+
+    @override
+    def propose(self, frame: Frame, options: Mapping[str, Any]) -> Job:
+        from shoal.jobs.kinds.evaluation.proposing import propose_evaluation
+
+        return call_with_options(propose_evaluation, frame, options)
+
+    @override
+    def describe(self, site: Site, job: Job) -> Description:
+        from shoal.jobs.kinds.evaluation.description import describe_evaluation
+
+        return describe_evaluation(site, job)
+
+    @override
+    def check(
+        self, site: Site, job: Job, dataset: Dataset, options: Mapping[str, object]
+    ) -> DataCheck:
+        from shoal.jobs.kinds.evaluation.bases import bases_for
+
+        # No data is read, because the models arrive only after the start.
+        bases = bases_for(site, job.proposal, options.get("train.base")) if dataset.source else {}
+        return DataCheck(dataset, settings={**options, **bases})
+
+    @override
+    def runner(self, board: Board) -> Runner:
+        from shoal.jobs.kinds.evaluation.runner import EvaluationRunner
+
+        return EvaluationRunner(board)
+
+    @override
+    def outcome(self, site: Site, job: Job) -> dict[str, Any]:
+        return evaluation_outcome(site, job)
+
+    @override
+    def settle(self, site: Site, job: Job, deadline: float, waiting: Callable[[str], None]) -> None:
+        keep_certificate(await_signatures(site, job), site.place(job), unless_kept=True)
+
+    @override
+    def disclosed(self, site: Site, job: Job) -> LogEntry:
+        try:
+            work = self.work(job)
+        except UserError:
+            work = "an evaluation"
+        own, request = read_findings(site.place(job)), job.proposal.work
+        if request.get("alone") or (own and own.stance not in (OPEN, HIDDEN)):
+            return LogEntry(work, "nothing")
+        what = "the names of frequent labels" if request.get("task") else "metrics"
+        noise = ", with noise" if job.proposal.epsilon else ""
+        return LogEntry(work, f"at most {what}{noise}")
+
+    @override
+    def steps(self, job: Job) -> Steps[Any]:
+        from shoal.jobs.kinds.evaluation.steps import evaluation_steps
+
+        return evaluation_steps(job)
+
+    @override
+    def work(self, job: Job) -> str:
+        return scoring_of(job.proposal).describe()

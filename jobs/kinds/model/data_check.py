@@ -1,0 +1,51 @@
+"""Read a site's data as a model's job would. All calls block, and raise UserError."""
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from shoal.jobs.core.datasets import Dataset
+from shoal.jobs.core.job import Job
+from shoal.jobs.core.safeguards import DOES_NOT_FIT, Unacceptable
+from shoal.jobs.core.site import DataCheck, Site
+from shoal.jobs.models.draft import TOKENIZER, read_draft, require_arrived
+from shoal.jobs.models.lineage import base_for
+from shoal.node.common.errors import UserError
+from shoal.node.common.memory import needed_bytes, require_memory
+from shoal.node.membership.join import require_options, suggestion, train_settings
+from shoal.node.storage.genesis import Genesis
+from shoal.training.errors import TrainingError
+from shoal.training.lora import require_base
+from shoal.training.privacy.settings import SHARD_TOKENS
+
+# The settings that describe this machine, which a job takes from its node.
+OF_MACHINE = ("device", "threads", "nice", "token_cache", "attention", "compile")
+
+
+def check_model(site: Site, job: Job, dataset: Dataset, options: Mapping[str, object]) -> DataCheck:
+    """Return the settings with which the site would train; raises MissingOptionsError."""
+    genesis = read_draft(job, place := site.place(job))
+    require_arrived(job, (place / TOKENIZER / each for each in genesis.tokenizer_hashes))
+    own = site.settings.train.model_dump(include={*OF_MACHINE}, exclude_unset=True)
+    chosen: dict[str, Any] = {f"train.{key}": it for key, it in (own | job.proposal.train).items()}
+    chosen |= {"train.data": dataset.source, "train.program": genesis.workload.needs_program}
+    chosen |= options
+    if genesis.lora and not chosen.get("train.base"):
+        chosen["train.base"] = base_for(site, genesis.lora.base, job.proposal.parent)
+    require_options(genesis, chosen, of="job")
+    try:
+        return _fitting(place, genesis, dataset, chosen)
+    except (UserError, TrainingError) as error:
+        raise Unacceptable(error, DOES_NOT_FIT) from None
+
+
+def _fitting(place: Path, genesis: Genesis, dataset: Dataset, chosen: dict[str, Any]) -> DataCheck:
+    parameters = genesis.schema.weights.layout.total
+    require_memory(parameters)
+    if genesis.lora and not chosen["train.program"]:
+        require_base(genesis.lora, chosen["train.base"])
+    found = suggestion(genesis, train_settings(chosen), place, with_data=True)
+    memory = needed_bytes(parameters) + found.step_bytes
+    return DataCheck(
+        dataset, found.summary, found.size or SHARD_TOKENS, chosen | found.dotted, memory
+    )

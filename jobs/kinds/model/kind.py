@@ -1,0 +1,95 @@
+"""The kinds `training` and `program`, whose sites train a model in a mesh of their own."""
+
+import time
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, Any, override
+
+from shoal.jobs.core.asking import Frame
+from shoal.jobs.core.datasets import Dataset
+from shoal.jobs.core.job import Job
+from shoal.jobs.core.kind import Description, Kind, LogEntry, ModelForm
+from shoal.jobs.core.site import DataCheck, Site
+from shoal.jobs.core.standing import FRESH_S, Standing
+from shoal.jobs.kinds.model.continuing import is_following_up
+from shoal.jobs.kinds.model.outcome import model_outcome
+from shoal.jobs.kinds.model.safeguards import ModelSafeguards
+
+if TYPE_CHECKING:
+    from shoal.jobs.core.board import Board
+    from shoal.jobs.core.runner import Runner
+
+
+class ModelKind(Kind):
+    """What does not depend on who takes the training steps."""
+
+    safeguards = ModelSafeguards()
+
+    @override
+    def describe(self, site: Site, job: Job) -> Description:
+        from shoal.jobs.kinds.model.description import describe_model
+
+        return describe_model(site, job)
+
+    @override
+    def check(
+        self, site: Site, job: Job, dataset: Dataset, options: Mapping[str, object]
+    ) -> DataCheck:
+        from shoal.jobs.kinds.model.data_check import check_model
+
+        return check_model(site, job, dataset, options)
+
+    @override
+    def outcome(self, site: Site, job: Job) -> dict[str, Any]:
+        return model_outcome(site, job)
+
+    @override
+    def settle(self, site: Site, job: Job, deadline: float, waiting: Callable[[str], None]) -> None:
+        standing = Standing(site)
+        while time.monotonic() < deadline and is_following_up(standing, site.job(job.id)):
+            waiting("comparing the model")
+            time.sleep(FRESH_S)
+
+    @override
+    def disclosed(self, site: Site, job: Job) -> LogEntry:
+        work = f"training of {job.proposal.origin or 'a model'}"
+        return LogEntry(work, "model updates, and the trained model")
+
+
+class Training(ModelKind):
+    """Shoal trains the model: `shoal job propose`."""
+
+    @override
+    def propose(self, frame: Frame, options: Mapping[str, Any]) -> Job:
+        from shoal.jobs.kinds.model.proposing import propose_training
+
+        return propose_training(frame, **options)
+
+    @override
+    def runner(self, board: Board) -> Runner:
+        from shoal.jobs.kinds.model.runner import ModelRunner
+
+        return ModelRunner(board)
+
+    @override
+    def model_form(self, job: Job) -> ModelForm:
+        return ModelForm.CHECKPOINTS
+
+
+class Program(ModelKind):
+    """Each site's own program trains the model: `Jobs.propose_program`."""
+
+    @override
+    def propose(self, frame: Frame, options: Mapping[str, Any]) -> Job:
+        from shoal.jobs.kinds.model.proposing import propose_program
+
+        return propose_program(frame, **options)
+
+    @override
+    def runner(self, board: Board) -> Runner:
+        from shoal.jobs.kinds.model.runner import ProgramRunner
+
+        return ProgramRunner(board)
+
+    @override
+    def model_form(self, job: Job) -> ModelForm:
+        return ModelForm.ARRAYS

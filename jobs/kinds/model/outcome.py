@@ -1,0 +1,33 @@
+"""The result of a model's job at one site. All calls block."""
+
+from collections.abc import Iterator
+from typing import Any
+
+from shoal.jobs.core.job import Job
+from shoal.jobs.core.site import Attendance, Site, read_attendance, read_outcome
+from shoal.jobs.core.state import dropout_text
+from shoal.jobs.kinds.evaluation.outcome import with_follow_ups
+
+
+def model_outcome(site: Site, job: Job) -> dict[str, Any]:
+    """Return the summary and the metrics of a run, with its dropouts and its comparisons."""
+    outcome = read_outcome(place := site.place(job))
+    if notes := [*_dropout_notes(job, read_attendance(place))]:
+        summary = outcome.get("summary", [])
+        outcome["summary"] = [*summary[:1], *notes, *summary[1:]]
+    return with_follow_ups(site, job, outcome)
+
+
+def _dropout_notes(job: Job, attendance: Attendance) -> Iterator[str]:
+    left, newest = job.dropouts(()), max(attendance.last.values(), default=0)
+    # The end of a job that is stopped is no dropout.
+    if not any(map(job.has_finished, job.ends)):
+        left &= {*attendance.dropouts}
+    for site in sorted({*left, *attendance.dropouts}, key=job.site_name):
+        what = dropout_text(job, site) if site in left else f"{job.site_name(site)} dropped out"
+        if (height := attendance.last.get(site)) is None:
+            yield f"Note: {what}."
+        elif height:
+            yield f"Note: {what}. Its last update is in checkpoint {height} of {newest}."
+        else:
+            yield f"Note: {what}. The model has none of its updates."

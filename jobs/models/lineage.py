@@ -1,0 +1,38 @@
+"""The jobs whose models a job has continued, and the base model that a site allowed for them."""
+
+import os
+from collections.abc import Iterable, Iterator, Mapping
+from fnmatch import fnmatchcase
+from pathlib import Path
+
+from shoal.jobs.core.job import Job
+from shoal.jobs.core.site import Site
+from shoal.node.settings.hub import PREFIX, base_setting
+
+JobsById = Mapping[str, Job]
+
+
+def lineage(jobs: JobsById, job_id: str | None) -> Iterator[Job]:
+    """Yield a job, and then those whose models it has continued."""
+    while job := jobs.get(job_id or ""):
+        yield job
+        job_id = job.proposal.parent
+
+
+def base_for(site: Site, name: str, job_id: str | None) -> str:
+    """Return the base model that the site has allowed for a job, its ancestors or all jobs."""
+    for job in lineage(site.jobs_by_id(), job_id) if job_id else ():
+        if (checked := site.data_check(job)) and (base := checked.settings.get("train.base")):
+            return str(base)
+    return _allowed_base(site.settings.policy.allowed_models, name)
+
+
+def _allowed_base(allowed: Iterable[str], name: str) -> str:
+    """Return the directory of a base model that the policy allows, or ""."""
+    for each in allowed:
+        if os.path.isabs(each) and Path(each).name == name.rpartition("/")[2]:
+            return each
+        # Any other name is that of a directory on the proposer's machine.
+        if "/" in name and fnmatchcase(name, each.removeprefix(PREFIX)):
+            return base_setting(Path(PREFIX + name)) or ""
+    return ""

@@ -1,0 +1,28 @@
+"""Derive what the sites of a series of sums agree on from the job's records. No I/O."""
+
+from collections import Counter
+
+from shoal.jobs.core.job import Job
+from shoal.jobs.core.kind import kind_of
+from shoal.jobs.core.parties import parties_of
+from shoal.jobs.sums.summer import Plan
+
+
+def plan_of(job: Job) -> Plan:
+    """Return the plan of a job that has started."""
+    assert job.start is not None
+    sites = job.participants
+    uses = Counter(each.name for each in sites.values())
+    names = {
+        site: each.name if uses[each.name] == 1 else f"{each.name} ({site[:8]})"
+        for site, each in sites.items()
+    }
+    return Plan(
+        start=job.start.id,
+        # By name, because the first site is the reference of a term for the site.
+        sites=dict(sorted(names.items(), key=lambda item: item[1])),
+        request=job.proposal.work,
+        limits=[each.body.limits or {} for each in sites.values()],
+        is_secure=kind_of(job).safeguards.has_masks(job.proposal),
+        parties=parties_of(job),
+    )
