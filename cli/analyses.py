@@ -11,20 +11,22 @@ import typer
 
 from shoal.cli.consent import with_consent
 from shoal.cli.jobs import (
+    WHO,
     DatasetOption,
     Epsilon,
     Exact,
     MinSites,
-    Report,
+    ReportFile,
     Secure,
     Sites,
     Wait,
     jobs_of,
     print_result,
     split_names,
-    state_line,
 )
+from shoal.cli.option_groups import grouped
 from shoal.cli.options import AsJson, Directory, answer
+from shoal.jobs.view import state_line
 from shoal.node.common.errors import UserError
 from shoal.node.common.progress import progress_bar, report_progress
 
@@ -56,6 +58,33 @@ Detach = Annotated[
         "--detach", help="Only propose the job, so that the sites can accept several at once."
     ),
 ]
+HELP = grouped(
+    {
+        **WHO,
+        "Rows and variables": (
+            "--dictionary",
+            "--where",
+            "--derive",
+            "--columns",
+            "--by",
+            "--time-step",
+        ),
+        "Model": (
+            "--family",
+            "--ridge",
+            "--site-term",
+            "--common-baseline",
+            "--additive",
+            "--validation",
+            "--weights",
+            "--propensity",
+            "--robust",
+            "--horizon",
+        ),
+        "Privacy": ("--epsilon", "--exact", "--secure-aggregation"),
+        "Result": ("--job", "--detach", "--report", "--json"),
+    }
+)
 
 
 class Family(StrEnum):
@@ -68,7 +97,7 @@ class Family(StrEnum):
 
 
 def _analyse(
-    kind: str,
+    analysis: str,
     directory: Path,
     report: Path | None,
     as_json: bool,
@@ -78,9 +107,10 @@ def _analyse(
 ) -> None:
     """Run an analysis with a command's arguments, which `Jobs` takes under the same names."""
     # Checked first, since other operators may take days to accept.
-    needed = ["scipy"] * (kind != "stats") + ["matplotlib"] * bool(report)
-    if missing := [each for each in needed if find_spec(each) is None]:
-        raise ModuleNotFoundError(name=missing[0])
+    needs_scipy = analysis != "stats"
+    for library, is_needed in (("scipy", needs_scipy), ("matplotlib", report)):
+        if is_needed and find_spec(library) is None:
+            raise ModuleNotFoundError(name=library)
     if report and detach:
         raise UserError("--detach gets no result; pass --report to `shoal job wait` instead")
     if report and not report.parent.is_dir():
@@ -89,7 +119,7 @@ def _analyse(
     def proposed(agrees: bool) -> dict[str, Any]:
         with progress_bar("checking this site's table"):
             jobs = jobs_of(directory, agrees)
-            return jobs.propose_analysis(kind, sites=split_names(sites), **options)
+            return jobs.propose_analysis(analysis, sites=split_names(sites), **options)
 
     jobs, name = jobs_of(directory), (facts := with_consent(proposed))["name"]
     if detach:
@@ -102,8 +132,10 @@ def _analyse(
     )
     with progress_bar("waiting"):
         # Loaded while the other sites work, instead of afterwards.
-        for each in ("shoal.node.storage.result_reading", *["scipy.special"] * (kind != "stats")):
-            import_module(each)
+        import shoal.node.storage.result_reading  # noqa: F401
+
+        if needs_scipy:
+            import_module("scipy.special")
         jobs.wait(name, progress=lambda now: report_progress(state_line(now)))
     print_result(jobs, name, report, as_json=as_json)
 
@@ -127,7 +159,7 @@ def stats(
     epsilon: Epsilon = None,
     exact: Exact = False,
     detach: Detach = False,
-    report: Report = None,
+    report: ReportFile = None,
     job: Name = None,
     sites: Sites = "",
     min_sites: MinSites = None,
@@ -135,7 +167,9 @@ def stats(
     secure_aggregation: Secure = None,
     as_json: AsJson = False,
 ) -> None:
-    """Describe a table over all sites: counts, means, quantiles and categories.
+    """Describe a table over all sites.
+
+    The result has counts, means, quantiles and categories.
 
     Example: shoal stats runs/study/node0 --dataset patients --by sex --report table1.html
     """
@@ -207,7 +241,7 @@ def fit(
     epsilon: Epsilon = None,
     exact: Exact = False,
     detach: Detach = False,
-    report: Report = None,
+    report: ReportFile = None,
     job: Name = None,
     sites: Sites = "",
     min_sites: MinSites = None,
@@ -215,7 +249,9 @@ def fit(
     secure_aggregation: Secure = None,
     as_json: AsJson = False,
 ) -> None:
-    """Fit a regression to the rows of all sites, as if they were pooled.
+    """Fit a regression to the rows of all sites.
+
+    The result is that of the pooled rows, apart from any noise.
 
     Example: shoal fit runs/study/node0 --dataset patients "died ~ age + sex" --family binomial
     """
@@ -235,7 +271,7 @@ def survival(
     epsilon: Epsilon = None,
     exact: Exact = False,
     detach: Detach = False,
-    report: Report = None,
+    report: ReportFile = None,
     job: Name = None,
     sites: Sites = "",
     min_sites: MinSites = None,
@@ -243,7 +279,9 @@ def survival(
     secure_aggregation: Secure = None,
     as_json: AsJson = False,
 ) -> None:
-    """Compute Kaplan-Meier curves and the log-rank test over all sites.
+    """Compute survival curves over all sites.
+
+    The result has Kaplan-Meier curves and the log-rank test.
 
     Example: shoal survival runs/study/node0 --dataset patients "Surv(days, died) ~ arm"
     """

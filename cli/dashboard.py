@@ -29,7 +29,9 @@ def dashboard(
         str | None, typer.Option(metavar="NAME", help="Print the address of this job's page.")
     ] = None,
 ) -> None:
-    """Monitor training, decide on jobs, read their results and try models in a browser.
+    """Monitor training and decide on jobs in a browser.
+
+    It also shows the jobs' results, and lets you try their models.
 
     Given a node directory, the dashboard uses that node's key to query all members and to answer
     proposals. Given an address, it queries only that node. Open the printed address, whose token

@@ -36,7 +36,7 @@ def log(
     ] = "",
     as_json: AsJson = False,
 ) -> None:
-    """List what analyses and training jobs have disclosed of this site's data, oldest first.
+    """List what jobs have disclosed of this site's data, oldest first.
 
     Example: shoal dataset log runs/study/node0 patients
     """
@@ -57,11 +57,9 @@ def forget(
 
     Example: shoal dataset forget runs/study/node0 stats-1 --yes
     """
-    from shoal.jobs.dataset_log import remembered
-
     jobs = jobs_of(directory)
     if not yes:
-        entry = remembered(jobs.site, job)
+        entry = jobs.forget_disclosure(job, dry_run=True)
         raise UserError(
             printable(
                 f"{', '.join(entry['sites'])} have the sums of job {entry['job']}, "

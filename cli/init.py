@@ -77,9 +77,10 @@ StrategyName = Annotated[
     str | None,
     typer.Option(
         metavar="NAME",
-        help="How updates are combined: delta-log (the default), or exact rounds with fedavg, "
-        "fedprox, fedadam, diloco, trimmed-mean, median or your own module:Class. Set its "
-        "options with --set strategy.NAME=VALUE.",
+        help="How updates are combined: delta-log, or exact rounds with fedavg, fedprox, fedadam, "
+        "diloco, trimmed-mean, median or your own module:Class. Set its options with --set "
+        "strategy.NAME=VALUE. Default: fedavg for a large model with secure aggregation, and "
+        "otherwise delta-log.",
     ),
 ]
 Rounds = Annotated[int | None, typer.Option(min=1, help="End the run after this many rounds.")]

@@ -5,6 +5,7 @@ from typing import Annotated
 import typer
 
 from shoal.cli.jobs import (
+    WHO,
     DatasetOption,
     Epsilon,
     Exact,
@@ -12,14 +13,19 @@ from shoal.cli.jobs import (
     MinSites,
     Wait,
     jobs_of,
+    print_job,
     split_names,
 )
-from shoal.cli.options import AsJson, Directory, answer
+from shoal.cli.option_groups import grouped
+from shoal.cli.options import AsJson, Directory
 
 Sites = Annotated[
     str,
     typer.Option(metavar="A,B,C", help="The members whose data is read. Default: all."),
 ]
+HELP = grouped(
+    {"Scores": ("--models", "--by-site", "--alone"), **WHO, "Privacy": ("--epsilon", "--exact")}
+)
 
 
 def evaluate(
@@ -47,7 +53,7 @@ def evaluate(
     exact: Exact = False,
     as_json: AsJson = False,
 ) -> None:
-    """Ask sites to score models on data that those were not trained on.
+    """Ask sites to score models on held-out data.
 
     If a model is new to one of the sites, all sites that trained it must accept.
 
@@ -65,7 +71,7 @@ def evaluate(
         epsilon=epsilon,
         exact=exact,
     )
-    answer(facts, facts["description"], as_json=as_json)
+    print_job(facts, as_json=as_json)
 
 
 def labels(
@@ -82,7 +88,9 @@ def labels(
     exact: Exact = False,
     as_json: AsJson = False,
 ) -> None:
-    """Ask sites for the names of their labels, for `shoal job propose --labels-from`.
+    """Ask sites for the names of their labels.
+
+    `shoal job propose --labels-from` uses them.
 
     Example: shoal job labels runs/mesh/node0 names --dataset notes
     """
@@ -96,4 +104,4 @@ def labels(
         epsilon=epsilon,
         exact=exact,
     )
-    answer(facts, facts["description"], as_json=as_json)
+    print_job(facts, as_json=as_json)

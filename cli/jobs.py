@@ -1,6 +1,7 @@
 """`shoal dataset` and `shoal job`: name a site's data, propose jobs and decide on them."""
 
 import sys
+import tomllib
 from collections.abc import Iterator, Mapping, Sequence
 from enum import StrEnum
 from pathlib import Path
@@ -10,6 +11,7 @@ import typer
 
 from shoal.cli import init
 from shoal.cli.consent import EXACT_RESULTS, with_consent, without_consent
+from shoal.cli.option_groups import grouped
 from shoal.cli.options import (
     AsJson,
     Directory,
@@ -19,6 +21,7 @@ from shoal.cli.options import (
     answer,
     parse_overrides,
 )
+from shoal.jobs.view import brief_text, state_line
 from shoal.node.common.errors import UserError
 from shoal.node.common.progress import progress_bar, report_progress
 from shoal.node.common.terminal import printable
@@ -29,7 +32,7 @@ if TYPE_CHECKING:
 
 dataset_commands = typer.Typer(help="Give this site's data a name for jobs.", rich_markup_mode=None)
 job_commands = typer.Typer(
-    help="Propose further models to a mesh, and decide on those of others.", rich_markup_mode=None
+    help="Propose jobs, and decide on those of others.", rich_markup_mode=None
 )
 
 DatasetName = Annotated[str, typer.Argument(help="The name by which jobs ask for the dataset.")]
@@ -77,7 +80,7 @@ TaskClass = Annotated[
     str | None,
     typer.Option(metavar="MODULE:CLASS", help="The task class to import, if the job needs one."),
 ]
-Report = Annotated[
+ReportFile = Annotated[
     Path | None,
     typer.Option(metavar="FILE", help="Write the analysis as a self-contained HTML page."),
 ]
@@ -93,6 +96,36 @@ Exact = Annotated[
     bool, typer.Option("--exact", help="Add no noise. Each other operator must consent to that.")
 ]
 Reason = Annotated[str, typer.Option(help="A reason that all members can read.")]
+
+WHO = {"Data and sites": ("--dataset", "--sites", "--min-sites", "--wait")}
+_PROPOSE = grouped(
+    {
+        **WHO,
+        "Model": (
+            "--model",
+            "--from",
+            "--task",
+            "--labels",
+            "--labels-from",
+            "--layers",
+            "--language",
+            "--lora",
+        ),
+        "Training": (
+            "--epochs",
+            "--rounds",
+            "--recipe",
+            "--strategy",
+            "--seed",
+            "--budget",
+            "--preset",
+            "--set",
+            "--alone",
+        ),
+        "Privacy": ("--secure-aggregation",),
+        "Other kinds of jobs": ("--kind", "--option"),
+    }
+)
 
 
 class Until(StrEnum):
@@ -117,34 +150,17 @@ def split_names(text: str) -> list[str]:
     return [*filter(None, map(str.strip, text.split(",")))]
 
 
-def state_line(facts: Mapping[str, Any]) -> str:
-    """Return a job's state in one line."""
-    return printable(
-        "; ".join(filter(None, (f"job {facts['name']}: {facts['state']}", facts["detail"])))
-    )
+def print_job(facts: Mapping[str, Any], *, as_json: bool, full: bool = False) -> None:
+    """Print a job's description."""
+    answer(facts, facts["description"] if full else brief_text(facts), as_json=as_json)
 
 
 def print_result(jobs: Jobs, name: str, report: Path | None, *, as_json: bool) -> None:
-    """Print the result of an analysis, and write its report."""
-    from shoal.jobs.kinds.analysis.analyses import finished
-
-    job, result, notes, _ = done = finished(jobs.site, jobs.site.job(name))
-    sites = [job.site_name(each) for each in job.participants]
-    place, is_secure = jobs.site.place(job), job.proposal.is_secure
-    if as_json:
-        facts = {"job": job.name, "directory": str(place), "sites": sites, "notes": notes}
-        content = {"secure_aggregation": is_secure, "warnings": result.all_warnings()}
-        rows: dict[str, Any] = {"rows_used": result.rows_used, "rows_dropped": result.rows_dropped}
-        if epsilon := result.request.epsilon:
-            # The number of rows that are used has noise, and the others are not counted.
-            rows = {"rows_used": result.rows_used, "rows_dropped": None, "epsilon": epsilon}
-        answer({**facts, **content, **rows, "tables": result.tables()}, [], as_json=True)
-    else:
-        how = f"{len(sites)} sites {'with' if is_secure else 'without'} secure aggregation"
-        lines = [result.text(), *(f"Warning: {each}." for each in notes)]
-        print(printable("\n".join([*lines, f"Computed by {how}, and stored in {place}."])))
-    if report:
-        done.write_report(report)
+    """Print the result of a job, and write its report."""
+    result = jobs.read_result(name)
+    answer(result.facts, result.lines, as_json=as_json)
+    if report and result.report:
+        report.write_text(result.report(), encoding="utf-8")
         print(f"The report is in {report}.", file=sys.stderr)
 
 
@@ -230,7 +246,7 @@ def _dataset_table(datasets: Sequence[Mapping[str, Any]]) -> Iterator[str]:
 
 @dataset_commands.command("list")
 def list_datasets(directory: Directory, as_json: AsJson = False) -> None:
-    """List this site's datasets, and the privacy budget that jobs have used.
+    """List this site's datasets, and the budget that jobs have used.
 
     Example: shoal dataset list runs/mesh/node0
     """
@@ -249,7 +265,7 @@ def remove_dataset(directory: Directory, name: DatasetName, as_json: AsJson = Fa
     answer({"removed": name}, [f"removed dataset {name}"], as_json=as_json)
 
 
-@job_commands.command()
+@job_commands.command(cls=_PROPOSE)
 def propose(
     directory: Directory,
     job: JobName,
@@ -287,66 +303,87 @@ def propose(
     budget: init.Budget = None,
     preset: PresetFile = None,
     settings: Overrides = [],  # noqa: B006 - typer reads the default, nobody changes it
-    dry_run: init.DryRun = False,
+    kind: Annotated[
+        str | None,
+        typer.Option(help="The kind of job, as `shoal job list` names it. Default: training."),
+    ] = None,
+    kind_options: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--option", metavar="NAME=VALUE", help="An option of that kind. Can be repeated."
+        ),
+    ] = None,
+    dry_run: Annotated[
+        bool, typer.Option("--dry-run", help="Print the model and its recipe, and send nothing.")
+    ] = False,
     as_json: AsJson = False,
 ) -> None:
-    """Ask the members to train a model, and accept that job for this site.
+    """Ask the members to train a model.
 
-    The model and its recipe are chosen as by `shoal init`, from this site's data.
+    This also accepts the job for this site. The model and its recipe are chosen as by `shoal init`,
+    from this site's data.
 
     Example: shoal job propose runs/mesh/node0 first --dataset notes --model hub:NAME --epochs 2
     """
     flags, agrees = without_consent(parse_overrides(settings))
     flags = ({"train.seed": seed} if seed else {}) | flags
+    given = {
+        "kind": kind,
+        "secure_aggregation": secure_aggregation,
+        "from_job": from_job,
+        "alone": alone or None,
+        "labels_from": labels_from,
+        "model": model,
+        "task": task,
+        "labels": labels or None,
+        "layers": layers,
+        "language": language or None,
+        "lora": lora or None,
+        "epochs": epochs,
+        "recipe": recipe,
+        "strategy": strategy,
+        "rounds": rounds,
+        "seed": seed or None,
+        "budget": budget,
+        "preset": preset,
+        "settings": flags or None,
+    }
+    options: dict[str, Any] = {name: value for name, value in given.items() if value is not None}
+    options |= {
+        "dataset": dataset,
+        "sites": split_names(sites),
+        "min_sites": min_sites,
+        "wait": wait,
+    }
+    for name, value in map(_parse_option, kind_options or ()):
+        if name in (*options, "job", "kind"):
+            raise UserError(f"--option {name} repeats an argument of this command; remove it")
+        options[name] = value
     avoid_spinning()
-    jobs = jobs_of(directory)
-    ask = jobs.asking(job, dataset, split_names(sites), min_sites, wait)
-    with progress_bar("loading"):
-        from shoal.node.creation.create import create_mesh
-        from shoal.node.creation.request import request_with
-        from shoal.node.creation.summary import summary_facts, summary_lines
-
-        request = request_with(
-            jobs.site.directory / "jobs" / job,
-            model=model,
-            task=task,
-            labels=labels,
-            layers=layers,
-            language=language,
-            lora=lora,
-            epochs=epochs,
-            recipe=recipe,
-            strategy=strategy,
-            rounds=rounds,
-            seed=seed,
-            budget=budget,
-            preset=preset,
-            settings=flags,
-        )
-        if dry_run:
-            from shoal.jobs.kinds.model.continuing import continued, parent_named
-
-            parent = parent_named(jobs.site, from_job) if from_job else None
-            request = continued(jobs.site, request, dataset, parent, labels_from)
-            created = create_mesh(jobs.own_request(ask, request, secure_aggregation), dry_run=True)
-            facts = summary_facts(created)
-            lines = [it for it in summary_lines(created) if not it.startswith(("where", "access"))]
+    if dry_run:
+        if kind:
+            raise UserError("--dry-run plans a model that Shoal trains; remove --kind")
+        with progress_bar("loading"):
+            plan = jobs_of(directory).plan(job, **options)
+        answer(plan, plan["description"], as_json=as_json)
+        return
 
     def proposed(agrees: bool) -> dict[str, Any]:
         with progress_bar("loading"):
-            return jobs_of(directory, agrees).propose_request(
-                ask,
-                request,
-                secure_aggregation,
-                from_job=from_job,
-                labels_from=labels_from,
-                alone=alone,
-            )
+            return jobs_of(directory, agrees).propose(job, **options)
 
-    if not dry_run:
-        facts = with_consent(proposed, agrees)
-        lines = facts["description"]
-    answer(facts, lines, as_json=as_json)
+    print_job(with_consent(proposed, agrees), as_json=as_json)
+
+
+def _parse_option(pair: str) -> tuple[str, object]:
+    """Parse NAME=VALUE. As for --set, a value that is not TOML is a string."""
+    name, separator, text = pair.partition("=")
+    if not (separator and name.isidentifier()):
+        raise UserError(f"--option {pair}: expected NAME=VALUE")
+    try:
+        return name, tomllib.loads(f"value = {text}")["value"]
+    except tomllib.TOMLDecodeError:
+        return name, text
 
 
 @job_commands.command("list")
@@ -362,15 +399,22 @@ def list_jobs(directory: Directory, as_json: AsJson = False) -> None:
 
 
 @job_commands.command()
-def show(directory: Directory, job: JobName, as_json: AsJson = False) -> None:
-    """Describe a job: who asks, the model, the data, what leaves this site, and the cost.
+def show(
+    directory: Directory,
+    job: JobName,
+    full: Annotated[
+        bool,
+        typer.Option("--full", help="List everything: settings, disclosures, sites and records."),
+    ] = False,
+    as_json: AsJson = False,
+) -> None:
+    """Say what a job sends, to whom, and what that can reveal.
 
     This reads none of the data.
 
     Example: shoal job show runs/mesh/node0 first
     """
-    facts = jobs_of(directory).show(job)
-    answer(facts, facts["description"], as_json=as_json)
+    print_job(jobs_of(directory).show(job), as_json=as_json, full=full)
 
 
 def _data_lines(facts: Mapping[str, Any]) -> list[str]:
@@ -450,7 +494,7 @@ def allow(
     ] = None,
     as_json: AsJson = False,
 ) -> None:
-    """Let other sites train without this one, although that can reveal its updates.
+    """Let other sites train without this one.
 
     Two models whose sites differ by one reveal that site's updates, even with secure aggregation.
     The consent covers all of the site's jobs so far on this job's dataset, and cannot be undone.
@@ -465,7 +509,7 @@ def allow(
 
 @job_commands.command()
 def start(directory: Directory, job: JobName, as_json: AsJson = False) -> None:
-    """Start your own job now, without the sites that have not answered.
+    """Start your own job without waiting for further sites.
 
     Example: shoal job start runs/mesh/node0 first
     """
@@ -481,7 +525,7 @@ def wait(
     timeout: Annotated[
         float | None, typer.Option(min=0, metavar="SECONDS", help="Give up after this time.")
     ] = None,
-    report: Report = None,
+    report: ReportFile = None,
     as_json: AsJson = False,
 ) -> None:
     """Wait until a job has finished, and print its result. Exits with 1 if it ends otherwise.
@@ -489,25 +533,21 @@ def wait(
     Example: shoal job wait runs/mesh/node0 first
     """
     jobs = jobs_of(directory)
-    if report and jobs.site.job(job).proposal.kind != "analysis":
+    if report and not jobs.show(job)["has_report"]:
         raise UserError("--report applies only to an analysis; see `shoal dashboard` for a model")
     with progress_bar("waiting"):
-        facts = jobs.wait(
+        jobs.wait(
             job,
             until="running" if until is Until.RUNNING else "finished",
             timeout=timeout,
             progress=lambda now: report_progress(state_line(now)),
         )
-    if facts["kind"] == "analysis" and jobs.site.job(job).has_finished(jobs.site.id):
-        print_result(jobs, job, report, as_json=as_json)
-        return
-    summary = facts["outcome"].get("summary", ())
-    answer(facts, [state_line(facts), *summary], as_json=as_json)
+    print_result(jobs, job, report, as_json=as_json)
 
 
 @job_commands.command()
 def stop(directory: Directory, job: JobName, reason: Reason = "", as_json: AsJson = False) -> None:
-    """End your own job at all sites, or another member's job at this site.
+    """End your own job everywhere, or another's at this site.
 
     Example: shoal job stop runs/mesh/node0 first
     """

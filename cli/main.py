@@ -256,13 +256,14 @@ def version(as_json: AsJson = False) -> None:
 for command in (
     *(demo.demo, data.data, init.init, run.run, follow.follow, strategies.strategies),
     *(joining.invite, joining.join, *membership.COMMANDS),
-    *(analyses.stats, analyses.fit, analyses.survival),
     *(dashboard.dashboard, doctor.doctor, peers.peers, peers.explain),
     *(evaluate.evaluate, chat.chat, serve.serve, export.export, compress.compress),
     *(proofs.verify, proofs.audit, proofs.average, proofs.own),
 ):
     app.command()(command)
-jobs.job_commands.command()(job_evaluation.evaluate)
+for analysis in (analyses.stats, analyses.fit, analyses.survival):
+    app.command(cls=analyses.HELP)(analysis)
+jobs.job_commands.command(cls=job_evaluation.HELP)(job_evaluation.evaluate)
 jobs.job_commands.command()(job_evaluation.labels)
 jobs.dataset_commands.command()(dataset_log.log)
 jobs.dataset_commands.command()(dataset_log.forget)

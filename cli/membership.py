@@ -215,13 +215,12 @@ def retrain(
 
     Example: shoal retrain runs/mesh/node0 --without 3f2a
     """
-    from shoal.jobs.kinds.model.retraining import retrain_job
     from shoal.node.membership import restoring
     from shoal.node.storage.genesis import load_document
 
     is_job = load_document(directory / "genesis")[0].job
     if is_job:
-        again = partial(retrain_job, directory, without)
+        again = partial(_retrain_job, directory, without)
         _print_result(with_consent(again, consent_in(settings)), as_json)
     else:
         _print_result(restoring.retrain(directory, without), as_json)
@@ -298,6 +297,14 @@ def parameters(
 
 def _report(line: str) -> None:
     print(line, file=sys.stderr, flush=True)
+
+
+def _retrain_job(place: Path, without: str, agrees: bool) -> str:
+    from shoal.jobs.api import Jobs
+    from shoal.jobs.lookup import job_in
+
+    jobs = Jobs(place.absolute().parents[1], allow_readable_updates=agrees)
+    return jobs.retrain(job_in(place), without=without)
 
 
 def _print_result(sentence: str, as_json: bool) -> None:

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from shoal.jobs.releases.api import Releases
 
 commands = typer.Typer(
-    help="Sign a job's model into a name, as its next version, or go back.", rich_markup_mode=None
+    help="Give a job's model a name and a version, or go back.", rich_markup_mode=None
 )
 
 Name = Annotated[str, typer.Argument(help="The name of the release, such as triage.")]
@@ -33,7 +33,7 @@ def _releases(directory: Path) -> Releases:
 
 def _print(release: Mapping[str, Any], *, as_json: bool, whole: bool = False) -> None:
     """Print a release with all of its steps, or with the newest one."""
-    from shoal.jobs.releases.facts import step_lines, summary
+    from shoal.jobs.releases.view import step_lines, summary
 
     steps = sorted([*release["proposals"], *release["history"]], key=lambda each: each["number"])
     lines = [line for step in steps[0 if whole else -1 :] for line in step_lines(step)]
@@ -59,10 +59,10 @@ def propose(
     note: Note = "",
     as_json: AsJson = False,
 ) -> None:
-    """Propose a job's model as the next version of a name, and sign that.
+    """Propose a job's model as the next version of a name.
 
-    It takes effect once a quorum of the model's sites has signed, and a quorum of the sites of the
-    current version.
+    This site thereby signs it. It takes effect once a quorum of the model's sites has signed, and a
+    quorum of the sites of the current version.
 
     Example: shoal release propose runs/study/node0 triage --job first --followers
     """
@@ -109,7 +109,7 @@ def decline(
     proposal: Proposal = "",
     as_json: AsJson = False,
 ) -> None:
-    """Refuse the proposal for a name, or withdraw one that this site has signed.
+    """Refuse the proposal for a name, or withdraw this site's own.
 
     Example: shoal release decline runs/study/node1 triage --reason "not validated here"
     """
@@ -143,11 +143,11 @@ def show(directory: Directory, name: Name, as_json: AsJson = False) -> None:
 
 @commands.command("list")
 def list_releases(directory: Directory, as_json: AsJson = False) -> None:
-    """List the releases, with their current versions and what they wait for.
+    """List the releases, their versions and what they wait for.
 
     Example: shoal release list runs/study/node0
     """
-    from shoal.jobs.releases.facts import summary
+    from shoal.jobs.releases.view import summary
 
     releases = _releases(directory).list()
     lines = [*map(summary, releases)] or ["There is no release; see `shoal release propose -h`."]

@@ -14,11 +14,10 @@ def site_jobs(directory: Path) -> list[dict[str, Any]]:
     # Most nodes have no jobs, and these imports would slow down their status.
     if not has_jobs(directory):
         return []
-    from shoal.jobs.core.description import listing
-    from shoal.jobs.core.site import Site
-    from shoal.jobs.core.standing import Standing
+    from shoal.jobs.api import Jobs
 
-    return listing(Standing(Site.load(directory)))
+    # The status says itself if the node is not running.
+    return Jobs(directory, notify=lambda note: None).list()
 
 
 def node_of_job(directory: Path) -> Path | None:

@@ -8,6 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from itertools import groupby, pairwise, zip_longest
 
 from shoal.jobs.view import (
+    CANNOT_ACCEPT,
     Facts,
     final_metrics,
     job_row,
@@ -19,9 +20,8 @@ from shoal.node.common.terminal import printable
 from shoal.node.telemetry.mesh_view import Snapshot, clean
 from shoal.node.telemetry.validation_text import metric_title
 
-CANNOT_ACCEPT = "this site cannot accept"
 _DISCLOSED = ("privacy", "its sites see", "all members see", "overlaps", "budget")
-# The part of the page for each label. Any other statement is among the terms.
+# The part of the full list for each label. Any other statement is about the proposal.
 _PARTS = {
     **dict.fromkeys((*_DISCLOSED, "afterwards", "they then see"), "disclosed"),
     **dict.fromkeys(("sites", "start", "faults", "record"), "parties"),
@@ -31,15 +31,16 @@ _PARTS = {
 
 def job_page(job: Facts, unit: str) -> Snapshot:
     """Return a job's page. `unit` is what its data is counted in."""
-    parts: dict[str, dict[str, list[str]]] = {"terms": {}, "disclosed": {}, "parties": {}}
+    parts: dict[str, dict[str, list[str]]] = {"proposal": {}, "disclosed": {}, "parties": {}}
     for each in job["statements"]:
-        if part := _PARTS.get(each["label"], "terms"):
+        if part := _PARTS.get(each["label"], "proposal"):
             parts[part].setdefault(each["label"], []).append(each["text"])
     steps = (each["text"] for each in job["statements"] if each["label"] == "next")
     names = site_names(job)
     return job_row(job) | {
         "progress": job["progress"],
-        "parts": {name: [*statements.items()] for name, statements in parts.items()},
+        "parts": {name: [*each.items()] for name, each in {"brief": _brief(job), **parts}.items()},
+        "risk": job["risk"],
         # The page has a control for each of the other steps.
         "obstacles": [each for each in steps if each.startswith(CANNOT_ACCEPT)],
         "tiles": [*_tiles(job, unit)],
@@ -47,6 +48,19 @@ def job_page(job: Facts, unit: str) -> Snapshot:
         "members": [{"id": site, "name": name} for site, name in names.items()],
         "unit": unit,
     }
+
+
+def _brief(job: Facts) -> dict[str, list[str]]:
+    """Return what an approver reads first, except what the page has in other places."""
+    elsewhere = (
+        {"state", "result", "next", "consent"} if job["risk"] else {"state", "result", "next"}
+    )
+    found: dict[str, list[str]] = {}
+    # The first statement is the page's heading.
+    for each in job["brief"][1:]:
+        if each["label"] not in elsewhere:
+            found.setdefault(each["label"], []).append(each["text"])
+    return found
 
 
 def _tiles(job: Facts, unit: str) -> Iterator[tuple[str, str, str]]:

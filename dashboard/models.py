@@ -39,7 +39,9 @@ def use_of(directory: Path) -> str:
     """Return CHAT or a built-in task, or "" if a directory has no model that can be tried."""
     with suppress(*FAILURES):
         found = describe(with_known_loss(read_configuration(chosen_checkpoint(directory))))
-        return CHAT if found.generates_text else found.task * found.predicts
+        if found.generates_text:
+            return CHAT
+        return found.task if found.predicts else ""
     return ""
 
 

@@ -1,22 +1,25 @@
 """A site's releases for the dashboard, with the statements of `shoal release show`."""
 
 from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
 
-from shoal.jobs.core.site import Site
-from shoal.jobs.releases.facts import Facts, list_releases, step_statements, summary
-from shoal.jobs.releases.release import OPEN
+from shoal.jobs.releases.api import Releases
+from shoal.jobs.releases.view import is_open, step_statements, summary
+
+Facts = dict[str, Any]
 
 
-def releases_view(site: Site, job_names: Mapping[str, str]) -> list[Facts]:
+def releases_view(node: Path, job_names: Mapping[str, str]) -> list[Facts]:
     """Return each release with its steps, newest first. `job_names` is by id. Blocks."""
-    return [_release(site, each, job_names) for each in list_releases(site)]
+    return [_release(node, each, job_names) for each in Releases(node).list()]
 
 
-def _release(site: Site, release: Facts, job_names: Mapping[str, str]) -> Facts:
+def _release(node: Path, release: Facts, job_names: Mapping[str, str]) -> Facts:
     def shown(step: Facts) -> Facts:
         title, details = step_statements(step)
         if step["awaits_you"]:
-            which = f"{site.directory} {release['name']} --proposal {step['id'][:8]}"
+            which = f"{node} {release['name']} --proposal {step['id'][:8]}"
             accept, decline = (f"`shoal release {it} {which}`" for it in ("accept", "decline"))
             details.append(("next", f"{accept} signs it, and {decline} refuses"))
         return {
@@ -24,7 +27,7 @@ def _release(site: Site, release: Facts, job_names: Mapping[str, str]) -> Facts:
             "title": title,
             "statements": [(label, [text]) for label, text in details],
             "job": job_names.get(step["job_id"]),
-            "is_open": step.get("state") == OPEN or step in release["history"][-1:],
+            "is_open": is_open(step) or step in release["history"][-1:],
         }
 
     steps = sorted([*release["proposals"], *release["history"]], key=lambda each: each["number"])

@@ -6,7 +6,7 @@ The jobs are on disk, so the node need not be running.
 import asyncio
 import hashlib
 import time
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import aclosing, asynccontextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
@@ -27,7 +27,6 @@ from shoal.dashboard.models import Models, use_of
 from shoal.dashboard.server import FAILURES, OF_JOB, events, refusal
 from shoal.jobs.view import ENDED_SHOWN, Facts, current, job_rows, site_names
 from shoal.node.common.errors import UserError
-from shoal.node.membership.readable_updates import NeedsConsent
 from shoal.node.settings.node_settings import CONFIG_NAME
 from shoal.node.storage.checkpoint_dirs import best_height
 from shoal.node.storage.genesis import load_document
@@ -112,9 +111,8 @@ class _Site:
         from shoal.dashboard.releases import releases_view
 
         try:
-            opened = open_jobs(self._node)
-            jobs = opened.list()
-            state["releases"] = releases_view(opened.site, {it["id"]: it["name"] for it in jobs})
+            jobs = open_jobs(self._node).list()
+            state["releases"] = releases_view(self._node, {it["id"]: it["name"] for it in jobs})
         except FAILURES as error:
             return _state(request, state | {"trouble": str(error)})
         for job in jobs:
@@ -131,28 +129,12 @@ class _Site:
         job = self._show(request)
         place, recorded = Path(job["directory"]), self._logs.of(job)
         page = job_page(job, recorded.unit) | {
-            "risk": self._risk(job["id"]) if job["state"] == "proposed" else "",
             "best": best_height(place),
             "is_live": _is_live(job),
             "has_losses": bool(recorded.curve),
-            "has_report": job["kind"] == "analysis"
-            and job["state"] == "finished"
-            and is_result(place),
+            "has_report": job["has_report"] and job["state"] == "finished" and is_result(place),
         }
         return _state(request, {"job": page, "use": use_of(place)})
-
-    def _risk(self, job: str) -> str:
-        """Return what accepting a job needs the operator's explicit consent to, or ""."""
-        from shoal.jobs.core.consent import require_consent
-
-        site = open_jobs(self._node).site
-        try:
-            checked = site.data_check(found := site.job(job))
-            require_consent(site, found.proposal, checked.overlaps if checked else (), job=found)
-        except UserError as error:
-            # The job's description has any other obstacle.
-            return error.risk if isinstance(error, NeedsConsent) else ""
-        return ""
 
     async def training(self, request: Request) -> Response:
         def target(job: Facts) -> Target:
@@ -168,12 +150,11 @@ class _Site:
         return events(request, watch, runs_it=True)
 
     def report(self, request: Request) -> Response:
-        from shoal.jobs.kinds.analysis.analyses import finished
-
-        site = open_jobs(self._node).site
-        done = finished(site, site.job(request.path_params["job"]))
+        name = request.path_params["job"]
+        if (report := open_jobs(self._node).read_result(name).report) is None:
+            raise UserError(f"this site has no report of job {name}")
         with self._drawing:
-            return HTMLResponse(done.report(), headers={"Content-Security-Policy": REPORT_POLICY})
+            return HTMLResponse(report(), headers={"Content-Security-Policy": REPORT_POLICY})
 
     async def decide(self, request: Request) -> Response:
         try:
@@ -195,25 +176,24 @@ class _Site:
             jobs.decline(name, decision.reason)
             return JSONResponse({"lines": notes})
         act = jobs.accept if action == "accept" else jobs.check
+        options = decision.model_dump(include={"base", "task", "strategy"})
         try:
             with self._checking:
                 if action == "accept" and agrees:
-                    _require_seen(jobs, name)
-                facts = act(name, **decision.model_dump(include={"base", "task", "strategy"}))
+                    _require_seen(jobs, name, options)
+                facts = act(name, **options)
         except MissingOptionsError as error:
             return refusal(error, options=error.options)
         return JSONResponse({"lines": [*facts["data"], *notes]})
 
 
-def _require_seen(jobs: Jobs, name: str) -> None:
-    """Raise UserError if an analysis has overlaps that its page has not shown."""
-    job = jobs.site.job(name)
-    if job.proposal.analysis:
-        shown = jobs.site.data_check(job)
-        jobs.check(name)
-        found = jobs.site.data_check(job)
-        if new := {*(found.overlaps if found else ())} - {*(shown.overlaps if shown else ())}:
-            raise UserError(f"{'; '.join(sorted(new))}. To agree to that too, accept again")
+def _require_seen(jobs: Jobs, name: str, options: Mapping[str, Any]) -> None:
+    """Raise UserError if a job's exact results have overlaps that its page has not shown."""
+    shown = jobs.show(name)
+    if shown["is_exact"] and (
+        new := {*jobs.check(name, **options)["overlaps"]} - {*shown["overlaps"]}
+    ):
+        raise UserError(f"{'; '.join(sorted(new))}. To agree to that too, accept again")
 
 
 def _is_live(job: Facts) -> bool:

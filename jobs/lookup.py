@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from shoal.jobs.core.job import Job
 from shoal.jobs.core.kind import form_of
+from shoal.jobs.core.places import owner
 from shoal.jobs.core.site import Site
 from shoal.jobs.core.standing import Standing
 from shoal.jobs.view import has_ended
@@ -64,3 +65,8 @@ def _why_not_running(site: Site, job: Job) -> str:
     if not has_ended(facts) and standing.has_process(job):
         return ""
     return f"{facts['state']} ({facts['detail']})" if facts["detail"] else str(facts["state"])
+
+
+def job_in(place: Path) -> str:
+    """Return the id of the job whose files a directory holds, or else the directory's name."""
+    return owner(place) or place.name

@@ -36,6 +36,7 @@ export function drawJob(job) {
   byId("result").hidden = !job.result.length;
   keyed(byId("result").lastElementChild, [...job.result.entries()], JSON.stringify, ([, block]) => resultBlock(block), () => {});
   for (const [part, statements] of Object.entries(job.parts)) drawStatements(byId(part), statements);
+  byId("full").hidden = false;
   byId("report").hidden = !job.has_report;
   if (job.has_report) report ??= openReport(job.name).catch((error) => prose(set(byId("report-note"), { class: "problem" }), error.message));
 

@@ -12,8 +12,9 @@ from shoal.jobs.core.records import NAME_PATTERN, NAME_RULE, REASON_MAX, Refuse,
 from shoal.jobs.core.site import Site
 from shoal.jobs.core.store import Store
 from shoal.jobs.releases.copies import keep_copies, model_of, place_of, releases_in
-from shoal.jobs.releases.facts import Facts, list_releases, release_facts, summary
+from shoal.jobs.releases.facts import Facts, list_releases, release_facts
 from shoal.jobs.releases.release import OPEN, Release
+from shoal.jobs.releases.view import summary
 from shoal.node.common.errors import UserError
 from shoal.node.common.grpc_environment import configure_grpc
 from shoal.node.common.terminal import printable

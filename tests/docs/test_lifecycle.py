@@ -12,7 +12,8 @@ import pytest
 
 import shoal
 from shoal.jobs.core.asking import members_of
-from shoal.jobs.releases.facts import not_compared, step_lines
+from shoal.jobs.releases.facts import not_compared
+from shoal.jobs.releases.view import step_lines
 from shoal.node.settings.node_settings import load_settings
 from tests.docs.blocks import read_blocks
 from tests.docs.reader import Reader

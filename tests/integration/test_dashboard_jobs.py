@@ -115,7 +115,11 @@ def test_a_job_is_read_accepted_with_consent_and_followed_to_its_result(
     watched = visit("first")
     page = watched.page
     expect(page.locator("#line")).to_have_text("awaits your decision")
-    expect(page.locator("#terms")).to_contain_text("2 trained parameters")
+    expect(page.locator("#brief")).to_contain_text("no noise and no masks")
+    expect(page.locator("#disclosed")).to_be_hidden()
+    page.get_by_text("Everything about this job").click()
+    expect(page.locator("#disclosed")).to_be_visible()
+    expect(page.locator("#proposal")).to_contain_text("2 trained parameters")
     for each in sites.facts(0, "first")["statements"]:
         if each["label"] in ("privacy", "its sites see", "all members see"):
             expect(page.locator("#disclosed")).to_contain_text(each["text"].replace("`", ""))
@@ -239,7 +243,7 @@ def test_the_page_of_an_analysis_has_its_report(
     sites.jobs[1].propose_analysis(kind, job=kind, exact=True, **options)
     watched = visit(kind)
     page = watched.page
-    expect(page.locator("#terms")).to_contain_text(formula)
+    expect(page.locator("#proposal")).to_contain_text(formula)
     expect(page.locator("#risk")).to_contain_text("can reveal single people")
     page.get_by_label("I agree").check()
     page.get_by_role("button", name="Accept").click()

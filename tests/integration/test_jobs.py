@@ -117,7 +117,7 @@ def test_the_join_port_serves_no_file_of_a_job(sites, first):
 
 
 def test_the_description_is_the_same_over_grpc(sites, first):
-    text = say("job", "show", sites.directories[3], "first")
+    text = say("job", "show", sites.directories[3], "first", "--full")
     for part in ("asked by", "each update", "declined; no approval", "and 0 Byzantine"):
         assert part in text
     with grpc.insecure_channel(sites.jobs[3].site.settings.node.inspect_listen) as channel:

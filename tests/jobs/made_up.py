@@ -3,6 +3,7 @@
 import numpy as np
 
 import shoal
+from shoal.jobs.core.asking import Asking, Frame
 from shoal.jobs.core.job import Job
 from shoal.jobs.core.records import Accept, Propose, Start, signed_record
 from shoal.node.identity.identity import Identity
@@ -54,3 +55,15 @@ def lone_site(place, agrees=True, **options):
     (directory,) = shoal.create_mesh(place, WEIGHTS, host="127.0.0.1", **options)
     consent = {"allow_readable_updates": agrees, "allow_exact_results": agrees}
     return shoal.Jobs(directory, notify=lambda note: None, **consent)
+
+
+def ask(jobs, others, minimum=None):
+    """Let a node's proposals ask these other sites."""
+    sites = dict.fromkeys([jobs.site.id, *others], "")
+
+    class KnownSites(Frame):
+        def ask(self, *, reads_own=True):
+            return Asking(self.name, "table", sites, minimum, None)
+
+    jobs._frame = lambda name, *_: KnownSites(jobs.site, name, "table", notify=jobs._notify)
+    return jobs

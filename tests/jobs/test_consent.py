@@ -10,15 +10,20 @@ import pytest
 import shoal
 from shoal.analysis.scoring.request import Scoring
 from shoal.analysis.scoring.result import ModelId
-from shoal.jobs.core import consent, propose
+from shoal.jobs.core import asking, consent
 from shoal.jobs.core.records import Propose, Stop
+from shoal.jobs.core.runner import accepts_automatically
+from shoal.jobs.core.safeguards import AGAINST_POLICY
 from shoal.jobs.core.site import DataCheck
+from shoal.jobs.kinds.evaluation import bases
+from shoal.jobs.kinds.model import safeguards
+from shoal.jobs.models import lineage
 from shoal.jobs.models.draft import DRAFT, draft_of, facts_of
 from shoal.jobs.network.service import MemberSite
 from shoal.node.common.errors import UnreachableError
 from shoal.node.storage.genesis import Genesis, document_bytes, load_document
 from shoal.training.privacy.settings import Privacy
-from tests.jobs.made_up import IDS, WEIGHTS, lone_site, proposal, record
+from tests.jobs.made_up import IDS, WEIGHTS, ask, lone_site, proposal, record
 from tests.support.consortium import write_table
 from tests.support.fakes import mock
 
@@ -80,7 +85,7 @@ def test_a_decision_is_stored_once_while_the_node_is_down(jobs):
 def test_the_policy_overrides_a_job_and_tells_others_no_details(jobs):
     job = receive(jobs)
     assert "secure_aggregation" in consent.decide(with_policy(jobs, secure_aggregation=True), job)
-    assert jobs.site.job("trial").reason(jobs.site.id) == consent.AGAINST_POLICY
+    assert jobs.site.job("trial").reason(jobs.site.id) == AGAINST_POLICY
 
 
 def test_automatic_decisions_follow_the_kind_and_the_proposer_and_yield_to_the_operator(jobs):
@@ -92,7 +97,7 @@ def test_automatic_decisions_follow_the_kind_and_the_proposer_and_yield_to_the_o
         ({"accept_jobs": ["program"], "accept_from": [IDS[1]]}, False),
     ):
         policy = with_policy(jobs, **values).settings.policy
-        assert consent.accepts_automatically(policy, job) == expected
+        assert accepts_automatically(policy, job) == expected
     jobs.decline("trial")
     assert consent.decide(jobs.site, job) == "" and jobs.show("trial")["decision"] == "declined"
 
@@ -114,8 +119,8 @@ def test_code_that_a_job_names_is_not_imported_without_the_operator(jobs):
     ],
 )
 def test_only_an_allowed_base_model_is_used(monkeypatch, allowed, name, expected):
-    monkeypatch.setattr(consent, "base_setting", str)
-    assert consent._allowed_base(allowed, name) == expected
+    monkeypatch.setattr(lineage, "base_setting", str)
+    assert lineage._allowed_base(allowed, name) == expected
 
 
 def test_budgets_add_up_and_a_job_that_never_starts_returns_its_share(jobs, tmp_path):
@@ -177,19 +182,17 @@ def test_a_mapping_becomes_an_absolute_option(jobs, tmp_path, monkeypatch, sourc
 def test_a_proposal_waits_for_a_node_that_is_starting_but_not_for_ever(jobs, monkeypatch):
     answers = Mock(side_effect=[UnreachableError("starting"), ["a member"]])
     with monkeypatch.context() as patched:
-        patched.setattr(propose, "ask_daemon", answers)
-        assert propose._listed(jobs.site) == ["a member"]
-    monkeypatch.setattr(propose, "STARTUP_S", 0.1)
+        patched.setattr(asking, "ask_daemon", answers)
+        assert asking._listed(jobs.site) == ["a member"]
+    monkeypatch.setattr(asking, "STARTUP_S", 0.1)
     with pytest.raises(UnreachableError, match="start it with `shoal run"):
         jobs.stats(dataset="table")
 
 
 @pytest.mark.parametrize("setting", [{"strategy": "trimmed-mean"}, {"min_updates": 3}])
-def test_a_job_needs_the_sites_that_its_settings_do(jobs, monkeypatch, setting):
+def test_a_job_needs_the_sites_that_its_settings_do(jobs, setting):
     def proposed(name, others, minimum=None):
-        sites = dict.fromkeys([jobs.site.id, *IDS[:others]], "")
-        ask = propose.Asking(name, "table", sites, minimum, None)
-        monkeypatch.setattr(jobs, "asking", lambda *_: ask)
+        ask(jobs, IDS[:others], minimum)
         return jobs.propose_program(
             name, WEIGHTS, dataset="table", secure_aggregation=False, **setting
         )
@@ -217,7 +220,7 @@ def test_a_secure_run_follows_the_sizes_to_a_factor_of_two(
 ):
     usual = {"mode": "none", "secure_aggregation": True, "weighted": True}
     monkeypatch.setattr(
-        consent, "read_draft", lambda *_: mock(Genesis, privacy=Privacy(**usual | privacy))
+        safeguards, "read_draft", lambda *_: mock(Genesis, privacy=Privacy(**usual | privacy))
     )
     job = receive(jobs, kind="training", size=100)
     checked = DataCheck(jobs.site.dataset("table"), size=size)
@@ -227,17 +230,18 @@ def test_a_secure_run_follows_the_sizes_to_a_factor_of_two(
 
 def test_a_site_can_be_named_before_its_node_has_answered(jobs, monkeypatch):
     unheard, heard = ([MemberSite(b"\1" * 32, name)] for name in ("", "south"))
-    monkeypatch.setattr(propose, "ask_daemon", Mock(side_effect=[unheard, heard, heard]))
-    assert propose.ids_named(jobs.site, ["south"]) == {"01" * 32}
+    monkeypatch.setattr(asking, "ask_daemon", Mock(side_effect=[unheard, heard, heard]))
+    assert asking.ids_named(jobs.site, ["south"]) == {"01" * 32}
     # Once all names are known, a wrong one is refused without asking again.
     with pytest.raises(shoal.UserError, match="matches no member"):
-        propose.ids_named(jobs.site, ["north"])
+        asking.ids_named(jobs.site, ["north"])
 
 
 def test_a_new_site_scores_the_parent_on_the_base_model_of_its_own_job(jobs, monkeypatch):
     models = [ModelId(job, job, "", 1, base) for job, base in ("1a", "2a", "3b")]
-    monkeypatch.setattr(consent, "scoring_of", lambda fields: mock(Scoring, models=models))
-    monkeypatch.setattr(consent, "require_permitted", lambda *_: jobs.site.dataset("table"))
-    monkeypatch.setattr(consent, "_base_for", lambda site, name, job: "/models/a" * (job == "2"))
-    found = consent.check_evaluation(jobs.site, mock(Propose, needed=[jobs.site.id]), {})
-    assert found.settings == {"base.0": "/models/a", "base.1": "/models/a", "base.2": ""}
+    monkeypatch.setattr(bases, "scoring_of", lambda proposal: mock(Scoring, models=models))
+    monkeypatch.setattr(
+        bases, "base_for", lambda site, name, job: "/models/a" if job == "2" else ""
+    )
+    found = bases.bases_for(jobs.site, mock(Propose, needed=[jobs.site.id]), None)
+    assert found == {"base.0": "/models/a", "base.1": "/models/a", "base.2": ""}

@@ -5,12 +5,12 @@ import pytest
 from shoal.analysis.scoring.request import Scoring
 from shoal.analysis.scoring.result import ModelId
 from shoal.jobs.core import consent
-from shoal.jobs.core.files import may_read
 from shoal.jobs.core.job import Job
 from shoal.jobs.core.records import Accept, Propose, Start
 from shoal.jobs.kinds.evaluation.follow_ups import follow_ups, is_agreed
 from shoal.jobs.kinds.evaluation.owners import owners_needed
 from shoal.jobs.kinds.evaluation.request import sends_nothing
+from shoal.jobs.kinds.evaluation.runner import EvaluationRunner
 from tests.jobs.made_up import IDS, accepted, after, lone_site, proposal, record, started
 from tests.jobs.test_consent import with_policy
 
@@ -36,12 +36,12 @@ def test_a_model_reaches_a_new_site_only_with_all_that_trained_it():
     test = accepted(0, 1, 3, name="test", needed=IDS[:3], **evaluation(second))
     early = Start(accepted=[each.id for each in test.records[1:]])
     assert not test.ready(()) and "has not accepted" in test.refusal(record(0, early, test.id, 9))
-    assert not may_read(test, IDS[3], "models/m0/config.json", ())
+    assert not EvaluationRunner.may_read(test, IDS[3], "models/m0/config.json", ())
     test = after(test, 2, Accept())
     test = after(test, 0, Start(accepted=[each.id for each in test.ready(())]))
-    assert may_read(test, IDS[3], "models/m0/config.json", ())
-    assert not may_read(test, IDS[3], "models/m0/../../own.json", ())
-    assert not may_read(test, IDS[3], "own.json", ())
+    assert EvaluationRunner.may_read(test, IDS[3], "models/m0/config.json", ())
+    assert not EvaluationRunner.may_read(test, IDS[3], "models/m0/../../own.json", ())
+    assert not EvaluationRunner.may_read(test, IDS[3], "own.json", ())
     assert owners_needed(jobs | by_id(test), [second.id], IDS[3:4]) == set()
 
 

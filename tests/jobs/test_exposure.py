@@ -15,8 +15,7 @@ from shoal.jobs.kinds.model import exposure
 from shoal.jobs.kinds.model.exposure import read_opened_sums
 from shoal.jobs.kinds.model.opened_sums import OpenedSums
 from shoal.node.membership.readable_updates import NeedsConsent
-from tests.jobs.made_up import IDS, WEIGHTS, lone_site, proposal, record
-from tests.jobs.test_protection import ask
+from tests.jobs.made_up import IDS, WEIGHTS, ask, lone_site, proposal, record
 from tests.support.consortium import write_table
 
 ME = "me"

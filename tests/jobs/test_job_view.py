@@ -13,6 +13,8 @@ from shoal.node.telemetry.mesh_view import Answer, snapshot
 from tests.node.example_jobs import example_job, example_site, without_model
 from tests.node.example_runs import keep, whole_run
 
+UNDESCRIBED = {"statements": [], "brief": [], "risk": ""}
+
 
 def test_jobs_are_compared_only_with_those_on_the_same_dataset() -> None:
     jobs = [
@@ -48,7 +50,7 @@ def test_a_result_says_whose_data_it_covers() -> None:
 
 
 def test_sites_keep_their_names_in_a_result_that_was_written_after_a_restart() -> None:
-    job = example_job("first", {"loss": 1.0}, progress=1.0, statements=[])
+    job = example_job("first", {"loss": 1.0}, progress=1.0, **UNDESCRIBED)
     south = job["outcome"]["validation"]["by_member"][0]
     south["name"] = ""
     table = ["  member    loss", "  north        1", f"  {south['node_id'][:8]}     2"]
@@ -64,7 +66,7 @@ def test_an_evaluation_is_a_table_and_its_warning_is_in_the_list() -> None:
     values = (Estimate(0.9, 0.8, 1.0), Estimate(0.5, 0.4, 0.6))
     scores = Scores(80, (Metric("accuracy", values, (Estimate(-0.4, -0.5, -0.3),), (WORSE,)),))
     models = (ModelId("a", "first", "1"), ModelId("b", "second", "2"))
-    job = example_job("test", progress=1.0, statements=[])
+    job = example_job("test", progress=1.0, **UNDESCRIBED)
     lines = evaluation_lines(Evaluation("tickets", models, ("north",), by_site={"north": scores}))
     job["outcome"]["summary"] = lines
     page = job_page(job, "examples")
@@ -77,7 +79,7 @@ def test_an_evaluation_is_a_table_and_its_warning_is_in_the_list() -> None:
 
 
 def test_answers_after_a_table_stay_a_passage() -> None:
-    job = example_job("chat", progress=1.0, statements=[])
+    job = example_job("chat", progress=1.0, **UNDESCRIBED)
     passage = ["Where do the fish go in winter?", "  now:       south"]
     job["outcome"]["summary"] = [f"  {it}" for it in ("member  loss", "north      1", *passage)]
     assert job_page(job, "tokens")["result"] == [

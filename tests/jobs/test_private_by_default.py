@@ -11,10 +11,10 @@ from shoal.jobs.core import consent
 from shoal.jobs.core.budgets import cost_of, overdraft
 from shoal.jobs.core.records import Accept, Start
 from shoal.node.membership.readable_updates import NeedsConsent
-from tests.jobs.made_up import IDS, accepted, after, lone_site, proposal
+from tests.jobs.made_up import IDS, accepted, after, ask, lone_site, proposal
 from tests.jobs.test_consent import receive, with_policy
 from tests.jobs.test_dataset_log import ran
-from tests.jobs.test_protection import analysis, ask
+from tests.jobs.test_protection import analysis
 from tests.support.consortium import write_table
 
 BY_FLAG = ("--set", "policy.allow_exact_results=true")

@@ -8,9 +8,9 @@ from shoal.analysis.scoring.request import FAILED, KEPT, ONLY_EXACT, OPEN, Findi
 from shoal.cli.main import main
 from shoal.jobs.core.job import Job
 from shoal.jobs.core.site import DataCheck
-from shoal.jobs.kinds.evaluation.description import training_lines
 from shoal.jobs.kinds.evaluation.outcome import FINDINGS_FILE
 from shoal.jobs.kinds.evaluation.scoring import process
+from shoal.jobs.kinds.model.description import afterwards_lines
 from tests.jobs.made_up import lone_site, proposal
 from tests.jobs.test_dataset_log import ran
 from tests.jobs.test_evaluation_consent import evaluation
@@ -91,5 +91,5 @@ def test_a_comparison_is_private_if_the_parent_had_another_operator(jobs):
     ran(jobs, "first")
     site = jobs.site
     fields = {"sites": {site.id: ""}, "parent": site.job("first").id, "parent_height": 1}
-    lines = training_lines(site, Job("second", [proposal(**fields)]), site.settings.policy)
+    lines = afterwards_lines(site, Job("second", [proposal(**fields)]))
     assert "epsilon" in dict(lines)["they then see"]

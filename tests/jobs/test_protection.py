@@ -6,13 +6,14 @@ import pytest
 
 import shoal
 from shoal.cli.main import main
-from shoal.jobs.core import consent, propose, protection
+from shoal.jobs.core import consent, protection
 from shoal.jobs.core.records import Decline
 from shoal.jobs.core.site import DataCheck
 from shoal.jobs.core.state import needed_sites
+from shoal.jobs.kinds.model.proposing import own_request
 from shoal.node.creation.request import request_with
 from shoal.node.membership.readable_updates import SETTING, NeedsConsent
-from tests.jobs.made_up import IDS, WEIGHTS, accepted, after, lone_site, started
+from tests.jobs.made_up import IDS, WEIGHTS, accepted, after, ask, lone_site, started
 from tests.jobs.test_consent import receive, with_policy
 from tests.support.consortium import write_table
 
@@ -24,13 +25,6 @@ def jobs(tmp_path):
     found = lone_site(tmp_path / "mesh", agrees=False)
     found.add_dataset("table", write_table(tmp_path / "table.csv", 0))
     return found
-
-
-def ask(jobs, others, minimum=None):
-    """Let a node's proposals ask these other sites."""
-    sites = dict.fromkeys([jobs.site.id, *others], "")
-    jobs.asking = lambda name, *_: propose.Asking(name, "table", sites, minimum, None)
-    return jobs
 
 
 def program(jobs, **options):
@@ -89,8 +83,8 @@ def test_an_option_does_not_turn_the_default_off(jobs, minimum, options):
 )
 def test_the_default_adds_no_noise_and_removes_none(jobs, tmp_path, others, given, option, table):
     request = request_with(tmp_path, settings={f"privacy.{n}": it for n, it in given.items()})
-    asked = ask(jobs, IDS[:others]).asking("new")
-    assert jobs.own_request(asked, request, option).privacy_table == table
+    frame = ask(jobs, IDS[:others])._frame("new")
+    assert own_request(frame, frame.ask(), request, option).privacy_table == table
 
 
 def test_a_readable_job_is_not_accepted_without_the_setting(jobs):

@@ -10,7 +10,6 @@ from shoal.analysis.result_file import RESULT_FILE
 from shoal.jobs.core.datasets import Dataset, add_dataset, read_datasets
 from shoal.jobs.core.job import Job
 from shoal.jobs.core.places import clear_out
-from shoal.jobs.core.records import Propose
 from shoal.jobs.models.draft import DRAFT
 from shoal.jobs.sums.certificate import keep_certificate
 from shoal.node.common import atomic_files
@@ -18,7 +17,7 @@ from shoal.node.verify.agreement import CERTIFICATE
 from tests.support.fakes import fake
 
 WRITERS = range(32)
-JOB = fake(Job, proposal=fake(Propose, is_summed=True), history=[])
+JOB = fake(Job, history=[])
 
 
 def at_once(write):

@@ -1,6 +1,6 @@
 """In the mesh of a job, decides which sums this site helps to unmask, and records them.
 
-The sites have checked the job for all of its participants (core/exposure.py). A sum that lacks one
+The sites have checked the job for all of its participants (exposure.py). A sum that lacks one
 of them may reveal more, so the first round's sum is checked again. That one matters most, because
 the proposer chooses the weights that it starts from. The updates of a refused sum are sent again.
 """
