@@ -136,7 +136,9 @@ def _compare_on_nodes(place: Path, data: Path, name: str) -> None:
             if not meshes:
                 meshes.append(stack.enter_context(_sites_with(place / "nodes", files)))
             jobs = meshes[0].jobs[0]
-            return jobs.result(jobs.propose_analysis(dataset="table", **asdict(request))["name"])
+            name = jobs.propose_analysis(dataset="table", **asdict(request))["name"]
+            result: Result = jobs.result(name)
+            return result
 
         for label, figures in COMPARISONS[name](data, place, run).items():
             _print(comparison=label, **figures)

@@ -40,7 +40,7 @@ def analysis(jobs, name="trial", **changes):
 
 def start(site, job):
     """Accept a job, and let the proposer start it."""
-    dataset, _ = consent.review(site, job)
+    dataset = consent.review(site, job)
     consent.accept(site, job, DataCheck(dataset, size=1, settings={"train.data": dataset.source}))
     with site.store(writes=True) as store:
         store.add(record(0, Accept(size=1), job.id, store.last_order() + 1))

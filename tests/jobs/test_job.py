@@ -132,5 +132,5 @@ def test_a_stalled_job_moves_behind_those_that_wait_but_not_behind_later_ones():
 
 def test_the_sites_of_an_analysis_are_ordered_by_name_and_not_by_key(monkeypatch):
     monkeypatch.setattr(made_up, "NAMES", ["west", "south", "north"])
-    sites = plan_of(started(0, 1, 2))["sites"]
+    sites = plan_of(started(0, 1, 2)).sites
     assert [*sites.items()] == [(IDS[2], "north"), (IDS[1], "south"), (IDS[0], "west")]

@@ -8,9 +8,9 @@ import pytest
 
 from shoal.jobs.core.exchange import add_received
 from shoal.jobs.core.places import claim
-from shoal.jobs.core.records import Accept, Stop
+from shoal.jobs.core.records import Accept, Stop, parse_record
 from shoal.jobs.core.store import FILE_NAME, OPEN_MAX, ORDER_STEP_MAX, transaction
-from shoal.node.common.errors import DamagedError, UserError
+from shoal.node.common.errors import DamagedError, PeerError, UserError
 from tests.jobs.made_up import IDS, KEYS, MESH, proposal, record, started
 
 MEMBERS = [each.node_id for each in KEYS[:4]]
@@ -115,3 +115,14 @@ def test_a_damaged_or_newer_store_is_named(tmp_path):
     (tmp_path / FILE_NAME).write_bytes(b"not a database" * 100)
     with pytest.raises(DamagedError, match="delete it"):
         names(tmp_path)
+
+
+def test_a_proposal_of_a_released_kind_is_signed_without_the_field_for_further_kinds():
+    assert "request" not in json.loads(proposal().text)["body"]
+
+
+def test_a_proposal_has_a_known_kind_and_only_the_field_of_that_kind(tmp_path):
+    assert receive(tmp_path, proposal(request={}))[1] == ["the proposal is incomplete"]
+    own = proposal()
+    with pytest.raises(PeerError, match="'other' is not a kind of job"):
+        parse_record(own.text.replace('"program"', '"other"'), own.signature)
