@@ -55,6 +55,7 @@ READERS = {
         "daemon/driver",
         "member/voting",
         "storage/genesis",
+        "storage/rule_choice",
         "telemetry/status_client",
         "membership/invitations",
         "membership/issue_invitation",
@@ -73,14 +74,14 @@ READERS = {
         "network/link_messages",
     ),
     "jobs": (
-        "core/draft",
+        "models/draft",
         "core/job",
         "core/records",
         "core/store",
-        "kinds/analysis/summands",
+        "sums/summands",
         "network/messages",
     ),
-    "dashboard": ("mesh_poller", "site"),
+    "dashboard": ("mesh_poller", "server"),
     "training": ("models/weights_file",),
 }
 

@@ -13,10 +13,10 @@ from typing import Any
 import structlog
 
 from shoal.node.common.signals import Watch
-from shoal.node.common.terminal import printable
+from shoal.node.common.terminal import counted, printable
 from shoal.node.daemon.disclosed_status import disclosed_status
 from shoal.node.daemon.node_state import NodeState
-from shoal.node.daemon.status import status_reply
+from shoal.node.daemon.run_status import run_status
 from shoal.node.settings.disclosures import Disclosed
 from shoal.node.storage.checkpoint_dirs import CARD
 from shoal.node.storage.genesis import Genesis
@@ -58,7 +58,7 @@ async def keep_model_card(state: NodeState, notes: Callable[[], Sequence[str]]) 
 
 
 def _update(state: NodeState, notes: Sequence[str]) -> None:
-    reply = status_reply(state, brief=True)
+    reply = run_status(state, brief=True)
     text = model_card(state.genesis, reply, [*state.shards().values()], state.disclosed, notes)
     path = state.settings.node.directory / CARD
     try:
@@ -163,7 +163,7 @@ def _data(
     disclosed: Disclosed,
 ) -> Iterator[str]:
     yield "## Training data"
-    unit, members = unit_of(reply), f"{len(sizes)} member{'s' * (len(sizes) != 1)}"
+    unit, members = unit_of(reply), counted(len(sizes), "member")
     if "card.sizes" not in disclosed or reply.training.by_program:
         yield f"The mesh has {members}. They do not report the size of their data."
     else:

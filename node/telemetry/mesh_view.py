@@ -6,7 +6,7 @@ most of them have. The last status of a node that no longer responds is shown, b
 """
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import combinations, islice
 from math import isfinite
@@ -15,7 +15,7 @@ from typing import Any
 
 from shoal.node.common.terminal import printable
 from shoal.node.telemetry.harm_text import harm_lines
-from shoal.node.telemetry.learning_state import has_no_model, metrics_state
+from shoal.node.telemetry.learning_state import has_run, metrics_state
 from shoal.node.telemetry.mesh_state import mesh_state
 from shoal.node.telemetry.status_client import CheckpointReply, PeerReply, StatusReply
 from shoal.node.telemetry.validation_text import (
@@ -66,6 +66,7 @@ def snapshot(
     answers: Mapping[str, Answer],
     home: str = "",
     names: Mapping[str, str] | None = None,
+    advise: Callable[[StatusReply], str] = advice_to_continue,
 ) -> Snapshot:
     """Return the view as JSON.
 
@@ -75,13 +76,14 @@ def snapshot(
         answers: The last reply of each node that has ever responded, by id.
         home: The node that single values such as the epoch are taken from, while it responds.
         names: The names of members by id, for those whose name no node reports.
+        advise: Returns how to continue a run that was too short.
     """
     fresh = {node: answer.reply for node, answer in answers.items() if answer.fresh}
     if not fresh:
         return {"trouble": "no node answers"}
     replies = [fresh[node] for node in sorted(fresh, key=lambda node: (node != home, node))]
     source = replies[0]
-    height = 0 if has_no_model(source) else _height(replies)
+    height = _height(replies) if has_run(source) else 0
     checkpoints = list(_checkpoints(replies, height))
     names = {**(names or {}), **{node: clean(each.reply.node) for node, each in answers.items()}}
     state = mesh_state(source, names)
@@ -91,7 +93,7 @@ def snapshot(
         "id": clean(source.mesh_id),
         "version": clean(source.version),
         "parameters": source.training.parameters,
-        "no_model": has_no_model(source),
+        "no_model": not has_run(source),
         "rounds_per_checkpoint": max(1, source.training.rounds_per_checkpoint),
         "epoch": source.consensus.epoch,
         "view": source.consensus.view,
@@ -106,7 +108,7 @@ def snapshot(
         "done": source.run.done,
         "loss_before": fmean(before) if before else 0.0,
         "unit": unit_of(source),
-        "validation": _validation(source),
+        "validation": _validation(source, advise(source)),
         "privacy": _privacy(replies),
         "committed_s": _finite(source.consensus.commit_seconds),
         "loss": next((each["loss"] for each in checkpoints if each["loss"]), 0.0),
@@ -197,7 +199,7 @@ def _member(
     }
 
 
-def _validation(reply: StatusReply) -> Snapshot | None:
+def _validation(reply: StatusReply, advice: str) -> Snapshot | None:
     """Return the mesh's validation metrics as one node has combined them, or None."""
     metrics = metrics_of(reply.validation.metrics)
     if not metrics:
@@ -209,7 +211,7 @@ def _validation(reply: StatusReply) -> Snapshot | None:
         "metrics": clean(describe_metrics(metrics), TEXT_MAX),
         "scope": clean(validation_scope(reply), TEXT_MAX),
         "rows": [[*map(clean, row)] for row in member_rows(reply)],
-        "advice": advice_to_continue(reply),
+        "advice": advice,
     }
 
 

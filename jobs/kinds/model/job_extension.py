@@ -2,15 +2,17 @@
 
 import asyncio
 from collections.abc import Collection, Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
+from shoal.jobs.advice import advice_for
 from shoal.jobs.core.places import owner, trained_rows
 from shoal.jobs.core.site import keep_outcome
 from shoal.jobs.kinds.model.attendance import attendance, dropout_notes, record_attendance
 from shoal.jobs.kinds.model.opened_sums import OpenedSums
 from shoal.node.daemon.extension import Extension, RunObserver
 from shoal.node.daemon.node_state import NodeState
-from shoal.node.daemon.status import status_reply
+from shoal.node.daemon.run_status import run_status
 from shoal.node.daemon.until_done import CHECK_S
 from shoal.node.telemetry.learning_state import ruin
 from shoal.node.telemetry.status_client import StatusReply, as_plain
@@ -71,12 +73,16 @@ class JobObserver(RunObserver):
         """Return once the job needs the program, since nobody will start another one."""
         self._has_program_exited = True
         # A program gets an error at the end of a failed run, but others may still need this node.
-        if code in (0, INTERRUPTED) or ruin(status_reply(self._state)):
+        if code in (0, INTERRUPTED) or ruin(run_status(self._state)):
             await _until_needed(self._state)
 
     def may_hurry(self) -> bool:
         """Whether the program has exited. A site that misses the end can still get it later."""
         return self._has_program_exited
+
+    def advice(self, status: StatusReply, directory: Path) -> str:
+        """Advise another job."""
+        return advice_for(status, directory)
 
     def finished(self, status: StatusReply, summary: Sequence[str]) -> None:
         """Store the outcome."""
