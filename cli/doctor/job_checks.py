@@ -1,11 +1,9 @@
 """Check a site's datasets, and adapt findings to jobs and to a mesh without a model."""
 
-import os
-import shutil
 from pathlib import Path
 
 from shoal.cli.doctor.findings import Finding, fine, from_error, not_checked, warning
-from shoal.jobs.core.datasets import Dataset, new_dataset, read_datasets
+from shoal.jobs.dataset_faults import dataset_faults
 from shoal.node.common.errors import UserError
 
 _OF_MODEL = ("checkpoints", "data", "shared-memory", "commits", "training")
@@ -16,34 +14,20 @@ _OF_NODE = ("key-backup", "join", "metrics", "proxy", "advertised")
 def judge_datasets(directory: Path, *, needed: bool) -> Finding:
     """Whether the files and programs of the registered datasets exist. No data is read."""
     try:
-        datasets = read_datasets(directory)
+        datasets = dataset_faults(directory)
     except (UserError, OSError) as error:
         return from_error("datasets", UserError(str(error)), "make this file readable")
     add = f"shoal dataset add {directory}"
     if not datasets and needed:
         what = "no dataset is registered, so this site cannot take part in a job"
         return warning("datasets", what, f"{add} NAME SOURCE")
-    if faults := {name: fault for name, each in datasets.items() if (fault := _fault(each))}:
+    if faults := {name: fault for name, fault in datasets.items() if fault}:
         return warning(
             "datasets",
             ", ".join(f"dataset {name}: {fault}" for name, fault in faults.items()),
             f"restore what is missing, or register the dataset again: {add} {min(faults)} SOURCE",
         )
     return fine("datasets", ", ".join(datasets) or "none is registered")
-
-
-def _fault(dataset: Dataset) -> str:
-    try:
-        new_dataset(dataset.source)
-    except UserError as error:
-        return str(error)
-    if not dataset.command:
-        return ""
-    if not os.path.isdir(dataset.cwd):
-        return f"its program's directory {dataset.cwd} does not exist"
-    program = dataset.command[0]
-    is_found = shutil.which(os.path.join(dataset.cwd, program) if os.sep in program else program)
-    return "" if is_found else f"its program {program} cannot be found"
 
 
 def without_model(finding: Finding) -> Finding:

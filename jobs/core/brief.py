@@ -11,7 +11,7 @@ from shoal.jobs.core.job import DECLINED, Job
 from shoal.jobs.core.kind import Description, Line
 from shoal.jobs.core.site import Site
 
-NAMES_SHOWN = 6
+NAMES_SHOWN = 5
 
 
 def brief_lines(site: Site, job: Job, own: Description) -> Iterator[Line]:
@@ -24,7 +24,7 @@ def brief_lines(site: Site, job: Job, own: Description) -> Iterator[Line]:
     yield from budget_lines(site, job)
     yield from own.notes
     if declined := [each for each in job.proposal.sites if job.decision(each) == DECLINED]:
-        yield "declined", _some_names(job, declined)
+        yield "declined", some_names(job, declined)
 
 
 def _receivers(site: Site, job: Job) -> Iterator[Line]:
@@ -32,7 +32,7 @@ def _receivers(site: Site, job: Job) -> Iterator[Line]:
     if job.start and site.id not in job.participants:
         yield "to", "nobody, because this site takes no part"
     elif others := {*(job.participants or willing)} - {site.id}:
-        yield "to", _some_names(job, others)
+        yield "to", some_names(job, others)
     else:
         yield "to", "no other site"
     seen = "this site's decision, its settings for the job, and its progress"
@@ -41,7 +41,8 @@ def _receivers(site: Site, job: Job) -> Iterator[Line]:
     yield "to", f"every member of the mesh sees {seen}"
 
 
-def _some_names(job: Job, sites: Collection[str]) -> str:
+def some_names(job: Job, sites: Collection[str]) -> str:
+    """Return the names of a few sites, and the number of the others."""
     names = sorted(map(job.site_name, sites))
     if len(names) <= NAMES_SHOWN:
         return ", ".join(names)

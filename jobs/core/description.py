@@ -1,13 +1,14 @@
 """What a site's operator and its data protection officer read about a job. All calls block."""
 
 import json
+import textwrap
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
 from shoal.consensus.quorum import faults
 from shoal.jobs.core import exact_results
-from shoal.jobs.core.brief import brief_lines
+from shoal.jobs.core.brief import brief_lines, some_names
 from shoal.jobs.core.consent import require_consent, review
 from shoal.jobs.core.full_description import (
     budget_lines,
@@ -24,13 +25,13 @@ from shoal.jobs.core.site import Site
 from shoal.jobs.core.standing import Standing
 from shoal.jobs.core.state import joined
 from shoal.jobs.core.wording import TO_SITES
-from shoal.jobs.view import CANNOT_ACCEPT, aligned, without_advice
+from shoal.jobs.view import CANNOT_ACCEPT, aligned, has_ended, without_advice
 from shoal.node.common.errors import UserError
 from shoal.node.common.terminal import printable
 from shoal.node.membership.readable_updates import BY_FLAG, NeedsConsent
 from shoal.node.settings.disclosures import JOB_DISCLOSURES
 
-LISTED_MAX = 1000
+LISTED_MAX, DETAIL_MAX = 1000, 500
 
 
 def listing(standing: Standing, name: str = "") -> list[dict[str, Any]]:
@@ -93,13 +94,23 @@ def _own_description(site: Site, job: Job) -> Description:
 def _brief(site: Site, job: Job, facts: Mapping[str, Any], own: Description) -> Iterator[Line]:
     yield "job", f"{job.name}, asked by {facts['proposer']} at {facts['proposed_at']}"
     yield from namesake_lines(site, job)
-    yield "state", ": ".join(filter(None, (facts["state"], without_advice(facts["detail"]))))
+    yield "state", _brief_state(job, facts)
     yield from brief_lines(site, job, own)
     yield from (("overlaps", each) for each in facts["overlaps"])
     if job.has_finished(site.id):
         summary = facts["outcome"].get("summary", ())
         yield from (("result", each) for each in summary if each.startswith("Warning:"))
         yield "result", f"`shoal job wait {site.directory} {job.name}` prints it"
+
+
+def _brief_state(job: Job, facts: Mapping[str, Any]) -> str:
+    detail = without_advice(facts["detail"])
+    if undecided := job.undecided(()):
+        detail = detail.replace(job.site_names(undecided), some_names(job, undecided))
+    # Why a job has ended is never cut short, but a list of the sites that hold it up is.
+    if not has_ended(facts):
+        detail = textwrap.shorten(detail, DETAIL_MAX, placeholder=" ...")
+    return f"{facts['state']}: {detail}" if detail else str(facts["state"])
 
 
 def _full(site: Site, job: Job, facts: Mapping[str, Any], own: Description) -> Iterator[Line]:

@@ -19,13 +19,14 @@ from shoal.aggregation.sums.ciphers import KEY_BYTES, derived_key, public_key
 from shoal.analysis.errors import AnalysisError
 from shoal.analysis.query import Query, Steps, drive
 from shoal.analysis.result_file import RESULT_FILE
-from shoal.jobs.kinds.analysis.table_check import CHANGED
 from shoal.jobs.sums.summands import SEED_FILE, SUMS_MAX, SignedSum, file_name, pair_keys
 from shoal.node.common.atomic_files import write_durably
 from shoal.node.common.errors import PeerError
 from shoal.node.identity.identity import Identity
 from shoal.tables.errors import TableError
 from shoal.tables.table import Integers
+
+CHANGED = "its table has changed since the analysis began; propose the analysis again"
 
 
 class Plan(NamedTuple):

@@ -95,7 +95,7 @@ def test_the_most_sites_and_all_extras_still_fit(jobs):
     earlier = {"parent": jobs.site.job("first").id, "parent_height": 1, "alone": True}
     receive(jobs, sites={IDS[0]: "", jobs.site.id: "", **others}, **earlier)
     text = screen(jobs, "trial")
-    assert "and 24 more" in text and "compare the model with job first" in text
+    assert "and 25 more" in text and "compare the model with job first" in text
 
 
 def test_the_full_list_is_one_option_away(jobs, capsys):

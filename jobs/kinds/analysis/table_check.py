@@ -12,10 +12,9 @@ from shoal.analysis.request import Limits, Request
 from shoal.analysis.site import table_notes, usable_rows
 from shoal.analysis.site_data import Rows
 from shoal.jobs.kinds.analysis.disclosed_sums import shelf_of
+from shoal.jobs.sums.summer import CHANGED
 from shoal.tables.errors import TableError
 from shoal.tables.read import fingerprint
-
-CHANGED = "its table has changed since the analysis began; propose the analysis again"
 
 
 class Reading:

@@ -116,7 +116,11 @@ def _notes(site: Site, job: Job, genesis: Genesis) -> Iterator[Line]:
     if genesis.workload.needs_program:
         yield "runs", f"this site's own program: {_program(site, job)}"
     yield from owners_lines(job)
-    yield from afterwards_lines(site, job)
+    if afterwards := [*afterwards_lines(site, job)]:
+        clauses = (
+            text if label == "afterwards" else f"{label} {text}" for label, text in afterwards
+        )
+        yield "afterwards", "; ".join(clauses)
 
 
 def _program(site: Site, job: Job) -> str:
