@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from rich.console import Group, RenderableType
 from rich.text import Text
 
-from shoal.jobs.core.addresses import without_job_addresses
+from shoal.jobs.addresses import without_job_addresses
 from shoal.node.common.terminal import new_table, printable
 from shoal.node.telemetry.status_client import ExplainReply, PeerReply
 

@@ -11,8 +11,8 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
+from shoal.jobs.addresses import is_job_address, without_job_addresses
 from shoal.jobs.advice import advice_for
-from shoal.jobs.core.addresses import is_job_address, without_job_addresses
 from shoal.jobs.view import Facts, awaits_decision, current, note_of
 from shoal.node.common.terminal import duration, loss, new_table, printable, size
 from shoal.node.telemetry.harm_text import harm_lines

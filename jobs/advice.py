@@ -1,6 +1,6 @@
 """Advice on a run that was too short. Nobody restarts a job, so its advice differs."""
 
-from shoal.jobs.core.addresses import is_job_address
+from shoal.jobs.addresses import is_job_address
 from shoal.node.telemetry.status_client import StatusReply
 from shoal.node.telemetry.validation_text import advice_to_continue, more_training
 

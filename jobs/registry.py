@@ -10,7 +10,7 @@ class Entry(NamedTuple):
     """Where a kind is, and what the rules for signed records must know without importing it."""
 
     # Its subclass of `Kind` (core/kind.py), as MODULE:CLASS.
-    implementation: str
+    kind_class: str
     # The field of a proposal that says what the sites are to do.
     field: str = "request"
     # Whether its sites form a mesh, which goes on with a quorum. Any other job needs all of them.

@@ -4,7 +4,7 @@ from collections.abc import Collection
 from pathlib import Path
 
 from shoal.cli.doctor.findings import Finding, fine, problem, warning
-from shoal.jobs.core.addresses import is_job_address
+from shoal.jobs.addresses import is_job_address
 from shoal.node.storage.recovery_advice import new_mesh
 from shoal.node.telemetry.learning_state import has_run
 from shoal.node.telemetry.mesh_state import why_late

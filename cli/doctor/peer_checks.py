@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from statistics import median
 
 from shoal.cli.doctor.findings import Finding, fine, not_checked, problem, warning
-from shoal.jobs.core.addresses import is_job_address
+from shoal.jobs.addresses import is_job_address
 from shoal.node.common.addresses import is_loopback
 from shoal.node.identity.certificates import BACKDATED_S, LEAF_LIFETIME_S, ROTATE_AFTER
 from shoal.node.identity.identity import short

@@ -134,7 +134,7 @@ def kind_named(name: str) -> Kind:
         entry = KINDS[known_kind(name)]
     except ValueError as error:
         raise UserError(str(error)) from None
-    kind: Kind = resolve_name(entry.implementation)()
+    kind: Kind = resolve_name(entry.kind_class)()
     return kind
 
 

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
-from shoal.jobs.core.addresses import JOB_HOST_SUFFIX
+from shoal.jobs.addresses import JOB_HOST_SUFFIX
 from shoal.jobs.core.job import Job
 from shoal.jobs.core.records import Body, Record
 from shoal.jobs.core.scheduling import SMALL_PARAMETERS

@@ -42,8 +42,8 @@ def installed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]
     monkeypatch.setenv("PYTHONPATH", str(startup), prepend=":")
     kinds = import_module("shoal.jobs.kinds")
     monkeypatch.setattr(kinds, "__path__", [*kinds.__path__, str(folder.parent)])
-    name, implementation = re.findall(r'"(.*?)"', LINE)
-    monkeypatch.setitem(registry.KINDS, name, registry.Entry(implementation))
+    name, kind_class = re.findall(r'"(.*?)"', LINE)
+    monkeypatch.setitem(registry.KINDS, name, registry.Entry(kind_class))
     yield
     kind_named.cache_clear()
 
@@ -83,7 +83,7 @@ def test_a_new_kind_is_proposed_shown_accepted_run_listed_and_read(tmp_path: Pat
         # A policy accepts it too, after a check in a process of its own.
         sites.kill(1)
         policy = ("accept_jobs=count", "allow_exact_results=true", "allow_readable_updates=true")
-        sites.settings[1] = [word for each in policy for word in ("--set", f"policy.{each}")]
+        sites.settings[1] = [f"policy.{each}" for each in policy]
         sites.start(1)
         jobs = shoal.Jobs(north, notify=print, allow_readable_updates=True)
         jobs.propose("coughs", dataset="notes", kind="count", word="cough")

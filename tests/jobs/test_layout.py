@@ -12,7 +12,7 @@ import pytest
 from shoal.jobs.registry import KINDS
 from tests.test_tidy import ROOT, imported_modules, relative, sources
 
-FOLDERS = {name: each.implementation.split(".")[3] for name, each in KINDS.items()}
+FOLDERS = {name: each.kind_class.split(".")[3] for name, each in KINDS.items()}
 # The lowest first. Any further kind may import these.
 ORDER = ("analysis", "evaluation", "model")
 PUBLIC = re.compile(r"shoal\.jobs\.(releases\.(api|view)|(?!core|kinds|models|sums|releases)\w+)\b")
