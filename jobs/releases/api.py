@@ -7,13 +7,14 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from shoal.jobs.core.propose import wake_daemon
+from shoal.jobs.core.asking import wake_daemon
 from shoal.jobs.core.records import NAME_PATTERN, NAME_RULE, REASON_MAX, Refuse, Sign, StepContent
 from shoal.jobs.core.site import Site
 from shoal.jobs.core.store import Store
 from shoal.jobs.releases.copies import keep_copies, model_of, place_of, releases_in
-from shoal.jobs.releases.facts import Facts, list_releases, release_facts, summary
+from shoal.jobs.releases.facts import Facts, list_releases, release_facts
 from shoal.jobs.releases.release import OPEN, Release
+from shoal.jobs.releases.view import summary
 from shoal.node.common.errors import UserError
 from shoal.node.common.grpc_environment import configure_grpc
 from shoal.node.common.terminal import printable
@@ -174,8 +175,9 @@ class Releases:
                 raise UserError(
                     f"release {release.name} has several proposals; add --proposal {ids}"
                 )
+        which = f"proposal {proposal}" if proposal else "proposal"
         raise UserError(
-            f"release {release.name} has no open proposal{f' {proposal}' * bool(proposal)}; see "
+            f"release {release.name} has no open {which}; see "
             f"`shoal release show {self.site.directory} {release.name}`"
         )
 

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from shoal.jobs.core.job import INCOMPLETE, REPEATS_MAX, Job
 from shoal.jobs.core.records import Accept, Decline, End, Start, Stop, parse_record
 from shoal.jobs.core.scheduling import blockers, last_turn
-from shoal.jobs.sums.runner import plan_of
+from shoal.jobs.sums.plan import plan_of
 from shoal.node.common.errors import PeerError
 from tests.jobs import made_up
 from tests.jobs.made_up import IDS, accepted, after, proposal, record, started
@@ -132,5 +132,5 @@ def test_a_stalled_job_moves_behind_those_that_wait_but_not_behind_later_ones():
 
 def test_the_sites_of_an_analysis_are_ordered_by_name_and_not_by_key(monkeypatch):
     monkeypatch.setattr(made_up, "NAMES", ["west", "south", "north"])
-    sites = plan_of(started(0, 1, 2))["sites"]
+    sites = plan_of(started(0, 1, 2)).sites
     assert [*sites.items()] == [(IDS[2], "north"), (IDS[1], "south"), (IDS[0], "west")]

@@ -12,10 +12,9 @@ from shoal.analysis.request import Limits, Request
 from shoal.analysis.site import table_notes, usable_rows
 from shoal.analysis.site_data import Rows
 from shoal.jobs.kinds.analysis.disclosed_sums import shelf_of
+from shoal.jobs.sums.summer import CHANGED
 from shoal.tables.errors import TableError
 from shoal.tables.read import fingerprint
-
-CHANGED = "its table has changed since the analysis began; propose the analysis again"
 
 
 class Reading:
@@ -50,7 +49,7 @@ class Reading:
 
 
 def check(order: Mapping[str, Any], reading: Reading) -> dict[str, Any]:
-    """Return fields of a `DataCheck` for a `check_order` (exact_results.py); raises TableError."""
+    """Return fields of a `DataCheck` for an order of check_order.py; raises TableError."""
     reading.refresh(source := order["source"])
     request, limits = Request.from_json(order["request"]), Limits.from_json(order["limits"])
     found: dict[str, Any] = {"fingerprint": reading.fingerprint}
