@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from shoal.jobs.core.job import Job
-from shoal.jobs.core.kind import form_of
+from shoal.jobs.core.kind import kind_of
 from shoal.jobs.core.places import owner
 from shoal.jobs.core.site import Site
 from shoal.jobs.core.standing import Standing
@@ -37,8 +37,7 @@ def chosen_job(directory: Path, name: str | None, *, only_if_sole: bool = False)
         return _chosen(site, site.job(name))
     with site.store() as store:
         jobs = [each for each in store.jobs() if site.id in each.participants]
-    # Other jobs, such as the comparisons that follow one, do not make its model ambiguous.
-    jobs = [each for each in jobs if form_of(each)] or jobs
+    jobs = [each for each in jobs if not kind_of(each).is_auxiliary] or jobs
     if len(jobs) == 1:
         return _chosen(site, jobs[0])
     if only_if_sole:

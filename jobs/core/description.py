@@ -167,5 +167,5 @@ def _next_steps(site: Site, job: Job, risks: Risks) -> Iterator[Line]:
             yield "consent", f"{exact_results.RISK}; a script must accept it with {flag}"
         if risk := joined(risks.readable, risks.together):
             yield "consent", f"{risk}; a script must accept it with {BY_FLAG}"
-        yield "next", f"`shoal job accept {where}` agrees to all of the above"
+        yield "next", f"`shoal job accept {where}` agrees to the job"
     yield "next", f"`shoal job decline {where}` refuses"

@@ -71,7 +71,7 @@ class ModelForm(Enum):
 
     # Checkpoints that Shoal can run.
     CHECKPOINTS = auto()
-    # Checkpoints that only the sites' own programs can run.
+    # Checkpoints that only the sites' user programs can run.
     ARRAYS = auto()
     # A regression in result.json.
     FIT = auto()
@@ -83,6 +83,9 @@ class Kind(ABC):
     safeguards: ClassVar[Safeguards] = Safeguards()
     # Whether its `result` comes with a report.
     has_report: ClassVar[bool] = False
+    # Whether its jobs only serve others. A command that needs no `--job` for a mesh's only job does
+    # not count them.
+    is_auxiliary: ClassVar[bool] = False
 
     @abstractmethod
     def propose(self, frame: Frame, options: Mapping[str, Any]) -> Job:

@@ -26,6 +26,7 @@ class EvaluationKind(SumsKind):
     """`shoal job evaluate`, `shoal job labels`, and the comparisons after a model's job."""
 
     safeguards = EvaluationSafeguards()
+    is_auxiliary = True
 
     @override
     def propose(self, frame: Frame, options: Mapping[str, Any]) -> Job:

@@ -114,7 +114,7 @@ def _notes(site: Site, job: Job, genesis: Genesis) -> Iterator[Line]:
     if ":" in genesis.recipe.strategy:
         yield "runs", f"the code of the strategy {genesis.recipe.strategy}"
     if genesis.workload.needs_program:
-        yield "runs", f"this site's own program: {_program(site, job)}"
+        yield "runs", f"this site's user program: {_program(site, job)}"
     yield from owners_lines(job)
     if afterwards := [*afterwards_lines(site, job)]:
         clauses = (

@@ -76,7 +76,7 @@ class Training(ModelKind):
 
 
 class Program(ModelKind):
-    """Each site's own program trains the model: `Jobs.propose_program`."""
+    """Each site's user program trains the model: `Jobs.propose_program`."""
 
     @override
     def propose(self, frame: Frame, options: Mapping[str, Any]) -> Job:

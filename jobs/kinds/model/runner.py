@@ -101,7 +101,7 @@ class ModelRunner(Runner):
 
 
 class ProgramRunner(ModelRunner):
-    """For the models that the sites' own programs train."""
+    """For the models that the sites' user programs train."""
 
     async def decide(self, job: Job) -> str:
         """Decide without a process, since only the site's program reads the data."""
