@@ -29,9 +29,18 @@ from shoal.jobs.view import CANNOT_ACCEPT, aligned, has_ended, without_advice
 from shoal.node.common.errors import UserError
 from shoal.node.common.terminal import printable
 from shoal.node.membership.readable_updates import BY_FLAG, NeedsConsent
-from shoal.node.settings.disclosures import JOB_DISCLOSURES
 
 LISTED_MAX, DETAIL_MAX = 1000, 500
+# What all members of a mesh learn about a job from its records (records.py), even those that take
+# no part in it. The entries of node/settings/disclosures.py apply only among the sites of the job.
+JOB_DISCLOSURES = (
+    "this site's decision with its reason, its policy.min_members and its limits for analyses",
+    "which sites of an analysis this site counts as one",
+    "the size of its dataset, if the job trains a model with no privacy mode",
+    "how far the job is here, and the kind of any stall, such as a full disk, but no error text",
+    "whether the job finished here, and the hash of its result",
+    "which sites were in each secure sum of a model, and this site's consent to reveal its updates",
+)
 
 
 def listing(standing: Standing, name: str = "") -> list[dict[str, Any]]:

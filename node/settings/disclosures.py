@@ -255,17 +255,6 @@ DISCLOSURES = (
     ),
 )
 
-# What all members of a mesh learn about a job from its records (jobs/core/records.py), even those
-# that take no part in it. The entries above then apply only among the sites of the job.
-JOB_DISCLOSURES = (
-    "this site's decision with its reason, its policy.min_members and its limits for analyses",
-    "which sites of an analysis this site counts as one",
-    "the size of its dataset, if the job trains a model with no privacy mode",
-    "how far the job is here, and the kind of any stall, such as a full disk, but no error text",
-    "whether the job finished here, and the hash of its result",
-    "which sites were in each secure sum of a model, and this site's consent to reveal its updates",
-)
-
 
 class Disclosed:
     """What one member of a mesh discloses. `path in disclosed` tests for a field."""

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from shoal.jobs.registry import KINDS
-from tests.test_tidy import ROOT, imported_modules, relative, sources
+from tests.test_tidy import ROOT, dependencies, relative, sources
 
 FOLDERS = {name: each.kind_class.split(".")[3] for name, each in KINDS.items()}
 # The lowest first. Any further kind may import these.
@@ -71,7 +71,7 @@ def test_the_page_asks_for_no_kind() -> None:
 
 def imports_of(*folders: str) -> Iterator[tuple[Path, str]]:
     for path in sources(*folders):
-        yield from ((path, each) for each in imported_modules(ast.parse(path.read_text())))
+        yield from ((path, each) for each in dependencies(path.read_text()))
 
 
 def test_what_the_kinds_share_imports_none_of_them() -> None:
