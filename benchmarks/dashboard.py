@@ -19,7 +19,7 @@ from pathlib import Path
 
 import psutil
 
-from tests.support.mesh import found_mesh
+from tests.support.mesh import create_small_mesh
 from tests.support.processes import command
 
 VIEWERS, ROUNDS = 3, 64
@@ -61,7 +61,7 @@ def main() -> None:
             stack.callback(process.terminate)
             return process.pid
 
-        nodes = found_mesh(Path(place) / "mesh", local_steps=20, rounds_per_checkpoint=1)
+        nodes = create_small_mesh(Path(place) / "mesh", local_steps=20, rounds_per_checkpoint=1)
         pids = [
             start(each / "log", "run", each, "--set", f"train.max_rounds={ROUNDS}")
             for each in nodes

@@ -47,7 +47,7 @@ from shoal.node.settings.node_settings import load_settings
 from shoal.proto import mesh_pb2
 from shoal.proto.mesh_pb2_grpc import MeshStub
 from tests.support.hostile import Hostile, hostile_member
-from tests.support.mesh import found_mesh
+from tests.support.mesh import create_small_mesh
 from tests.support.processes import Process, run_node, status, wait_until
 
 # A node's ID, its address, and whether to present a member's certificate there.
@@ -200,7 +200,7 @@ def _height(addresses: list[str]) -> int:
 def measure(kinds: list[str], seconds: float) -> None:
     """Run the mesh; print a line for each kind of attack."""
     with tempfile.TemporaryDirectory() as directory:
-        directories = found_mesh(Path(directory), local_steps=8, rounds_per_checkpoint=8)
+        directories = create_small_mesh(Path(directory), local_steps=8, rounds_per_checkpoint=8)
         addresses = [load_settings(each).node.inspect_listen for each in directories[:3]]
         nodes = [run_node(each) for each in directories[:3]]
         try:

@@ -20,7 +20,7 @@ from shoal.proto import mesh_pb2
 from shoal.proto.mesh_pb2_grpc import MeshStub
 from tests.abuse.test_hostile_member import besieged
 from tests.support.fake_holders import HEIGHT, MESH_ID, Holder, MadeUpCheckpoint
-from tests.support.mesh import found_mesh, running, until, until_rebuilt
+from tests.support.mesh import create_small_mesh, running, until, until_rebuilt
 from tests.support.tls import HOLDER, channel_to
 
 
@@ -136,7 +136,7 @@ async def _end_of_a_silent_link(channel: grpc.aio.Channel) -> grpc.StatusCode:
 
 def test_handshakes_without_an_end_do_not_keep_others_out(tmp_path: Path) -> None:
     async def story() -> None:
-        [directory] = found_mesh(tmp_path, nodes=1)
+        [directory] = create_small_mesh(tmp_path, nodes=1)
         identity = Identity.load(directory / "identity.key")
         async with (
             running([directory], rounds=1) as (node,),
@@ -157,7 +157,7 @@ def test_a_member_that_misbehaves_again_and_again_is_shut_out(tmp_path: Path) ->
     nonsense = Announced(((bytes(31), 1, bytes(32)),))
 
     async def story() -> None:
-        async with besieged(found_mesh(tmp_path)) as (nodes, evil, me):
+        async with besieged(create_small_mesh(tmp_path)) as (nodes, evil, me):
             victim = nodes[0]
             attacker = evil.identity.node_id
             for _ in range(STRIKES_MAX):

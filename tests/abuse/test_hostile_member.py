@@ -12,7 +12,7 @@ import pytest
 
 from shoal.gossip.delta import Delta
 from tests.support.hostile import Hostile, hostile_member, with_nan, with_shifted_gaps
-from tests.support.mesh import RunningNode, found_mesh, running, until, until_rebuilt
+from tests.support.mesh import RunningNode, create_small_mesh, running, until, until_rebuilt
 
 
 def _garbage(evil: Hostile, victim: bytes) -> None:
@@ -81,7 +81,7 @@ async def besieged(
 @pytest.mark.slow
 def test_every_attempt_is_refused_and_the_others_go_on(tmp_path: Path) -> None:
     async def story() -> None:
-        async with besieged(found_mesh(tmp_path)) as (nodes, evil, me):
+        async with besieged(create_small_mesh(tmp_path)) as (nodes, evil, me):
             victim = nodes[0]
             for attempt, reasons in ATTEMPTS.values():
                 is_refused = partial(_more_refused, victim, reasons, _refused(victim, reasons))
@@ -118,7 +118,7 @@ def _refused(node: RunningNode, reasons: set[str]) -> int:
 @pytest.mark.slow
 def test_a_stale_delta_and_a_replayed_one_are_counted(tmp_path: Path) -> None:
     async def story() -> None:
-        async with besieged(found_mesh(tmp_path, staleness=1)) as (nodes, evil, me):
+        async with besieged(create_small_mesh(tmp_path, staleness=1)) as (nodes, evil, me):
             victim = nodes[0]
             first = evil.delta(evil.frame(), sequence=1)
             evil.offer(me, first)
@@ -136,7 +136,11 @@ def test_a_stale_delta_and_a_replayed_one_are_counted(tmp_path: Path) -> None:
 def test_two_deltas_for_one_number_put_their_sender_out(tmp_path: Path) -> None:
     async def story() -> None:
         # No cut is due while this is watched, so the first of the two stays pending.
-        async with besieged(found_mesh(tmp_path, rounds_per_checkpoint=200)) as (nodes, evil, me):
+        async with besieged(create_small_mesh(tmp_path, rounds_per_checkpoint=200)) as (
+            nodes,
+            evil,
+            me,
+        ):
             victim = nodes[0]
             first, second = (evil.delta(evil.frame(seed=seed), sequence=1) for seed in (1, 2))
             evil.offer(me, first)

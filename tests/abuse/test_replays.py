@@ -10,7 +10,7 @@ from shoal.gossip.delta import Delta
 from shoal.node.network.link_messages import ConsensusMessages
 from tests.abuse.test_hostile_member import besieged
 from tests.support.hostile import Hostile
-from tests.support.mesh import RunningNode, found_mesh, until
+from tests.support.mesh import RunningNode, create_small_mesh, until
 
 pytestmark = pytest.mark.slow
 
@@ -81,7 +81,7 @@ def _heard_to_the_end(nodes: list[RunningNode], before: list[int]) -> bool:
 @pytest.mark.timeout(300)
 def test_what_was_said_once_has_no_effect_when_it_is_said_again(tmp_path: Path) -> None:
     async def story() -> None:
-        mesh = found_mesh(tmp_path)
+        mesh = create_small_mesh(tmp_path)
         async with besieged(mesh, rounds=ROUNDS) as (nodes, evil, _):
             victims = [node.id for node in nodes]
             await until(lambda: len(evil.links.connected) == 3, nodes)

@@ -11,7 +11,7 @@ from shoal.node.identity.identity import Identity
 from shoal.node.network.link_messages import PROTOCOL_VERSION
 from shoal.proto import mesh_pb2
 from shoal.proto.mesh_pb2_grpc import MeshStub
-from tests.support.mesh import RunningNode, found_mesh, running, until
+from tests.support.mesh import RunningNode, create_small_mesh, running, until
 from tests.support.tls import channel_to, identity_of, make_links
 
 
@@ -47,7 +47,7 @@ def _key(directory: Path) -> Identity:
 
 def test_links_that_members_begin_badly_are_refused_by_reason(tmp_path: Path) -> None:
     async def story() -> None:
-        directories = found_mesh(tmp_path, nodes=3)
+        directories = create_small_mesh(tmp_path, nodes=3)
         async with running(directories[:1], rounds=1) as (node,):
             caller, third = map(_key, directories[1:])
             unproved = mesh_pb2.LinkFrame(
@@ -74,7 +74,7 @@ def test_links_that_members_begin_badly_are_refused_by_reason(tmp_path: Path) ->
 
 def test_a_stranger_gets_no_connection(tmp_path: Path) -> None:
     async def story() -> None:
-        async with running(found_mesh(tmp_path, nodes=1), rounds=1) as (node,):
+        async with running(create_small_mesh(tmp_path, nodes=1), rounds=1) as (node,):
             stranger = Identity.generate()
             code = await _refusal(node, stranger, _hello(node, stranger))
             assert code is grpc.StatusCode.UNAVAILABLE
@@ -84,7 +84,7 @@ def test_a_stranger_gets_no_connection(tmp_path: Path) -> None:
 
 def test_a_node_does_not_believe_who_answers_at_a_members_address(tmp_path: Path) -> None:
     async def story() -> None:
-        directories = found_mesh(tmp_path, nodes=2)
+        directories = create_small_mesh(tmp_path, nodes=2)
         async with running(directories[:1], rounds=1) as (node,):
             expected = identity_of("somebody else").node_id
             caller = _key(directories[1])
@@ -112,7 +112,7 @@ def test_malformed_requests_are_refused(
     tmp_path: Path, request_message: mesh_pb2.FetchRequest
 ) -> None:
     async def story() -> None:
-        async with running(found_mesh(tmp_path, nodes=1), rounds=1) as (node,):
+        async with running(create_small_mesh(tmp_path, nodes=1), rounds=1) as (node,):
             async with channel_to(node.settings.node.join_listen, node.id, None) as channel:
                 call = MeshStub(channel).Fetch(request_message)
                 with pytest.raises(grpc.aio.AioRpcError) as refusal:
@@ -126,7 +126,7 @@ def test_malformed_requests_are_refused(
 
 def test_a_join_that_is_not_signed_is_refused(tmp_path: Path) -> None:
     async def story() -> None:
-        async with running(found_mesh(tmp_path, nodes=1), rounds=1) as (node,):
+        async with running(create_small_mesh(tmp_path, nodes=1), rounds=1) as (node,):
             async with channel_to(node.settings.node.join_listen, node.id, None) as channel:
                 reply = await MeshStub(channel).Join(mesh_pb2.JoinRequest(operation=b"\x02rubbish"))
             assert not reply.accepted

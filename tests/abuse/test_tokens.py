@@ -19,7 +19,7 @@ from shoal.node.membership.join import join_mesh
 from shoal.node.settings.node_settings import load_settings
 from tests.abuse.token_table import Town, town
 from tests.node.inviting import now_ms
-from tests.support.mesh import QUICK, RunningNode, any_address, found_mesh, running, until
+from tests.support.mesh import QUICK, RunningNode, any_address, create_small_mesh, running, until
 
 type MemberState = Callable[[Town], Awaitable[None]]
 MEMBER, VALIDATOR = InvitedRole.MEMBER, InvitedRole.VALIDATOR
@@ -315,7 +315,7 @@ def test_who_answers_must_be_the_inviter_or_whom_one_named(tmp_path: Path) -> No
 
 def test_what_answers_must_be_the_mesh_and_the_history_of_the_invitation(tmp_path: Path) -> None:
     async def story() -> None:
-        (other,) = found_mesh(tmp_path / "other", nodes=1)
+        (other,) = create_small_mesh(tmp_path / "other", nodes=1)
         async with town(tmp_path / "mesh") as here, running([other], rounds=0) as (stranger,):
             elsewhere = here.invite(mesh_id=stranger.node.mesh_id)
             with pytest.raises(UserError, match="wrong mesh"):

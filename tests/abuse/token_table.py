@@ -18,7 +18,7 @@ from shoal.node.membership.membership import approval
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.settings.parameters_in_force import change_to
 from tests.node.inviting import invitation_by
-from tests.support.mesh import QUICK, RunningNode, found_mesh, until
+from tests.support.mesh import QUICK, RunningNode, create_small_mesh, until
 
 SECONDS = 20.0
 
@@ -133,7 +133,8 @@ class Town:
 async def town(directory: Path) -> AsyncIterator[Town]:
     """Two validators, who do not train."""
     nodes = [
-        RunningNode(home, load_settings(home, QUICK)) for home in found_mesh(directory, nodes=2)
+        RunningNode(home, load_settings(home, QUICK))
+        for home in create_small_mesh(directory, nodes=2)
     ]
     for node in nodes:
         await node.start(train=False)

@@ -40,7 +40,7 @@ from tests.serving.test_compact_base import write_rounded
 from tests.support import emulated_gpu
 from tests.support.fakes import fake
 from tests.support.forks.python import PYTHON
-from tests.support.mesh import TEXT, found_mesh
+from tests.support.mesh import TEXT, create_small_mesh
 from tests.support.processes import (
     CONSENT,
     Process,
@@ -389,7 +389,7 @@ def test_demo_trains_and_evaluates_its_baseline(tmp_path, devices_used):
 
 def test_join_trains_on_the_accelerator(cases, tmp_path):
     base, new = Path(cases[LORA]["base"]), tmp_path / "new"
-    (home,) = found_mesh(tmp_path, nodes=1, base=base, lora={"rank": 2})
+    (home,) = create_small_mesh(tmp_path, nodes=1, base=base, lora={"rank": 2})
     nodes = [run_node(home, "train.device=cpu", "train.max_rounds=2")]
     listen, inspect = (f"127.0.0.1:{each}" for each in free_ports(2))
     try:
@@ -428,7 +428,7 @@ def test_a_program_of_the_user(tmp_path):
 
 def test_run_on_a_gpu_and_a_cpu_gives_the_same_roots_and_fallbacks(cases, tmp_path, capsys):
     lora = {"rank": 2, "layers": [1]}
-    homes = found_mesh(tmp_path, nodes=2, base=Path(cases[LORA]["base"]), lora=lora)
+    homes = create_small_mesh(tmp_path, nodes=2, base=Path(cases[LORA]["base"]), lora=lora)
     addresses = [load_settings(each).node.inspect_listen for each in homes]
     nodes = [
         run_node(homes[0], "train.max_rounds=8", program=WITH_GPU),

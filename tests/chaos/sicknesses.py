@@ -19,7 +19,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from shoal.node.settings.node_settings import load_settings
-from tests.support.mesh import any_address, found_mesh
+from tests.support.mesh import any_address, create_small_mesh
 from tests.support.processes import Process, command, run_node, status, wait_until
 
 # Until the tools have noticed.
@@ -33,7 +33,7 @@ class Mesh:
 
     def __init__(self, place: Path) -> None:
         self.place = place
-        self.directories = found_mesh(place, local_steps=40)
+        self.directories = create_small_mesh(place, local_steps=40)
         self.running: list[Process] = []
         self.page = any_address()
 

@@ -26,7 +26,7 @@ from shoal.node.daemon.message_capture import Capture, Direction
 from shoal.node.identity.identity import Identity
 from shoal.node.storage.genesis import parse_document
 from tests.chaos import audit
-from tests.support.mesh import found_mesh
+from tests.support.mesh import create_small_mesh
 
 A, B = bytes([1]) * 32, bytes([2]) * 32
 
@@ -35,7 +35,7 @@ class Crime:
     """Four validators with their keys, and one file of captures for each."""
 
     def __init__(self, directory: Path) -> None:
-        self.directories = found_mesh(directory / "mesh")
+        self.directories = create_small_mesh(directory / "mesh")
         document = (self.directories[0] / "genesis" / "genesis.json").read_bytes()
         self.mesh_id = parse_document(document).mesh_id
         keys = [Identity.load(d / "identity.key") for d in self.directories]

@@ -15,7 +15,7 @@ from shoal.cli.main import main
 from shoal.node.common.addresses import split_address
 from shoal.node.common.log import configure_logging
 from shoal.node.settings.node_settings import load_settings, node_directories
-from tests.support.mesh import found_mesh
+from tests.support.mesh import create_small_mesh
 from tests.support.processes import SHOAL, materialised_height, run_node, wait_until
 
 
@@ -36,7 +36,7 @@ def have_ended(processes):
 @contextmanager
 def training(tmp_path, *settings, program=SHOAL):
     """Yield the command once its two nodes have a checkpoint. Afterwards no process may remain."""
-    homes = found_mesh(tmp_path / "mesh", nodes=2)
+    homes = create_small_mesh(tmp_path / "mesh", nodes=2)
     addresses = [load_settings(each).node.inspect_listen for each in homes]
     command = run_node(tmp_path / "mesh", *settings, program=program)
     try:
@@ -75,7 +75,7 @@ def test_a_killed_node_stops_the_other(tmp_path):
 
 
 def test_a_node_that_cannot_start_is_named_after_its_error(tmp_path):
-    _, second = found_mesh(tmp_path / "mesh", nodes=2)
+    _, second = create_small_mesh(tmp_path / "mesh", nodes=2)
     address = load_settings(second).node.listen
     with socket.create_server(split_address(address)):
         command = run_node(tmp_path / "mesh")

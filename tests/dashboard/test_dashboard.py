@@ -22,7 +22,7 @@ from shoal.node.common.errors import BAD_INPUT, OK
 from shoal.node.settings.node_settings import load_settings
 from shoal.serving import serve
 from tests.node.fake_node import example_reply, fake_node
-from tests.support.mesh import found_mesh
+from tests.support.mesh import create_small_mesh
 from tests.support.processes import command
 
 pytestmark = pytest.mark.timeout(120)
@@ -102,7 +102,7 @@ def test_the_browser_is_told_to_run_nothing_but_the_files_of_this_page() -> None
 
 
 def test_everything_but_the_files_of_the_page_needs_the_printed_token(tmp_path: Path) -> None:
-    (home,) = found_mesh(tmp_path / "mesh", nodes=1)
+    (home,) = create_small_mesh(tmp_path / "mesh", nodes=1)
     read = ("state", "events", "v1/models", "jobs/a/state", "jobs/a/events", "jobs/a/report")
     actions = ("export", "predict", "jobs/a/accept", "jobs/a/decline", "jobs/a/check")
     with dashboard(str(home)) as page:
@@ -148,7 +148,7 @@ def test_only_this_machine_may_look(
 
 
 def test_a_directory_opens_the_mesh_and_an_address_one_node(tmp_path: Path) -> None:
-    first, second = found_mesh(tmp_path / "mesh", nodes=2)
+    first, second = create_small_mesh(tmp_path / "mesh", nodes=2)
     home, other = find_target(str(first)), find_target(str(second))
     assert (home.address, home.member) == (load_settings(first).node.inspect_listen, first)
     assert len({home.node_id, other.node_id} - {""}) == 2

@@ -9,7 +9,7 @@ from shoal.dashboard.mesh_poller import MeshWatch, Target, find_target
 from shoal.node.telemetry.status_client import StatusReply
 from tests.node.event_loop import played_plainly
 from tests.node.fake_node import example_reply
-from tests.support.mesh import found_mesh, running, until, until_rebuilt
+from tests.support.mesh import create_small_mesh, running, until, until_rebuilt
 
 
 def shown(watch: MeshWatch, what: str) -> list[Any]:
@@ -18,7 +18,7 @@ def shown(watch: MeshWatch, what: str) -> list[Any]:
 
 @played_plainly
 async def test_a_directory_shows_every_member_and_who_dies(tmp_path: Path) -> None:
-    directories = found_mesh(tmp_path / "mesh")
+    directories = create_small_mesh(tmp_path / "mesh")
     async with running(directories, rounds=0) as nodes:
         watch = MeshWatch(find_target(str(directories[0])), wall_clock=lambda: 1e9)
         watching = asyncio.create_task(watch.run())

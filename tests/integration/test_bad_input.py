@@ -14,7 +14,7 @@ from shoal.node.identity.identity import Identity
 from shoal.node.membership.invitations import as_line
 from shoal.node.settings.node_settings import load_settings
 from tests.node.inviting import invitation_of_nobody
-from tests.support.mesh import found_mesh
+from tests.support.mesh import create_small_mesh
 from tests.support.processes import (
     command,
     invite,
@@ -38,7 +38,7 @@ def shoal(*words: str | Path) -> tuple[int, str]:
 @pytest.fixture(scope="module")
 def founded(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The directory of a mesh of one that has committed a checkpoint and stopped."""
-    (directory,) = found_mesh(tmp_path_factory.mktemp("mesh") / "mesh", nodes=1)
+    (directory,) = create_small_mesh(tmp_path_factory.mktemp("mesh") / "mesh", nodes=1)
     address = load_settings(directory).node.inspect_listen
     process = run_node(directory, "train.max_rounds=3")
     wait_until(lambda: materialised_height(address) >= 1, [process])

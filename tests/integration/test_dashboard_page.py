@@ -16,7 +16,7 @@ from tests.node.chat_model import MODEL, chat_files
 from tests.node.example_runs import keep, whole_run
 from tests.node.fake_node import example_reply, example_validation, fake_node
 from tests.node.serving_fixtures import certify
-from tests.support.mesh import found_mesh
+from tests.support.mesh import create_small_mesh
 from tests.support.processes import SLOW, SLOW_STEPS, Process, run_node, status, wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
@@ -30,7 +30,9 @@ RED_S, YELLOW_S = 5.0, 10.0
 def test_the_page_follows_a_mesh_through_a_checkpoint_and_a_death(
     tmp_path: Path, browser: Browser
 ) -> None:
-    directories = found_mesh(tmp_path / "mesh", local_steps=SLOW_STEPS, rounds_per_checkpoint=2)
+    directories = create_small_mesh(
+        tmp_path / "mesh", local_steps=SLOW_STEPS, rounds_per_checkpoint=2
+    )
     # One that trains is enough for checkpoints, and spares a busy machine the other three.
     processes = [run_node(directories[0], program=SLOW)]
     processes += [run_node(each, "train.enabled=false") for each in directories[1:]]
@@ -189,7 +191,7 @@ def test_the_page_says_first_what_is_wrong_also_among_many(browser: Browser) -> 
 
 
 def test_a_page_that_is_opened_late_shows_the_whole_history(tmp_path, browser):
-    (node,), (other,) = (found_mesh(tmp_path / name, nodes=1) for name in ("mesh", "other"))
+    (node,), (other,) = (create_small_mesh(tmp_path / name, nodes=1) for name in ("mesh", "other"))
     keep(node, whole_run(rounds=40))
     keep(other, whole_run(rounds=12, mesh_id="dd" * 32))
     with dashboard(str(node), "--beside", other) as server:
@@ -223,7 +225,7 @@ def test_two_checkpoints_answer_side_by_side_and_one_is_exported(tmp_path, brows
     for height in (4, 5):
         certify(node, height, tokenizer=files, model=MODEL)
     name_best(node, 4)
-    shutil.copy(found_mesh(tmp_path / "mesh", nodes=1)[0] / "node.toml", node)
+    shutil.copy(create_small_mesh(tmp_path / "mesh", nodes=1)[0] / "node.toml", node)
     with dashboard(str(node)) as server:
         watched = Watched(browser, server.url, viewport={"width": 1400, "height": 900})
         page = watched.page

@@ -25,7 +25,7 @@ from shoal.training.lm.build import load_model
 from shoal.training.lm.corpus import Corpus, load
 from shoal.training.lm.evaluation import validation_batches
 from shoal.training.lm.model import LanguageModel
-from tests.support.mesh import found_mesh
+from tests.support.mesh import create_small_mesh
 from tests.support.processes import (
     Process,
     command,
@@ -76,7 +76,7 @@ def certified_by_two(tmp_path: Path, **mesh: Any) -> list[Process]:
     """Found a mesh and run it until both have the same second checkpoint, and it has learned; then
     stop it."""
     quick: dict[str, Any] = {"local_steps": 100, "rounds_per_checkpoint": 2, "learning_rate": 3e-3}
-    directories = found_mesh(tmp_path / "mesh", nodes=2, warmup_tokens=0, **quick, **mesh)
+    directories = create_small_mesh(tmp_path / "mesh", nodes=2, warmup_tokens=0, **quick, **mesh)
     addresses = [load_settings(directory).node.inspect_listen for directory in directories]
     processes = [run_node(directory) for directory in directories]
     try:

@@ -16,7 +16,7 @@ from shoal.node.daemon import trainer_process
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.database import Database
 from shoal.training.client import ipc
-from tests.support.mesh import found_mesh
+from tests.support.mesh import create_small_mesh
 from tests.support.processes import materialised_height, run_node, wait_until
 from tests.training.base_models import write_base
 from tests.training.worker_process import TINY_MODEL
@@ -30,7 +30,7 @@ def test_a_node_trains_without_fork_and_without_the_calls_that_only_linux_has(tm
     (tmp_path / "chats.csv").write_text(
         "question,answer\n" + "".join(f"Is {n}?,No.\n" for n in range(99))
     )
-    (home,) = found_mesh(tmp_path / "mesh", nodes=1, base=tmp_path, lora={"layers": [1]})
+    (home,) = create_small_mesh(tmp_path / "mesh", nodes=1, base=tmp_path, lora={"layers": [1]})
     address = load_settings(home).node.inspect_listen
     program = (sys.executable, "-m", "tests.support.like_macos")
     node = run_node(home, f"train.data={tmp_path / 'chats.csv'}", program=program)

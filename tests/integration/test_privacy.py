@@ -17,7 +17,7 @@ from shoal.training.privacy.settings import Privacy, coarse
 from tests.node.test_masked_mesh import MASKED, MESH
 from tests.serving.models import SMALL
 from tests.support.forks.python import PYTHON
-from tests.support.mesh import QUICK, RunningNode, found_mesh, until
+from tests.support.mesh import QUICK, RunningNode, create_small_mesh, until
 from tests.support.processes import SLOW, run_node, status, wait_until
 from tests.training.base_models import write_base
 
@@ -45,7 +45,7 @@ HOSPITALS = Path(__file__).parents[2] / "examples" / "hospitals" / "run.py"
 
 @pytest.mark.feature("Privacy")
 def test_a_killed_node_never_reports_less_than_it_spent_and_stops_at_the_limit(tmp_path) -> None:
-    directories = found_mesh(tmp_path, nodes=2, privacy=PRIVACY, local_steps=2)
+    directories = create_small_mesh(tmp_path, nodes=2, privacy=PRIVACY, local_steps=2)
     address = load_settings(directories[0]).node.inspect_listen
     moments = random.Random(23)
 
@@ -124,7 +124,7 @@ def sums(node) -> list[int]:
 
 def test_sums_go_on_without_those_who_were_killed(tmp_path) -> None:
     wait_for = partial(wait_until, seconds=PATIENCE_S)
-    homes = found_mesh(tmp_path, nodes=MEMBERS, privacy=MASKED, **MESH)
+    homes = create_small_mesh(tmp_path, nodes=MEMBERS, privacy=MASKED, **MESH)
     nodes = [run_node(home, *SETTINGS, program=SLOW) for home in homes]
     try:
         first, killed = nodes[0], nodes[MEMBERS - KILLED :]

@@ -16,7 +16,7 @@ from shoal.node.common.addresses import INSPECT_PORT_ABOVE, port_above
 from shoal.node.common.errors import OK, PROBLEMS
 from shoal.node.membership.invitations import INVITATION_NAME
 from shoal.node.settings.node_settings import load_settings
-from tests.support.mesh import any_address, found_mesh
+from tests.support.mesh import any_address, create_small_mesh
 from tests.support.processes import (
     CONSENT,
     SLOW,
@@ -39,7 +39,9 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 @pytest.mark.feature("Fault tolerance")
 def test_a_mesh_of_processes_lives_through_a_kill_and_a_join(tmp_path: Path) -> None:
-    directories = found_mesh(tmp_path / "mesh", local_steps=SLOW_STEPS, rounds_per_checkpoint=2)
+    directories = create_small_mesh(
+        tmp_path / "mesh", local_steps=SLOW_STEPS, rounds_per_checkpoint=2
+    )
     addresses = [load_settings(directory).node.inspect_listen for directory in directories]
     processes = [run_node(directory, program=SLOW) for directory in directories[1:]]
     processes.insert(0, run_node(directories[0], program=WITH_GPU))
@@ -117,7 +119,7 @@ def _a_fifth_joins(processes: list[Process], directory: Path, addresses: list[st
 
 
 def test_a_second_process_with_the_same_directory_is_refused(tmp_path: Path) -> None:
-    (directory,) = found_mesh(tmp_path / "mesh", nodes=1)
+    (directory,) = create_small_mesh(tmp_path / "mesh", nodes=1)
     address = load_settings(directory).node.inspect_listen
     process = run_node(directory, "train.enabled=false")
     try:

@@ -10,7 +10,7 @@ import openai
 import pytest
 
 from shoal.training.models.config import default_config
-from tests.support.mesh import found_mesh
+from tests.support.mesh import create_small_mesh
 from tests.support.processes import command, run_node, wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
@@ -43,7 +43,7 @@ def converse(url: str) -> set[int]:
 def test_no_request_fails_while_checkpoints_come(tmp_path: Path, engine: str) -> None:
     if engine == "llama.cpp":
         pytest.importorskip("xllamacpp", reason="the extra `serve` is not installed")
-    (node,) = found_mesh(tmp_path / "mesh", nodes=1, model=default_config())
+    (node,) = create_small_mesh(tmp_path / "mesh", nodes=1, model=default_config())
     training = run_node(node)
     words = ("serve", node, "--listen", "127.0.0.1:0", "--engine", engine)
     try:

@@ -23,7 +23,7 @@ from tests.support import mesh
 from tests.support.mesh import (
     QUICK,
     RunningNode,
-    found_mesh,
+    create_small_mesh,
     running,
     until,
     until_rebuilt,
@@ -79,7 +79,7 @@ def test_one_node_grows_to_seven_validators_and_shrinks_to_four(
     monkeypatch.setattr(mesh, "ROUND_SECONDS", ROUND_SECONDS)
 
     async def story() -> None:
-        (directory,) = found_mesh(tmp_path, nodes=1)
+        (directory,) = create_small_mesh(tmp_path, nodes=1)
         first = RunningNode(directory, load_settings(directory, WANTED))
         await first.start()
         nodes = [first]
@@ -122,7 +122,7 @@ def _strangers_check(directory: Path) -> None:
 
 def test_a_quorum_of_operators_promotes_and_demotes(tmp_path: Path) -> None:
     async def story() -> None:
-        async with running(found_mesh(tmp_path), rounds=0) as nodes:
+        async with running(create_small_mesh(tmp_path), rounds=0) as nodes:
             await until(lambda: nodes[0].height >= 1, nodes)
             member = nodes[3].node.status().node_id[:12]
             with pytest.raises(UserError, match=r"leaves 3 validators, too few .* tolerate 1"):

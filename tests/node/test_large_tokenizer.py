@@ -17,7 +17,7 @@ from shoal.node.storage.served_genesis import ServedGenesis
 from shoal.node.verify.verify import verify_checkpoint
 from shoal.training.lm.tokenizer import TOKENIZER_FILE
 from tests.node.membership.test_join import is_killed, join, joined
-from tests.support.mesh import TINY_MODEL, found_mesh, running, until
+from tests.support.mesh import TINY_MODEL, create_small_mesh, running, until
 from tests.training.base_models import write_base
 
 ENTRIES, CHARACTERS = 20_000, 1_000
@@ -76,7 +76,7 @@ def test_a_joiner_takes_it_from_two_members_at_once(
     served.most = pieces_of(base) * 2 // 3
 
     async def story() -> None:
-        initial_members = found_mesh(tmp_path / "mesh", nodes=2, model=CONFIG, base=base)
+        initial_members = create_small_mesh(tmp_path / "mesh", nodes=2, model=CONFIG, base=base)
         async with running(initial_members, rounds=2) as nodes:
             first, second = nodes
             await until(lambda: len(first.node.contacts()) == 2, nodes)
@@ -98,7 +98,7 @@ def test_a_join_that_is_cut_off_goes_on_with_the_pieces_that_it_has(
     base: Path, tmp_path: Path, served: Served
 ) -> None:
     async def story() -> None:
-        initial_members = found_mesh(tmp_path / "mesh", nodes=1, model=CONFIG, base=base)
+        initial_members = create_small_mesh(tmp_path / "mesh", nodes=1, model=CONFIG, base=base)
         async with running(initial_members, rounds=2) as nodes:
             await until(lambda: nodes[0].node.holdings.whole_heights() != [], nodes)
             directory = tmp_path / "second"
@@ -115,7 +115,7 @@ def test_a_join_that_is_cut_off_goes_on_with_the_pieces_that_it_has(
 
 def test_pieces_of_another_tokenizer_are_not_taken(tmp_path: Path) -> None:
     async def story() -> None:
-        async with running(found_mesh(tmp_path / "mesh", nodes=1), rounds=2) as nodes:
+        async with running(create_small_mesh(tmp_path / "mesh", nodes=1), rounds=2) as nodes:
             node = nodes[0].node
             node.genesis = ServedGenesis(
                 node.state.genesis,
@@ -141,7 +141,7 @@ def test_the_initial_weights_are_hashed_on_demand_and_checked(tmp_path, monkeypa
     monkeypatch.setattr(server, "KEEP_ALIVE_S", 0.01)
 
     async def story() -> None:
-        async with running(found_mesh(tmp_path / "mesh", nodes=1), rounds=2) as (node,):
+        async with running(create_small_mesh(tmp_path / "mesh", nodes=1), rounds=2) as (node,):
             await until(lambda: node.node.holdings.whole_heights() != [], [node])
             assert not listed
             path, second = node.node.genesis.anchor, tmp_path / "second"

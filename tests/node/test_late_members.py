@@ -25,7 +25,7 @@ from tests.support.mesh import (
     TINY_MODEL,
     MadeUpTraining,
     RunningNode,
-    found_mesh,
+    create_small_mesh,
     running,
     until,
 )
@@ -166,7 +166,7 @@ def test_a_restarted_node_does_not_end_before_it_has_read_its_data(tmp_path, mon
 def create_with_adapters(place, monkeypatch):
     """Return the first member's directory and the base model."""
     write_base(base := place / "base", TINY_MODEL)
-    (home,) = found_mesh(
+    (home,) = create_small_mesh(
         place,
         nodes=1,
         base=base,

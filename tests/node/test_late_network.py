@@ -10,7 +10,7 @@ from grpc.aio._server import Server as Listener
 from shoal.node.common.errors import UserError
 from shoal.node.common.listening import Port
 from shoal.node.network import server
-from tests.support.mesh import found_mesh, running, until, until_rebuilt
+from tests.support.mesh import create_small_mesh, running, until, until_rebuilt
 
 
 class Machine:
@@ -40,7 +40,7 @@ def test_nodes_train_until_it_comes_and_then_commit(
     machine = Machine(why, monkeypatch)
 
     async def story() -> None:
-        async with running(found_mesh(tmp_path, nodes=2), rounds=0) as nodes:
+        async with running(create_small_mesh(tmp_path, nodes=2), rounds=0) as nodes:
             await until(lambda: all(len(node.training.numbers) > 2 for node in nodes), nodes)
             assert machine.refused == 4, "each listens for members and for newcomers"
             assert not any(node.height for node in nodes)
@@ -56,7 +56,7 @@ def test_a_port_that_another_program_has_is_for_a_person(
     Machine(Port.TAKEN, monkeypatch)
 
     async def story() -> None:
-        async with running(found_mesh(tmp_path, nodes=1), rounds=0):
+        async with running(create_small_mesh(tmp_path, nodes=1), rounds=0):
             pass
 
     with pytest.raises(UserError, match="the port is in use"):

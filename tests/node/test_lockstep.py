@@ -16,7 +16,7 @@ from shoal.node.membership.governance import approve_parameters
 from shoal.node.membership.issue_invitation import risk_of_forgetting
 from shoal.node.settings.node_settings import TrainSettings
 from shoal.node.telemetry.mesh_state import mesh_state
-from tests.support.mesh import MadeUpTraining, found_mesh, running, until
+from tests.support.mesh import MadeUpTraining, create_small_mesh, running, until
 from tests.training.tasks import tiny
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("virtual_time")]
@@ -154,7 +154,7 @@ def test_a_sole_member_keeps_steps_for_later_members(tmp_path, settings, left):
 
 
 def test_training_waits_for_the_minimum_number_of_members_which_a_quorum_can_lower(tmp_path):
-    homes = found_mesh(tmp_path, nodes=1, min_members=3)
+    homes = create_small_mesh(tmp_path, nodes=1, min_members=3)
 
     async def story():
         async with running(homes, rounds=1) as [node]:

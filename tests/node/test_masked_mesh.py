@@ -10,7 +10,7 @@ from shoal.node.storage.audit import audit_checkpoint
 from shoal.node.verify.verify import verify_checkpoint
 from shoal.training.privacy.settings import Privacy, coarse
 from tests.node.settings.test_mesh_parameters_story import joined
-from tests.support.mesh import RunningNode, found_mesh, running, until
+from tests.support.mesh import RunningNode, create_small_mesh, running, until
 
 MASKED = Privacy(mode="none", secure_aggregation=True)
 MESH = {"local_steps": 4, "rounds_per_checkpoint": 1, "trust": False}
@@ -32,7 +32,7 @@ def test_a_newcomer_gets_into_the_sums_and_an_audit_follows_them(tmp_path) -> No
 
     async def story() -> None:
         async with running(
-            found_mesh(tmp_path, nodes=4, privacy=MASKED, **MESH),
+            create_small_mesh(tmp_path, nodes=4, privacy=MASKED, **MESH),
             rounds=0,
             retention__keep_whole=100,
         ) as nodes:
@@ -54,7 +54,9 @@ def test_a_newcomer_gets_into_the_sums_and_an_audit_follows_them(tmp_path) -> No
 
 def test_a_weighted_sum_reveals_the_mean_rounded_size_and_passes_an_audit(tmp_path) -> None:
     async def story() -> int:
-        directories = found_mesh(tmp_path, nodes=3, privacy=replace(MASKED, weighted=True), **MESH)
+        directories = create_small_mesh(
+            tmp_path, nodes=3, privacy=replace(MASKED, weighted=True), **MESH
+        )
         async with running(directories, rounds=0, retention__keep_whole=100) as nodes:
             steps = []
             nodes[0].model.on_anchor_change.append(lambda summed: steps.append(summed.step))
@@ -73,7 +75,7 @@ def test_a_weighted_sum_reveals_the_mean_rounded_size_and_passes_an_audit(tmp_pa
 def test_wrong_shares_close_a_sum_and_not_the_mesh(tmp_path, monkeypatch) -> None:
     async def story() -> None:
         async with running(
-            found_mesh(tmp_path, nodes=4, privacy=MASKED, **MESH), rounds=0
+            create_small_mesh(tmp_path, nodes=4, privacy=MASKED, **MESH), rounds=0
         ) as nodes:
             sums = sums_at(nodes[0])
             await until(lambda: len(sums) >= 1, nodes)

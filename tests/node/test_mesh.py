@@ -33,7 +33,7 @@ from tests.support.mesh import (
     ROUND_SECONDS,
     RunningNode,
     any_address,
-    found_mesh,
+    create_small_mesh,
     running,
     until,
     until_rebuilt,
@@ -42,7 +42,7 @@ from tests.support.mesh import (
 
 def test_four_nodes_commit_checkpoints_with_equal_roots(tmp_path: Path) -> None:
     async def story() -> None:
-        async with running(found_mesh(tmp_path), rounds=6) as nodes:
+        async with running(create_small_mesh(tmp_path), rounds=6) as nodes:
             await until_rebuilt(nodes, 2)
             for node in nodes:
                 roots = list(node.rebuilt().values())
@@ -61,7 +61,7 @@ def test_four_nodes_commit_checkpoints_with_equal_roots(tmp_path: Path) -> None:
 
 def test_members_report_the_size_of_their_data_and_screen_each_other(tmp_path):
     async def story():
-        async with running(found_mesh(tmp_path, screening=True), rounds=0) as nodes:
+        async with running(create_small_mesh(tmp_path, screening=True), rounds=0) as nodes:
             await until(lambda: all(each.training.tested for each in nodes), nodes)
             await until_rebuilt(nodes, 2)
             sizes = {
@@ -78,7 +78,7 @@ def test_members_report_the_size_of_their_data_and_screen_each_other(tmp_path):
 @pytest.mark.slow
 def test_the_mesh_goes_on_without_one_and_takes_it_back(tmp_path: Path) -> None:
     async def story() -> None:
-        directories = found_mesh(tmp_path)
+        directories = create_small_mesh(tmp_path)
         async with running(directories, rounds=0) as nodes:
             await until_rebuilt(nodes, 1)
             victim = nodes.pop()
@@ -115,7 +115,7 @@ def test_a_node_with_a_slow_disk_writes_only_what_it_will_keep(tmp_path, monkeyp
         return [line["height"] for line in lines if line["event"] == "checkpoint.passed"]
 
     async def story() -> None:
-        async with running(found_mesh(tmp_path), rounds=0, retention__keep_every=4) as nodes:
+        async with running(create_small_mesh(tmp_path), rounds=0, retention__keep_every=4) as nodes:
             try:
                 await until(lambda: len(passed()) >= 4, nodes, seconds=240)
             finally:
@@ -131,7 +131,7 @@ def test_a_node_with_a_slow_disk_writes_only_what_it_will_keep(tmp_path, monkeyp
 
 def test_a_node_that_comes_back_reads_on_where_it_stopped(tmp_path: Path) -> None:
     async def story() -> None:
-        async with running(found_mesh(tmp_path, nodes=1), rounds=0) as nodes:
+        async with running(create_small_mesh(tmp_path, nodes=1), rounds=0) as nodes:
             first = nodes.pop()
             await until(lambda: first.node.status().training.round >= 3, [first])
             await first.stop()
@@ -149,7 +149,7 @@ def test_a_node_that_comes_back_reads_on_where_it_stopped(tmp_path: Path) -> Non
 @pytest.mark.slow
 def test_a_fifth_joins_by_address_and_its_deltas_count(tmp_path: Path) -> None:
     async def story() -> None:
-        async with running(found_mesh(tmp_path / "mesh"), rounds=0) as nodes:
+        async with running(create_small_mesh(tmp_path / "mesh"), rounds=0) as nodes:
             # On the disk, that is: the anchor in memory comes first.
             await until(lambda: all(node.node.holdings.whole_heights() for node in nodes), nodes)
             fifth = tmp_path / "fifth"
@@ -182,7 +182,7 @@ def test_a_fifth_joins_by_address_and_its_deltas_count(tmp_path: Path) -> None:
 
 def test_a_node_that_lost_its_checkpoints_fetches_the_newest(tmp_path: Path) -> None:
     async def story() -> None:
-        async with running(found_mesh(tmp_path), rounds=0) as nodes:
+        async with running(create_small_mesh(tmp_path), rounds=0) as nodes:
             await until_rebuilt(nodes, 2)
             victim = nodes.pop()
             await victim.stop()
@@ -216,7 +216,7 @@ def test_any_grpc_client_can_find_and_ask_a_node(tmp_path: Path) -> None:
                 assert answer.status == health_pb2.HealthCheckResponse.SERVING
 
     async def story() -> None:
-        async with running(found_mesh(tmp_path, nodes=1), rounds=1) as (node,):
+        async with running(create_small_mesh(tmp_path, nodes=1), rounds=1) as (node,):
             await asyncio.to_thread(as_a_stranger, node.settings.node.inspect_listen)
 
     asyncio.run(story())
@@ -224,7 +224,7 @@ def test_any_grpc_client_can_find_and_ask_a_node(tmp_path: Path) -> None:
 
 def test_a_member_can_inspect_another_one_from_anywhere(tmp_path: Path) -> None:
     async def story() -> None:
-        directories = found_mesh(tmp_path, nodes=2)
+        directories = create_small_mesh(tmp_path, nodes=2)
         async with running(directories[:1], rounds=1) as (node,):
             there = f"{node.id.hex()}@{node.settings.node.listen}"
             reply = await fetch_status(there, member=directories[1])
@@ -251,7 +251,7 @@ def test_a_mesh_lives_through_new_leaves_of_all_its_nodes(
     monkeypatch.setattr(certificates, "BACKDATED_S", 3.0)
 
     async def story() -> None:
-        async with running(found_mesh(tmp_path), rounds=0) as nodes:
+        async with running(create_small_mesh(tmp_path), rounds=0) as nodes:
             first = [node.node.links.admitted.leaf for node in nodes]
             began = nodes[0].height
             await asyncio.sleep(8.0)
@@ -270,7 +270,7 @@ def test_a_long_first_round_lengthens_the_pause_that_causes_a_checkpoint(tmp_pat
     monkeypatch.setattr("tests.support.mesh.ROUND_SECONDS", 1000.0)
 
     async def story() -> None:
-        async with running(found_mesh(tmp_path, nodes=1), rounds=0) as nodes:
+        async with running(create_small_mesh(tmp_path, nodes=1), rounds=0) as nodes:
             await until(lambda: nodes[0].node.training_view.round_s > 0.5, nodes)
             assert nodes[0].node.training_view.sequence == 0
 
@@ -281,7 +281,7 @@ def test_a_long_first_round_lengthens_the_pause_that_causes_a_checkpoint(tmp_pat
 @pytest.mark.slow
 def test_a_slow_node_makes_short_rounds_and_publishes_with_the_others(tmp_path: Path) -> None:
     async def story() -> None:
-        async with running(found_mesh(tmp_path, local_steps=8), rounds=0) as nodes:
+        async with running(create_small_mesh(tmp_path, local_steps=8), rounds=0) as nodes:
             for node, slowness in zip(nodes, (1, 1, 1, 3), strict=True):
                 node.training.step_seconds = slowness * ROUND_SECONDS / 8
             *fast, slow = (node.training for node in nodes)
@@ -299,7 +299,7 @@ def test_a_slow_node_makes_short_rounds_and_publishes_with_the_others(tmp_path: 
 
 def test_what_others_say_is_learned_from_before_the_own_round_ends(tmp_path: Path) -> None:
     async def story() -> None:
-        async with running(found_mesh(tmp_path), rounds=0) as nodes:
+        async with running(create_small_mesh(tmp_path), rounds=0) as nodes:
             *others, slow = nodes
             slow.training.step_seconds = 1e4
             await until(lambda: slow.training.starts > len(slow.training.numbers) + 10, nodes)
@@ -319,7 +319,7 @@ def test_what_others_say_is_learned_from_before_the_own_round_ends(tmp_path: Pat
 
 def test_where_a_mesh_has_no_trust_the_same_attacker_counts_by_its_weight(tmp_path: Path) -> None:
     async def story() -> None:
-        directories = found_mesh(tmp_path, trust=False)
+        directories = create_small_mesh(tmp_path, trust=False)
         async with running(directories, rounds=0) as nodes:
             for node, course in zip(nodes, (3e-3, 3e-3, 3e-3, -9e-3), strict=True):
                 node.training.course = course
@@ -337,7 +337,7 @@ def test_who_goes_the_other_way_counts_for_a_tenth_from_the_next_checkpoint_on(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async def story() -> None:
-        directories = found_mesh(tmp_path)
+        directories = create_small_mesh(tmp_path)
         async with running(directories, rounds=0) as nodes:
             for node, course in zip(nodes, (3e-3, 3e-3, 3e-3, -9e-3), strict=True):
                 node.training.course = course

@@ -12,7 +12,7 @@ from tests.support.mesh import (
     QUICK,
     RunningNode,
     any_address,
-    found_mesh,
+    create_small_mesh,
     running,
     until,
     until_rebuilt,
@@ -25,7 +25,7 @@ def _address_of(node: RunningNode, member: bytes) -> str:
 
 def test_the_log_says_where_a_node_has_moved_and_the_others_dial_it_there(tmp_path: Path) -> None:
     async def story() -> None:
-        async with running(found_mesh(tmp_path), rounds=2) as nodes:
+        async with running(create_small_mesh(tmp_path), rounds=2) as nodes:
             mover, others = nodes[3], nodes[:3]
             await until(lambda: len(mover.node.links.connected) == 3, nodes)
             before = others[0].node.member.replica.ledger.members[mover.id]
@@ -56,7 +56,7 @@ def test_the_log_says_where_a_node_has_moved_and_the_others_dial_it_there(tmp_pa
 @pytest.mark.slow
 def test_a_mesh_that_moved_finds_itself_by_the_peers_of_one_node(tmp_path: Path) -> None:
     async def story() -> None:
-        directories = found_mesh(tmp_path)
+        directories = create_small_mesh(tmp_path)
         async with running(directories, rounds=4) as nodes:
             await until_rebuilt(nodes, 1)
             ids = [node.id for node in nodes]
@@ -90,7 +90,7 @@ def test_an_address_that_stands_for_all_is_nowhere_to_be_found() -> None:
 
 def test_who_listens_everywhere_and_advertises_nothing_moves_nowhere(tmp_path: Path) -> None:
     async def story() -> None:
-        directories = found_mesh(tmp_path)
+        directories = create_small_mesh(tmp_path)
         async with running(directories[:3], rounds=2) as nodes:
             port = any_address().rpartition(":")[2]
             changes = {"node.listen": f"0.0.0.0:{port}", "node.advertise": ""}

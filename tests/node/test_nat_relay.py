@@ -15,7 +15,14 @@ from shoal.node.network.nat_relay import CONNECTIONS_OF_ONE_MAX, NatRelay, Read
 from shoal.node.network.peer_record import PeerRecord
 from shoal.node.network.transfers import fetch_description
 from shoal.node.network.tunnels import Tunnels, is_tunnel
-from tests.support.mesh import RunningNode, any_address, found_mesh, running, until, until_rebuilt
+from tests.support.mesh import (
+    RunningNode,
+    any_address,
+    create_small_mesh,
+    running,
+    until,
+    until_rebuilt,
+)
 
 # Types of TLS records, and the versions that TLS 1.3 writes in their headers.
 RECORD_TYPES, RECORD_VERSIONS = {20, 21, 22, 23}, {b"\x03\x01", b"\x03\x03"}
@@ -84,7 +91,7 @@ def records(heard: bytes) -> int:
 
 @pytest.mark.slow
 def test_validators_that_only_dial_out_commit_through_the_one_that_does_not(tmp_path: Path) -> None:
-    directories = found_mesh(tmp_path / "mesh")
+    directories = create_small_mesh(tmp_path / "mesh")
     for directory in directories[1:]:
         close_off(directory)
 
@@ -117,7 +124,7 @@ def test_validators_that_only_dial_out_commit_through_the_one_that_does_not(tmp_
 
 @pytest.mark.slow
 def test_another_member_carries_when_one_dies(tmp_path: Path) -> None:
-    directories = found_mesh(tmp_path / "mesh", nodes=5)
+    directories = create_small_mesh(tmp_path / "mesh", nodes=5)
     for directory in directories[2:]:
         close_off(directory)
 
@@ -136,7 +143,7 @@ def test_another_member_carries_when_one_dies(tmp_path: Path) -> None:
 
 def test_a_member_without_an_open_port_or_a_link_can_be_reached(tmp_path: Path) -> None:
     """As in a large mesh, where the owner of a slice need not be a neighbour."""
-    directories = found_mesh(tmp_path / "mesh", nodes=3)
+    directories = create_small_mesh(tmp_path / "mesh", nodes=3)
     for directory in directories[1:]:
         close_off(directory)
 

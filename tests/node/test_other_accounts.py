@@ -12,7 +12,7 @@ from shoal.node.common.owner import TOKEN_NAME, make_private, mode_warnings
 from shoal.node.network.public_replies import PUBLIC, public
 from shoal.node.telemetry.status_client import fetch_status, watch_status
 from shoal.proto import inspect_pb2
-from tests.support.mesh import found_mesh, running
+from tests.support.mesh import create_small_mesh, running
 
 CANARY = "Erika Muster"
 # Fields that may quote a cell, a path or an error.
@@ -53,7 +53,7 @@ def mode(path):
 
 
 def test_a_node_closes_its_directory_and_tells_errors_only_to_its_owner(tmp_path):
-    (home,) = found_mesh(tmp_path / "mesh", nodes=1)
+    (home,) = create_small_mesh(tmp_path / "mesh", nodes=1)
     assert mode(home) == 0o700
     home.chmod(0o755)
 

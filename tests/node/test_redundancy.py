@@ -8,7 +8,7 @@ from shoal.node.common.free_ports import free_ports
 from shoal.node.membership.join import join_mesh
 from shoal.node.settings.node_settings import load_settings
 from tests.node.inviting import invitation_by
-from tests.support.mesh import QUICK, RunningNode, found_mesh, until
+from tests.support.mesh import QUICK, RunningNode, create_small_mesh, until
 
 RETENTION: dict[str, object] = {"retention.keep_every": 2, "retention.archived_max": 2}
 
@@ -21,7 +21,7 @@ def test_two_checkpoints_stay_whole_and_the_older_ones_lie_on_three_disks_of_fou
     tmp_path: Path,
 ) -> None:
     async def story() -> None:
-        directories = found_mesh(tmp_path)
+        directories = create_small_mesh(tmp_path)
         nodes = [
             RunningNode(each, load_settings(each, {**QUICK, **RETENTION})) for each in directories
         ]
@@ -48,7 +48,7 @@ def test_a_joiner_that_is_lied_to_by_its_contact_gets_the_model_from_the_others(
     tmp_path: Path, capsys: Any
 ) -> None:
     async def story() -> None:
-        directories = found_mesh(tmp_path / "mesh")
+        directories = create_small_mesh(tmp_path / "mesh")
         nodes = [RunningNode(each, load_settings(each, QUICK)) for each in directories]
         try:
             for node in nodes:

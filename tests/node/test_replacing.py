@@ -13,7 +13,7 @@ from shoal.node.membership.issue_invitation import invite
 from shoal.node.telemetry.voters import voters
 from tests.node.inviting import joined
 from tests.node.test_masked_mesh import MASKED, MESH
-from tests.support.mesh import QUICK, RunningNode, found_mesh, running, until
+from tests.support.mesh import QUICK, RunningNode, create_small_mesh, running, until
 
 HOUR_MS = 3_600_000
 
@@ -24,7 +24,7 @@ def coming(node: RunningNode) -> set[bytes]:
 
 def test_one_command_gives_a_single_voter_two_others(tmp_path: Path) -> None:
     async def story() -> None:
-        (directory,) = found_mesh(tmp_path / "mesh", nodes=1)
+        (directory,) = create_small_mesh(tmp_path / "mesh", nodes=1)
         async with running([directory], rounds=0) as nodes:
             for number in range(1, 3):
                 role = InvitedRole.VALIDATOR
@@ -43,7 +43,7 @@ def test_one_command_gives_a_single_voter_two_others(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_a_lost_voter_is_replaced_with_one_command_on_each_side(tmp_path: Path, options) -> None:
     async def story() -> None:
-        async with running(found_mesh(tmp_path / "mesh", **options), rounds=0) as nodes:
+        async with running(create_small_mesh(tmp_path / "mesh", **options), rounds=0) as nodes:
             lost = nodes.pop()
             name = lost.id.hex()[:8]
 

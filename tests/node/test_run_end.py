@@ -11,7 +11,7 @@ from shoal.node.storage.checkpoint_heights import checkpoint_directories
 from shoal.recipe.run_plan import CHECKPOINTS
 from shoal.training.scores import Score
 from tests.node.settings.test_mesh_parameters_story import joined
-from tests.support.mesh import MadeUpTraining, RunningNode, found_mesh, running, until
+from tests.support.mesh import MadeUpTraining, RunningNode, create_small_mesh, running, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("virtual_time")]
 
@@ -40,7 +40,7 @@ def test_a_run_ends_for_all_and_goes_on_with_a_new_member(
     monkeypatch.setattr(MadeUpTraining, "evaluate", ever_worse)
 
     async def story() -> None:
-        homes = found_mesh(tmp_path / "mesh", nodes=2, ends=True, epochs=EPOCHS)
+        homes = create_small_mesh(tmp_path / "mesh", nodes=2, ends=True, epochs=EPOCHS)
         async with running(homes, rounds=0) as nodes:
             await until(lambda: all(map(is_done, nodes)), nodes)
             replies = [node.node.status() for node in nodes]

@@ -16,7 +16,7 @@ from shoal.training.lm.shared_corpus import part_of
 from shoal.training.lm.tokenizer import ByteTokenizer
 from tests.node.settings.test_mesh_parameters_story import joined
 from tests.node.test_growth import leave
-from tests.support.mesh import MadeUpTraining, RunningNode, found_mesh, running, until
+from tests.support.mesh import MadeUpTraining, RunningNode, create_small_mesh, running, until
 
 
 class ReadsText(MadeUpTraining):
@@ -67,7 +67,7 @@ def test_a_text_is_dealt_anew_when_a_member_comes_or_goes(
     monkeypatch.setattr(membership, "MOVE_AGAIN_S", 1.0)
 
     async def story() -> None:
-        homes = found_mesh(tmp_path / "mesh", nodes=2, options="?split=members")
+        homes = create_small_mesh(tmp_path / "mesh", nodes=2, options="?split=members")
         async with running(homes, rounds=0) as nodes:
             await until(lambda: is_dealt(nodes), nodes)
             length = nodes[0].node.state.run_tokens()

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from shoal.node.network.small_deltas import SmallDeltas
-from tests.support.mesh import found_mesh, running, until
+from tests.support.mesh import create_small_mesh, running, until
 
 
 def test_a_delta_that_arrives_while_the_node_stops_is_dropped(
@@ -31,7 +31,7 @@ def test_a_delta_that_arrives_while_the_node_stops_is_dropped(
     async def story() -> None:
         loop = asyncio.get_running_loop()
         loop.set_exception_handler(lambda _, context: complaints.append(context))
-        async with running(found_mesh(tmp_path, nodes=2), rounds=4) as nodes:
+        async with running(create_small_mesh(tmp_path, nodes=2), rounds=4) as nodes:
             monkeypatch.setattr(SmallDeltas, "fetch", slow)
             await until(lambda: len(arriving) >= 2, nodes)
         late.set()

@@ -19,7 +19,7 @@ from shoal.node.telemetry.learning_state import learning_state
 from shoal.proto import inspect_pb2
 from tests.node.test_frozen_mesh import SECURE, create
 from tests.node.test_run_end import EPOCHS, is_done
-from tests.support.mesh import found_mesh, running, until
+from tests.support.mesh import create_small_mesh, running, until
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 
@@ -27,7 +27,7 @@ pytestmark = pytest.mark.usefixtures("virtual_time")
 @pytest.mark.slow
 def test_a_member_that_starts_alone_leaves_a_slower_one_its_share_of_the_run(tmp_path):
     async def story():
-        homes = found_mesh(tmp_path / "mesh", nodes=2, ends=True, epochs=EPOCHS)
+        homes = create_small_mesh(tmp_path / "mesh", nodes=2, ends=True, epochs=EPOCHS)
         async with running(homes[:1], rounds=0, train__offline_wait_s=0.5) as [first]:
             first.training.step_seconds = 0.01
             await until(lambda: "waiting for" in learning_state(first.node.status()), [first])
@@ -47,7 +47,7 @@ def test_a_member_that_starts_alone_leaves_a_slower_one_its_share_of_the_run(tmp
 @pytest.mark.slow
 def test_a_run_continues_without_a_member_that_has_stopped_training_and_reports_it(tmp_path):
     async def story():
-        homes = found_mesh(tmp_path / "mesh", nodes=2, ends=True, epochs=EPOCHS / 2)
+        homes = create_small_mesh(tmp_path / "mesh", nodes=2, ends=True, epochs=EPOCHS / 2)
         async with (
             running(homes[1:], rounds=1) as [second],
             running(homes[:1], rounds=0, train__offline_wait_s=1) as [first],
@@ -69,7 +69,7 @@ def test_members_that_missed_each_others_deltas_do_not_wait_for_each_other(tmp_p
     monkeypatch.setattr(Lead, "heard", only_own)
 
     async def story():
-        homes = found_mesh(tmp_path / "mesh", nodes=2, ends=True, epochs=EPOCHS / 3)
+        homes = create_small_mesh(tmp_path / "mesh", nodes=2, ends=True, epochs=EPOCHS / 3)
         async with running(homes, rounds=0) as nodes:
             await until(lambda: all(map(is_done, nodes)), nodes)
             return [each.node.status().training for each in nodes]

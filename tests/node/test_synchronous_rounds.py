@@ -4,13 +4,15 @@ import asyncio
 
 import pytest
 
-from tests.support.mesh import ROUND_SECONDS, found_mesh, running, until
+from tests.support.mesh import ROUND_SECONDS, create_small_mesh, running, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("virtual_time")]
 
 
 def test_fast_members_wait_for_a_slow_one(tmp_path):
-    directories = found_mesh(tmp_path, local_steps=1, rounds_per_checkpoint=100, round_wait_s=600.0)
+    directories = create_small_mesh(
+        tmp_path, local_steps=1, rounds_per_checkpoint=100, round_wait_s=600.0
+    )
 
     async def story():
         async with running(directories, rounds=8) as nodes:
@@ -32,7 +34,9 @@ def test_fast_members_wait_for_a_slow_one(tmp_path):
 
 
 def test_synchronous_rounds_go_on_across_checkpoints_and_without_a_failed_member(tmp_path):
-    directories = found_mesh(tmp_path, local_steps=1, rounds_per_checkpoint=4, round_wait_s=0.5)
+    directories = create_small_mesh(
+        tmp_path, local_steps=1, rounds_per_checkpoint=4, round_wait_s=0.5
+    )
 
     async def story():
         async with running(directories, rounds=0) as nodes:

@@ -10,7 +10,7 @@ from shoal.node.common.errors import DamagedError
 from shoal.node.daemon.daemon import open_node
 from shoal.node.membership import membership
 from shoal.node.settings.node_settings import load_settings
-from tests.support.mesh import QUICK, RunningNode, any_address, found_mesh, running, until
+from tests.support.mesh import QUICK, RunningNode, any_address, create_small_mesh, running, until
 
 
 @pytest.fixture(autouse=True)
@@ -41,7 +41,7 @@ async def go_on(nodes: list[RunningNode]) -> None:
 @pytest.mark.slow
 def test_a_copied_directory_ends_and_the_original_keeps_its_place(tmp_path: Path) -> None:
     async def story() -> None:
-        async with running(found_mesh(tmp_path), rounds=0) as nodes:
+        async with running(create_small_mesh(tmp_path), rounds=0) as nodes:
             await until(lambda: len(nodes[3].node.links.connected) == 3, nodes)
             shutil.copytree(nodes[3].directory, copy := tmp_path / "copy")
             await ends_refused(copy, nodes)
@@ -56,7 +56,7 @@ def test_a_copied_directory_ends_and_the_original_keeps_its_place(tmp_path: Path
 
 def test_a_backup_is_refused_and_evicts_nobody(tmp_path: Path) -> None:
     async def story() -> None:
-        directories = found_mesh(tmp_path)
+        directories = create_small_mesh(tmp_path)
         shutil.copytree(directories[3], backup := tmp_path / "backup")
         async with running(directories, rounds=0) as nodes:
             await until(lambda: nodes[3].height >= 1, nodes)
@@ -72,7 +72,7 @@ def test_a_backup_is_refused_and_evicts_nobody(tmp_path: Path) -> None:
 
 def test_a_later_boot_replaces_an_earlier_one_and_convicts_nobody(tmp_path: Path) -> None:
     async def story() -> None:
-        async with running(found_mesh(tmp_path), rounds=0) as nodes:
+        async with running(create_small_mesh(tmp_path), rounds=0) as nodes:
             await until(lambda: nodes[0].height >= 1, nodes)
             for _ in range(2):
                 again = nodes.pop()

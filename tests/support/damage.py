@@ -21,7 +21,7 @@ from shoal.node.identity.key_backup import export_key, import_key
 from shoal.node.membership.issue_invitation import next_number
 from shoal.node.settings.node_settings import keep_settings, load_settings
 from shoal.node.storage.checkpoint_dirs import name_best
-from tests.support.mesh import found_mesh, running, until_rebuilt
+from tests.support.mesh import create_small_mesh, running, until_rebuilt
 
 DAMAGES: Mapping[str, Callable[[bytes], bytes]] = {
     "empty": lambda data: b"",
@@ -37,7 +37,7 @@ def make_node(place: Path) -> tuple[Path, Path]:
 
     Returns two copies of its directory: after a clean shutdown, and after a crash.
     """
-    (directory,) = found_mesh(place / "mesh", nodes=1)
+    (directory,) = create_small_mesh(place / "mesh", nodes=1)
     crashed = place / "crashed"
 
     async def story() -> None:

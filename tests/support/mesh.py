@@ -79,7 +79,7 @@ def any_address() -> str:
     return f"127.0.0.1:{free_ports(1)[0]}"
 
 
-def found_mesh(
+def create_small_mesh(
     directory: Path,
     *,
     nodes: int = 4,

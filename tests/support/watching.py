@@ -12,7 +12,7 @@ from pathlib import Path
 
 from shoal.node.settings.node_settings import load_settings
 from tests.support.forks.python import PYTHON
-from tests.support.mesh import found_mesh
+from tests.support.mesh import create_small_mesh
 from tests.support.processes import Process, run_node, status, wait_until
 
 # Enough probes that deadlines are learned.
@@ -31,7 +31,7 @@ class WatchedMesh:
     ) -> None:
         """stall: (seconds blocked, every so many seconds) of the last one's event loop; extra:
         further settings, like "train.enabled=false"."""
-        self.directories = found_mesh(directory, local_steps=150, rounds_per_checkpoint=2)
+        self.directories = create_small_mesh(directory, local_steps=150, rounds_per_checkpoint=2)
         self.addresses = [load_settings(each).node.inspect_listen for each in self.directories]
         self._stall, self._extra = stall, extra
         self.processes = [run_node(each, *extra) for each in self.directories[:-1]]

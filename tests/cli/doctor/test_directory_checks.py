@@ -31,7 +31,7 @@ from shoal.cli.doctor.start_checks import judge_genesis, judge_votes
 from shoal.node.identity.identity import Identity
 from shoal.node.identity.key_backup import export_key
 from shoal.node.settings.node_settings import RetentionSettings
-from tests.support.mesh import found_mesh
+from tests.support.mesh import create_small_mesh
 
 PROBLEM, WARNING, FINE, NOT_CHECKED = (
     Verdict.PROBLEM,
@@ -43,7 +43,7 @@ PROBLEM, WARNING, FINE, NOT_CHECKED = (
 
 @pytest.fixture(scope="module")
 def founded(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return found_mesh(tmp_path_factory.mktemp("doctor") / "mesh", nodes=1)[0]
+    return create_small_mesh(tmp_path_factory.mktemp("doctor") / "mesh", nodes=1)[0]
 
 
 @pytest.fixture

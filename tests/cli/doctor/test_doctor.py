@@ -34,7 +34,7 @@ from shoal.node.common.errors import OK, PROBLEMS, WARNINGS
 from shoal.node.settings.node_settings import load_settings
 from tests.node.event_loop import played_plainly
 from tests.support.forks.python import PYTHON
-from tests.support.mesh import any_address, found_mesh, running, until, until_rebuilt
+from tests.support.mesh import any_address, create_small_mesh, running, until, until_rebuilt
 
 PROBLEM, WARNING, FINE, NOT_CHECKED = (
     Verdict.PROBLEM,
@@ -76,7 +76,7 @@ def tree(directory: Path) -> dict[str, tuple[int, int, bytes]]:
 async def test_before_the_first_start_all_is_well_but_for_the_copy_of_the_key(
     tmp_path: Path,
 ) -> None:
-    (home,) = found_mesh(tmp_path / "mesh", nodes=1)
+    (home,) = create_small_mesh(tmp_path / "mesh", nodes=1)
     before = tree(home)
     report = await examine(home)
     assert tree(home) == before, "nothing is changed"
@@ -91,7 +91,7 @@ async def test_before_the_first_start_all_is_well_but_for_the_copy_of_the_key(
 
 @played_plainly
 async def test_a_mesh_that_runs_is_seen_from_inside_and_from_outside(tmp_path: Path) -> None:
-    homes = found_mesh(tmp_path / "mesh", nodes=2)
+    homes = create_small_mesh(tmp_path / "mesh", nodes=2)
     async with running(homes, rounds=0) as nodes:
         await until_rebuilt(nodes, 1)
         report = await examine(homes[0])
@@ -110,7 +110,7 @@ async def test_a_mesh_that_runs_is_seen_from_inside_and_from_outside(tmp_path: P
 async def test_an_address_that_leads_nowhere_is_found_out_by_the_other_member(
     tmp_path: Path,
 ) -> None:
-    homes = found_mesh(tmp_path / "mesh", nodes=2)
+    homes = create_small_mesh(tmp_path / "mesh", nodes=2)
     listed = load_settings(homes[0]).node.listen
     _move(homes[0], listed)
     async with running(homes, rounds=0) as nodes:
@@ -128,7 +128,7 @@ async def test_an_address_that_leads_nowhere_is_found_out_by_the_other_member(
 
 @played_plainly
 async def test_an_address_that_the_mesh_was_not_told_yet(tmp_path: Path) -> None:
-    homes = found_mesh(tmp_path / "mesh", nodes=2)
+    homes = create_small_mesh(tmp_path / "mesh", nodes=2)
     listed, moved = load_settings(homes[0]).node.listen, any_address()
     async with running(homes, rounds=0) as nodes:
         await until(lambda: bool(nodes[0].node.links.connected), nodes)
@@ -155,7 +155,7 @@ def _move(home: Path, listed: str) -> None:
 
 @played_plainly
 async def test_a_validator_that_is_gone_takes_the_quorum_with_it(tmp_path: Path) -> None:
-    homes = found_mesh(tmp_path / "mesh", nodes=2)
+    homes = create_small_mesh(tmp_path / "mesh", nodes=2)
     async with running(homes[:1], rounds=0) as nodes:
         await until(lambda: bool(nodes[0].node.links.peers), nodes)
         report = await examine(homes[0])
@@ -167,7 +167,7 @@ async def test_a_validator_that_is_gone_takes_the_quorum_with_it(tmp_path: Path)
 
 @played_plainly
 async def test_a_clock_that_is_wrong_here(tmp_path: Path) -> None:
-    homes = found_mesh(tmp_path / "mesh", nodes=2)
+    homes = create_small_mesh(tmp_path / "mesh", nodes=2)
     async with running(homes, rounds=0) as nodes:
         await until(lambda: bool(nodes[0].node.links.connected), nodes)
         report = await examine(homes[0], clock=lambda: time.time() - 30)
@@ -190,7 +190,7 @@ async def test_members_that_never_answer_do_not_hold_it_up(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Eight of them, a name that cannot be looked up, and a torch that never loads."""
-    (home,) = found_mesh(tmp_path / "mesh", nodes=1)
+    (home,) = create_small_mesh(tmp_path / "mesh", nodes=1)
     (tmp_path / "torch.py").write_text("import time; time.sleep(60)")
     monkeypatch.setattr(torch_checks, "sys", sys)
     monkeypatch.setenv("PYTHONPATH", ":".join([str(tmp_path), *filter(None, sys.path)]))
@@ -215,7 +215,7 @@ async def test_members_that_never_answer_do_not_hold_it_up(
 async def test_a_disk_that_hangs_is_a_finding_and_not_the_end(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    (home,) = found_mesh(tmp_path / "mesh", nodes=1)
+    (home,) = create_small_mesh(tmp_path / "mesh", nodes=1)
     monkeypatch.setattr(disk_checks, "disk_facts", lambda *_, **__: time.sleep(30))
     monkeypatch.setattr(doctor, "CHECKS_S_MAX", 3.0)
     report = await examine(home)
@@ -229,7 +229,7 @@ async def test_a_disk_that_hangs_is_a_finding_and_not_the_end(
 async def test_a_busy_machine_is_not_taken_for_a_broken_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    (home,) = found_mesh(tmp_path / "mesh", nodes=1)
+    (home,) = create_small_mesh(tmp_path / "mesh", nodes=1)
     look = disk_checks.disk_facts
     monkeypatch.setattr(
         disk_checks, "disk_facts", lambda *args, **kwargs: time.sleep(3) or look(*args, **kwargs)
@@ -241,7 +241,7 @@ async def test_a_busy_machine_is_not_taken_for_a_broken_disk(
 
 @played_plainly
 async def test_settings_that_do_not_load_leave_the_rest_to_be_looked_at(tmp_path: Path) -> None:
-    (home,) = found_mesh(tmp_path / "mesh", nodes=1)
+    (home,) = create_small_mesh(tmp_path / "mesh", nodes=1)
     (home / "identity.key").chmod(0o644)
     with (home / "node.toml").open("a") as file:
         file.write("\n[trian]\nbatch = 4\n")
@@ -267,7 +267,7 @@ async def test_without_a_directory_the_machine_is_looked_at(tmp_path: Path) -> N
 
 @pytest.mark.slow
 def test_torch_is_never_loaded_into_the_command(tmp_path: Path) -> None:
-    (home,) = found_mesh(tmp_path / "mesh", nodes=1)
+    (home,) = create_small_mesh(tmp_path / "mesh", nodes=1)
     code = (
         "import asyncio, sys; from pathlib import Path;"
         "from shoal.cli.doctor.doctor import examine;"
@@ -335,7 +335,7 @@ def test_exit_codes_tell_warnings_from_problems() -> None:
 def test_the_command_prints_json_and_ends_with_its_code(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    (home,) = found_mesh(tmp_path / "mesh", nodes=1)
+    (home,) = create_small_mesh(tmp_path / "mesh", nodes=1)
     (home / "identity.key").chmod(0o644)
     code = main.main(["doctor", str(home), "--json"])
     plain = json.loads(capsys.readouterr().out)

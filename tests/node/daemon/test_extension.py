@@ -21,7 +21,7 @@ from shoal.node.telemetry.run_store import runs_of
 from shoal.node.telemetry.status_client import fetch_status
 from shoal.proto.inspect_pb2 import ListJobsRequest
 from shoal.proto.inspect_pb2_grpc import InspectStub
-from tests.support.mesh import any_address, found_mesh
+from tests.support.mesh import any_address, create_small_mesh
 
 
 @pytest.fixture(autouse=True)
@@ -122,6 +122,6 @@ def test_only_a_mesh_with_a_model_has_a_run(without_model, tmp_path):
         has_run = opened.node.training_run is not None
         return has_run, status.role, status.training.state, len(runs_of(settings.node.directory))
 
-    with_model = settings_of(*found_mesh(tmp_path / "other", nodes=1))
+    with_model = settings_of(*create_small_mesh(tmp_path / "other", nodes=1))
     assert asyncio.run(story(without_model)) == (False, "validator", "no model", 0)
     assert asyncio.run(story(with_model)) == (True, "validator", "disabled", 1)

@@ -28,7 +28,7 @@ from shoal.training.privacy.settings import Privacy
 from shoal.training.scores import LabelCounts, Score
 from shoal.training.workloads import describe
 from tests.support.fakes import fake, mock
-from tests.support.mesh import found_mesh, running, until
+from tests.support.mesh import create_small_mesh, running, until
 
 A, B = b"a", b"b"
 CONFIG = {
@@ -112,7 +112,7 @@ def test_a_loss_that_recovers_from_a_rise_is_not_falling():
 def test_members_exchange_full_scores_and_can_extend_the_run(tmp_path):
     async def story():
         async with running(
-            found_mesh(tmp_path, nodes=3, ends=True, epochs=0.005), rounds=0
+            create_small_mesh(tmp_path, nodes=3, ends=True, epochs=0.005), rounds=0
         ) as nodes:
 
             def is_exchanged():
@@ -138,7 +138,7 @@ def test_members_exchange_full_scores_and_can_extend_the_run(tmp_path):
 @pytest.mark.slow
 def test_a_member_that_has_deleted_the_best_checkpoint_downloads_it(tmp_path):
     async def story():
-        mesh = found_mesh(tmp_path, nodes=2, ends=True, epochs=0.02)
+        mesh = create_small_mesh(tmp_path, nodes=2, ends=True, epochs=0.02)
         async with running(mesh, rounds=0) as nodes:
             states = [each.node.state for each in nodes]
             await until(lambda: all(s.validation.stage == "exchanged" for s in states), nodes)
@@ -172,7 +172,7 @@ def test_with_secure_aggregation_no_score_leaves_a_node(tmp_path, monkeypatch):
 
     async def story():
         async with running(
-            found_mesh(tmp_path, nodes=3, privacy=privacy, **mesh), rounds=0
+            create_small_mesh(tmp_path, nodes=3, privacy=privacy, **mesh), rounds=0
         ) as nodes:
             await until(lambda: all(each.node.status().validation.members for each in nodes), nodes)
             return nodes[0].node.status(), nodes[0].node.status_for_others()

@@ -14,7 +14,7 @@ from shoal.consensus.ledger.votes import VoteKind
 from shoal.node.daemon.message_capture import NOBODY, Capture, Direction, open_capture
 from shoal.node.settings.node_settings import ConsensusSettings, NodeSettings, Settings
 from tests.support.captures import Captured, captures_of, read_capture, read_decision
-from tests.support.mesh import found_mesh, running, until
+from tests.support.mesh import create_small_mesh, running, until
 
 PEER = bytes(range(32))
 
@@ -108,7 +108,7 @@ def test_whatever_was_said_before_a_kill_is_there(tmp_path: Path) -> None:
 
 def test_nodes_keep_what_they_say_and_hear(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SHOAL_CONSENSUS__CAPTURE", "true")
-    directories = found_mesh(tmp_path / "mesh")
+    directories = create_small_mesh(tmp_path / "mesh")
 
     async def story() -> None:
         async with running(directories, rounds=4) as nodes:

@@ -12,14 +12,14 @@ from shoal.training.models.config import BUILTIN_TASK
 from shoal.training.privacy.settings import Privacy
 from shoal.training.workloads import describe
 from tests.node.fake_node import example_reply, example_validation
-from tests.support.mesh import found_mesh
+from tests.support.mesh import create_small_mesh
 
 MARKUP = "`\n---\n# [x](y) <img src=z> | *a*\\"
 
 
 @pytest.fixture(scope="module")
 def genesis(tmp_path_factory):
-    (node,) = found_mesh(tmp_path_factory.mktemp("card"), nodes=1)
+    (node,) = create_small_mesh(tmp_path_factory.mktemp("card"), nodes=1)
     config = {BUILTIN_TASK: "text-classification", "id2label": {"0": "refund", "1": MARKUP}}
     return dataclasses.replace(
         load_genesis(node / "genesis")[0], model_config=config, workload=describe(config)

@@ -5,12 +5,12 @@ import asyncio
 from shoal.node.daemon import neighbour_watch
 from shoal.node.settings.presets import Preset, apply_preset
 from shoal.node.telemetry.status_client import ask_status
-from tests.support.mesh import found_mesh, running, until
+from tests.support.mesh import create_small_mesh, running, until
 
 
 def test_a_neighbour_with_other_settings_is_named(tmp_path, monkeypatch):
     monkeypatch.setattr(neighbour_watch, "SETTLE_S", 0.2)
-    homes = found_mesh(tmp_path, nodes=3)
+    homes = create_small_mesh(tmp_path, nodes=3)
     apply_preset(Preset(mesh={}, settings={}), homes[2], {"retention.keep_every": 7})
     apply_preset(Preset(mesh={}, settings={}), homes[1], {"node.name": "node2"})
 

@@ -17,7 +17,7 @@ from shoal.node.telemetry.run_events import Evaluated, Row, Tracker
 from shoal.node.telemetry.run_store import Run, read_run, runs_of
 from tests.node.example_runs import began, round_done
 from tests.support.fakes import StandIn, fake
-from tests.support.mesh import found_mesh, running, until
+from tests.support.mesh import create_small_mesh, running, until
 
 
 class Kept(StandIn, real=Tracker):
@@ -67,7 +67,7 @@ def test_a_run_is_kept_from_its_settings_to_its_end_whatever_becomes_of_the_trac
 ) -> None:
     monkeypatch.setattr(recorder, "CLOSE_S", 2.0)
     monkeypatch.setattr(recorder, "ROWS_WAITING_MAX", 4)
-    directories = found_mesh(tmp_path, nodes=2)
+    directories = create_small_mesh(tmp_path, nodes=2)
     hanging, raising = Hanging(), Raising()
     with capture_logs() as lines:
         story = run_of_two(directories, 1, {"hanging": hanging, "raising": raising})

@@ -19,7 +19,7 @@ from shoal.node.daemon.trainer import Evaluated, RoundResult
 from shoal.node.settings.node_settings import load_settings
 from shoal.training.scores import Score, ScreeningLoss
 from tests.support import mesh
-from tests.support.mesh import MadeUpTraining, RunningNode, found_mesh, until, until_rebuilt
+from tests.support.mesh import MadeUpTraining, RunningNode, create_small_mesh, until, until_rebuilt
 
 RATE = 0.1
 # Five nodes on one event loop need minutes where other tests keep the machine busy.
@@ -114,7 +114,7 @@ def test_a_member_that_negates_its_deltas_is_expelled(tmp_path, members, screeni
     async def story() -> None:
         # Trust scores would mute the member before the others suspend it.
         switches = {"evict_harmful": True, "screening": screening, "trust": not screening}
-        directories = found_mesh(tmp_path, nodes=members, **switches)
+        directories = create_small_mesh(tmp_path, nodes=members, **switches)
         nodes = await started(directories, liar=2)
         liar = nodes[2]
         honest = [node for node in nodes if node is not liar]
@@ -146,7 +146,7 @@ def test_nobody_is_to_blame_where_an_honest_mesh_goes_too_far_together(tmp_path:
     losses: dict[int, float] = {}
 
     async def story() -> None:
-        directories = found_mesh(tmp_path, nodes=5, evict_harmful=True, budget=1.0)
+        directories = create_small_mesh(tmp_path, nodes=5, evict_harmful=True, budget=1.0)
         nodes = await started(directories, training=Overshooting)
         try:
             await until_rebuilt(nodes, 10, seconds=SECONDS)
@@ -166,7 +166,7 @@ def test_nobody_is_to_blame_where_an_honest_mesh_goes_too_far_together(tmp_path:
 
 def test_costly_tests_are_made_only_as_the_run_grows_by_a_factor(tmp_path: Path) -> None:
     async def story() -> None:
-        nodes = await started(found_mesh(tmp_path, evict_harmful=True), training=Costly)
+        nodes = await started(create_small_mesh(tmp_path, evict_harmful=True), training=Costly)
         try:
             await until_rebuilt(nodes, GROWTH + 1)
             await until(lambda: all(len(node.training.tested) > 1 for node in nodes), nodes)
@@ -180,7 +180,7 @@ def test_costly_tests_are_made_only_as_the_run_grows_by_a_factor(tmp_path: Path)
 
 def test_where_the_mesh_does_not_say_so_nobody_is_checked(tmp_path: Path) -> None:
     async def story() -> None:
-        nodes = await started(found_mesh(tmp_path), liar=2)
+        nodes = await started(create_small_mesh(tmp_path), liar=2)
         try:
             await until_rebuilt(nodes, 3)
             assert not any(node.training.tested for node in nodes)

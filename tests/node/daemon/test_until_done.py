@@ -10,7 +10,7 @@ from shoal.node.common.signals import Watch
 from shoal.node.daemon import until_done
 from shoal.node.daemon.trainer import TrainingFailed
 from tests.node.fake_node import example_checkpoint, example_reply, example_validation
-from tests.support.mesh import found_mesh, running, until
+from tests.support.mesh import create_small_mesh, running, until
 
 
 def at_the_end():
@@ -70,7 +70,7 @@ def test_failed_training_is_an_error_for_the_only_member_and_otherwise_a_note() 
 
 
 def test_a_failed_node_stays_only_while_a_neighbour_trains(tmp_path, monkeypatch):
-    homes = found_mesh(tmp_path, nodes=2, ends=True, epochs=1000)
+    homes = create_small_mesh(tmp_path, nodes=2, ends=True, epochs=1000)
     for name in ("until_done.STALLED_S", "until_done.TRAINING_CHECK_S"):
         monkeypatch.setattr(f"shoal.node.daemon.{name}", 0.1)
     for name in ("ASK_S", "ASK_FOR_S", "IDLE_S"):

@@ -10,7 +10,7 @@ from shoal.node.common.errors import DamagedError, UserError
 from shoal.node.identity.identity import Identity
 from shoal.node.identity.key_backup import backup_warnings, export_key, import_key
 from shoal.node.storage.database import Database
-from tests.support.mesh import found_mesh
+from tests.support.mesh import create_small_mesh
 
 PASSPHRASE = "the shoal has no leader"
 
@@ -82,7 +82,7 @@ def test_nothing_is_written_over_anything(home: Path, tmp_path: Path) -> None:
 
 
 def test_the_commands(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    (home,) = found_mesh(tmp_path / "mesh", nodes=1)
+    (home,) = create_small_mesh(tmp_path / "mesh", nodes=1)
     node_id = Identity.load(home / "identity.key").node_id.hex()
     secret, copy = tmp_path / "passphrase", tmp_path / "copy.pem"
     secret.write_text(f"{PASSPHRASE}\n")

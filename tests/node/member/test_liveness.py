@@ -12,7 +12,7 @@ from shoal.gossip.liveness.messages import Evidence, Opinion, State
 from shoal.node.member.liveness import why
 from shoal.node.member.neighbourhood import addresses, graph_neighbours
 from shoal.node.telemetry.status_client import as_plain, fetch_explanation
-from tests.support.mesh import RunningNode, found_mesh, running, until, until_rebuilt
+from tests.support.mesh import RunningNode, create_small_mesh, running, until, until_rebuilt
 
 
 def states(node: RunningNode) -> list[State]:
@@ -29,7 +29,7 @@ def test_a_node_that_ends_is_dead_since_its_links_ended_and_back_when_it_starts(
     tmp_path: Path,
 ) -> None:
     async def story() -> None:
-        async with running(found_mesh(tmp_path / "mesh"), rounds=0) as nodes:
+        async with running(create_small_mesh(tmp_path / "mesh"), rounds=0) as nodes:
             await until(lambda: all_alive(nodes), nodes)
             # Enough probes that deadlines are learned.
             await asyncio.sleep(5)
@@ -51,7 +51,7 @@ def test_a_node_that_ends_is_dead_since_its_links_ended_and_back_when_it_starts(
 
 def test_explain_says_who_was_waited_for(tmp_path: Path) -> None:
     async def story() -> None:
-        async with running(found_mesh(tmp_path / "mesh"), rounds=6) as nodes:
+        async with running(create_small_mesh(tmp_path / "mesh"), rounds=6) as nodes:
             await until_rebuilt(nodes, 2)
             address = nodes[0].settings.node.inspect_listen
             reply = await fetch_explanation(address, 1)

@@ -20,13 +20,13 @@ from shoal.node.verify.verify import verify_checkpoint
 from tests.node.inviting import invitation_by
 from tests.node.membership.test_join import join
 from tests.node.test_masked_mesh import MASKED, MESH
-from tests.support.mesh import found_mesh, running, until
+from tests.support.mesh import create_small_mesh, running, until
 
 
 @asynccontextmanager
 async def followed(directory: Path, *, rounds: int = 60, keep_whole: int = 2, mesh=(), **changes):
     """A running mesh, usually of two, and a directory that has just begun to follow it."""
-    mesh = mesh or found_mesh(directory / "mesh", nodes=2)
+    mesh = mesh or create_small_mesh(directory / "mesh", nodes=2)
     async with running(mesh, rounds=rounds, retention__keep_whole=keep_whole) as nodes:
         first = nodes[0]
         await until(lambda: first.node.holdings.whole_heights() != [], nodes)
@@ -68,7 +68,7 @@ def test_it_follows_by_deltas_alone(tmp_path: Path) -> None:
 
 def test_it_follows_masked_sums_by_deltas_too(tmp_path: Path) -> None:
     async def story() -> None:
-        mesh = found_mesh(tmp_path / "mesh", nodes=3, privacy=MASKED, **MESH)
+        mesh = create_small_mesh(tmp_path / "mesh", nodes=3, privacy=MASKED, **MESH)
         async with followed(tmp_path, rounds=0, keep_whole=100, mesh=mesh) as (follower, stubs, _):
             before = verify_checkpoint(newest_checkpoint(tmp_path / "follower")).record
             logs = await advanced(follower, stubs, before.height + 5)
@@ -150,7 +150,7 @@ def test_it_fetches_what_is_smaller(tmp_path: Path) -> None:
 
 def test_without_a_valid_invitation_it_gets_whole_checkpoints_of_a_public_model(tmp_path) -> None:
     async def story() -> None:
-        mesh = found_mesh(tmp_path / "mesh", nodes=2, access={"public_model": True})
+        mesh = create_small_mesh(tmp_path / "mesh", nodes=2, access={"public_model": True})
         async with followed(tmp_path, mesh=mesh) as (follower, _, nodes):
             holders = {each.id: each.settings.node.join_listen for each in nodes}
             expired = invitation_by(nodes[0], expires_ms=1).to_bytes()
@@ -187,7 +187,7 @@ def test_changed_deltas_are_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPa
 
 def test_nobody_joins_as_a_follower(tmp_path: Path) -> None:
     async def story() -> None:
-        async with running(found_mesh(tmp_path / "mesh", nodes=1), rounds=2) as nodes:
+        async with running(create_small_mesh(tmp_path / "mesh", nodes=1), rounds=2) as nodes:
             await until(lambda: nodes[0].node.holdings.whole_heights() != [], nodes)
             invitation = invitation_by(nodes[0], role=InvitedRole.FOLLOWER)
             with pytest.raises(UserError, match="only allows following"):

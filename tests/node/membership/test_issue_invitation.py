@@ -13,7 +13,7 @@ from shoal.node.membership.invitations import INVITATION_NAME
 from shoal.node.membership.membership import MembershipEnded
 from shoal.node.settings.node_settings import load_settings
 from tests.node.test_growth import leave
-from tests.support.mesh import QUICK, RunningNode, found_mesh, until
+from tests.support.mesh import QUICK, RunningNode, create_small_mesh, until
 from tests.support.processes import CONSENT
 
 Printed = pytest.CaptureFixture[str]
@@ -36,7 +36,7 @@ async def invited(capsys: Printed, node: RunningNode, *words: str) -> str:
 
 def test_what_one_command_prints_the_other_takes(tmp_path: Path, capsys: Printed) -> None:
     async def story() -> None:
-        (home,) = found_mesh(tmp_path / "mesh", nodes=1)
+        (home,) = create_small_mesh(tmp_path / "mesh", nodes=1)
         first = RunningNode(home, load_settings(home, QUICK))
         await first.start(train=False)
         nodes = [first]
@@ -91,7 +91,7 @@ async def it_leaves_and_comes_back(
 
 def test_an_invitation_for_programs(tmp_path: Path, capsys: Printed) -> None:
     async def story() -> None:
-        (home,) = found_mesh(tmp_path / "mesh", nodes=1)
+        (home,) = create_small_mesh(tmp_path / "mesh", nodes=1)
         first = RunningNode(home, load_settings(home, QUICK))
         await first.start(train=False)
         try:

@@ -34,7 +34,7 @@ from tests.support.mesh import (
     TINY_MODEL,
     RunningNode,
     any_address,
-    found_mesh,
+    create_small_mesh,
     running,
     until,
 )
@@ -118,7 +118,7 @@ def require_a_node(directory: Path, first: RunningNode) -> None:
 @pytest.mark.slow
 def test_a_join_that_is_killed_at_any_step_is_gone_on_with(tmp_path: Path) -> None:
     async def story() -> None:
-        async with running(found_mesh(tmp_path / "mesh", nodes=1), rounds=2) as nodes:
+        async with running(create_small_mesh(tmp_path / "mesh", nodes=1), rounds=2) as nodes:
             (first,) = nodes
             await until(lambda: first.node.holdings.whole_heights() != [], nodes)
             steps = 0
@@ -160,7 +160,9 @@ def test_sequences_fit_the_joiners_own_conversations(tmp_path: Path) -> None:
 
     async def story() -> None:
         model = {**TINY_MODEL, "max_position_embeddings": 4096}
-        async with running(found_mesh(tmp_path / "mesh", nodes=1, model=model), rounds=1) as nodes:
+        async with running(
+            create_small_mesh(tmp_path / "mesh", nodes=1, model=model), rounds=1
+        ) as nodes:
             found = {}
             for name in lengths:
                 await join(tmp_path / name, nodes[0], data=str(tmp_path / f"{name}.jsonl"))
@@ -178,7 +180,7 @@ def test_sequences_fit_the_joiners_own_conversations(tmp_path: Path) -> None:
 
 def test_a_key_file_without_a_key_in_it_is_made_again(tmp_path: Path) -> None:
     async def story() -> None:
-        async with running(found_mesh(tmp_path / "mesh", nodes=1), rounds=2) as nodes:
+        async with running(create_small_mesh(tmp_path / "mesh", nodes=1), rounds=2) as nodes:
             await until(lambda: nodes[0].node.holdings.whole_heights() != [], nodes)
             directory = tmp_path / "second"
             (directory / "genesis").mkdir(parents=True)
@@ -193,7 +195,7 @@ def test_a_key_file_without_a_key_in_it_is_made_again(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_a_joiner_takes_nobody_else_for_its_contact_unless_it_is_told_to(tmp_path: Path) -> None:
     async def story() -> None:
-        async with running(found_mesh(tmp_path / "mesh", nodes=1), rounds=2) as nodes:
+        async with running(create_small_mesh(tmp_path / "mesh", nodes=1), rounds=2) as nodes:
             await until(lambda: nodes[0].node.holdings.whole_heights() != [], nodes)
             directory = tmp_path / "second"
             with pytest.raises(UserError, match=f"has the ID {short(nodes[0].id)}, not abababab"):
@@ -207,7 +209,10 @@ def test_a_joiner_takes_nobody_else_for_its_contact_unless_it_is_told_to(tmp_pat
 
 def test_what_was_begun_for_another_mesh_is_not_mixed_with_this_one(tmp_path: Path) -> None:
     async def story() -> None:
-        one, other = found_mesh(tmp_path / "one", nodes=1), found_mesh(tmp_path / "two", nodes=1)
+        one, other = (
+            create_small_mesh(tmp_path / "one", nodes=1),
+            create_small_mesh(tmp_path / "two", nodes=1),
+        )
         async with running([*one, *other], rounds=2) as nodes:
             await until(lambda: all(n.node.holdings.whole_heights() for n in nodes), nodes)
             directory = tmp_path / "second"
@@ -223,7 +228,7 @@ def test_what_was_begun_for_another_mesh_is_not_mixed_with_this_one(tmp_path: Pa
 
 def test_a_joiner_gets_in_though_its_contact_and_all_founders_are_gone(tmp_path: Path) -> None:
     async def story() -> None:
-        (home,) = found_mesh(tmp_path / "mesh", nodes=1)
+        (home,) = create_small_mesh(tmp_path / "mesh", nodes=1)
         first = RunningNode(home, load_settings(home, WANTED))
         await first.start()
         nodes = [first]

@@ -16,7 +16,7 @@ from shoal.node.network.transfer_messages import Contact
 from shoal.node.settings.node_settings import load_settings
 from tests.node.membership.test_join import join
 from tests.support.fakes import fake
-from tests.support.mesh import found_mesh, running, until
+from tests.support.mesh import create_small_mesh, running, until
 
 OTHERS = [Contact(b"2", "two:1", "two:2"), Contact(b"3", "three:1", "three:2")]
 
@@ -89,7 +89,7 @@ def test_a_node_joins_although_the_inviter_is_too_busy_to_send_the_genesis(tmp_p
     answer = server.JoinServicer._answer
 
     async def story():
-        async with running(found_mesh(tmp_path / "mesh", nodes=2), rounds=2) as nodes:
+        async with running(create_small_mesh(tmp_path / "mesh", nodes=2), rounds=2) as nodes:
             inviter = nodes[0]
 
             def busy(self, want, context):

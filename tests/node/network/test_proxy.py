@@ -39,7 +39,7 @@ from tests.support.mesh import (
     QUICK,
     RunningNode,
     any_address,
-    found_mesh,
+    create_small_mesh,
     running,
     until,
     until_rebuilt,
@@ -255,7 +255,7 @@ def test_members_behind_a_proxy_join_train_and_commit(tmp_path):
 
     One member is a real `shoal join` process, and reaches the other through the validator's relay.
     """
-    [home] = found_mesh(tmp_path / "mesh", nodes=1)
+    [home] = create_small_mesh(tmp_path / "mesh", nodes=1)
     advertised, listen = load_settings(home).node.advertised, any_address()
     join_port, closed = any_address(), (any_address(), any_address())
     named = join_port.replace("127.0.0.1", "localhost")

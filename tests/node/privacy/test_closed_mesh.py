@@ -13,7 +13,7 @@ from shoal.node.membership.contact_mesh import connected, fetch_mesh
 from shoal.node.network import transfers
 from tests.node.inviting import invitation_by, invitation_of_nobody, joined
 from tests.node.test_masked_mesh import MASKED, MESH
-from tests.support.mesh import QUICK, found_mesh, running, until
+from tests.support.mesh import QUICK, create_small_mesh, running, until
 
 
 def members(node):
@@ -27,7 +27,7 @@ async def shoal(*words):
 @pytest.mark.parametrize("is_public", [False, True])
 def test_only_a_public_model_is_served_without_an_invitation(tmp_path, is_public):
     async def story():
-        mesh = found_mesh(tmp_path, nodes=1, access={"public_model": is_public})
+        mesh = create_small_mesh(tmp_path, nodes=1, access={"public_model": is_public})
         async with running(mesh, rounds=4) as (node,):
             await until(node.node.holdings.whole_heights, [node])
             async with connected(node.settings.node.join_listen, node.id, None) as (_, stub):
@@ -42,7 +42,7 @@ def test_only_a_public_model_is_served_without_an_invitation(tmp_path, is_public
 
 def test_an_invitation_that_is_not_valid_downloads_nothing(tmp_path):
     async def story():
-        async with running(found_mesh(tmp_path / "mesh", nodes=1), rounds=2) as (node,):
+        async with running(create_small_mesh(tmp_path / "mesh", nodes=1), rounds=2) as (node,):
             used = invitation_by(node, uses=1, role=InvitedRole.MEMBER)
             second = await joined(tmp_path / "second", node, QUICK, used)
             await until(lambda: second.id in members(node), [node, second])
@@ -71,7 +71,7 @@ def test_an_invitation_that_is_not_valid_downloads_nothing(tmp_path):
 @pytest.mark.slow
 def test_a_newcomer_waits_until_a_quorum_admits_it(tmp_path, capsys, options):
     async def story():
-        mesh = found_mesh(tmp_path / "mesh", nodes=3, **options)
+        mesh = create_small_mesh(tmp_path / "mesh", nodes=3, **options)
         async with running(mesh, rounds=2) as nodes:
             await until(lambda: len(nodes[0].node.contacts()) == 3, nodes)
             new = await joined(tmp_path / "new", nodes[0], QUICK)

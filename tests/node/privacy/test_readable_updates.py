@@ -17,12 +17,12 @@ from shoal.node.settings.presets import Preset, apply_preset
 from shoal.node.storage.genesis import load_document
 from shoal.training.privacy.settings import Privacy
 from tests.jobs.made_up import lone_site
-from tests.support.mesh import any_address, found_mesh, running
+from tests.support.mesh import any_address, create_small_mesh, running
 from tests.support.processes import CONSENT
 
 
 def test_inviting_and_joining_ask_or_name_the_setting(tmp_path, capsys, monkeypatch):
-    (home,) = found_mesh(tmp_path / "mesh", nodes=1)
+    (home,) = create_small_mesh(tmp_path / "mesh", nodes=1)
     apply_preset(Preset(), home, {SETTING: False})
 
     async def shoal(*words, answer=None):
@@ -66,7 +66,7 @@ def test_inviting_and_joining_ask_or_name_the_setting(tmp_path, capsys, monkeypa
 )
 @pytest.mark.slow
 def test_a_protected_mesh_needs_no_consent(tmp_path, privacy, policy, asks):
-    (home,) = found_mesh(tmp_path, nodes=1, privacy=privacy)
+    (home,) = create_small_mesh(tmp_path, nodes=1, privacy=privacy)
     try:
         require_mesh_consent(PolicySettings(**policy), load_document(home / "genesis")[0], "")
     except NeedsConsent:

@@ -23,7 +23,7 @@ from shoal.training.scores import Score
 from shoal.training.session import TrainingSession
 from shoal.training.settings import SessionConfig
 from tests.node.inviting import invitation_by, joined
-from tests.support.mesh import QUICK, MadeUpTraining, any_address, found_mesh, running, until
+from tests.support.mesh import QUICK, MadeUpTraining, any_address, create_small_mesh, running, until
 from tests.support.processes import command
 from tests.training.tasks import tiny
 
@@ -47,7 +47,9 @@ def test_a_joiners_privacy_table_becomes_its_policy(table, flags, policy):
 
 def test_join_says_what_it_will_send_and_refuses_a_mesh_below_the_policy(tmp_path, capsys):
     async def story():
-        mesh = found_mesh(tmp_path / "mesh", nodes=1, privacy=DP, access={"public_model": True})
+        mesh = create_small_mesh(
+            tmp_path / "mesh", nodes=1, privacy=DP, access={"public_model": True}
+        )
         async with running(mesh, rounds=1) as (node,):
 
             async def join(setting):
@@ -82,7 +84,7 @@ def test_join_says_what_it_will_send_and_refuses_a_mesh_below_the_policy(tmp_pat
 
 def test_a_node_sends_nothing_while_the_mesh_is_below_its_minimum(tmp_path):
     async def story():
-        mesh = found_mesh(tmp_path / "mesh", nodes=1)
+        mesh = create_small_mesh(tmp_path / "mesh", nodes=1)
         async with running(mesh, rounds=0, policy__min_members=2) as (node,):
             facts = node.node.state.facts
             await until(lambda: "(1 of 2, by policy.min_members)" in facts.state, [node])
@@ -107,7 +109,7 @@ def test_a_node_sends_nothing_while_the_mesh_is_below_its_minimum(tmp_path):
 @pytest.mark.slow
 def test_members_that_keep_their_metrics_still_finish_a_run(tmp_path):
     async def story():
-        mesh = found_mesh(tmp_path, nodes=2, ends=True, epochs=0.01)
+        mesh = create_small_mesh(tmp_path, nodes=2, ends=True, epochs=0.01)
         async with running(mesh, rounds=0, policy__share_metrics=False) as nodes:
             states = [each.node.state for each in nodes]
             await until(lambda: all(each.validation.stage == "exchanged" for each in states), nodes)
@@ -126,7 +128,7 @@ def test_with_differential_privacy_no_loss_chooses_the_checkpoint(tmp_path, monk
     monkeypatch.setattr(MadeUpTraining, "evaluate", evaluate)
 
     async def story():
-        async with running(found_mesh(tmp_path, nodes=1, privacy=DP), rounds=0) as nodes:
+        async with running(create_small_mesh(tmp_path, nodes=1, privacy=DP), rounds=0) as nodes:
             await until(lambda: len(nodes[0].node.state.best.own) > 2, nodes)
 
     asyncio.run(story())

@@ -18,7 +18,7 @@ from shoal.node.replication.archive import Copy, heights_in
 from shoal.node.replication.handover import Estate, Outstanding, leaving, outstanding
 from shoal.node.replication.retention import keepers
 from shoal.node.verify.verify import verify_checkpoint
-from tests.support.mesh import RunningNode, found_mesh, running, until
+from tests.support.mesh import RunningNode, create_small_mesh, running, until
 
 MEMBERS = [bytes([index]) * 32 for index in range(1, 8)]
 PIECES = [10, 20, 30, 40, 50, 60]
@@ -63,7 +63,7 @@ async def at_rest(directory: Path) -> AsyncIterator[list[RunningNode]]:
         return trained and not any(n.model.index.pending() for n in nodes) and in_place(nodes)
 
     retention: dict[str, object] = {"retention__keep_every": 1}
-    async with running(found_mesh(directory, nodes=5), rounds=10, **retention) as nodes:
+    async with running(create_small_mesh(directory, nodes=5), rounds=10, **retention) as nodes:
         await until(settled, nodes, seconds=120)
         yield nodes
 

@@ -26,7 +26,7 @@ from shoal.node.verify.formats import parse_genesis
 from shoal.node.verify.parameters import density
 from shoal.node.verify.verify import verify_checkpoint
 from tests.node.inviting import joined
-from tests.support.mesh import QUICK, RunningNode, found_mesh, until, until_rebuilt
+from tests.support.mesh import QUICK, RunningNode, create_small_mesh, until, until_rebuilt
 
 pytestmark = pytest.mark.slow
 
@@ -133,7 +133,7 @@ def test_parameters_change_at_an_epoch_for_everybody_for_good(
     monkeypatch.setattr("shoal.aggregation.weighting.pace.NEAR", math.inf)
 
     async def story() -> None:
-        directories = found_mesh(tmp_path / "mesh")
+        directories = create_small_mesh(tmp_path / "mesh")
         nodes = [await started(directory) for directory in directories]
         try:
             nodes[1].training.times = 4

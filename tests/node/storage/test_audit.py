@@ -39,7 +39,7 @@ from shoal.node.storage.genesis import anchor_from_bytes, load_genesis, parse_do
 from shoal.node.verify.formats import Refused
 from shoal.node.verify.verify import verify_checkpoint
 from tests.node.certified import as_list
-from tests.support.mesh import found_mesh, running, until
+from tests.support.mesh import create_small_mesh, running, until
 from tests.training.worker_process import TINY_MODEL
 
 pytestmark = pytest.mark.slow
@@ -47,7 +47,7 @@ pytestmark = pytest.mark.slow
 
 def certified_by_four(directory: Path, **mesh: Any) -> list[Path]:
     """The directories of four nodes that committed two checkpoints together and stopped."""
-    directories = found_mesh(directory, **mesh)
+    directories = create_small_mesh(directory, **mesh)
 
     async def story() -> None:
         async with running(directories, rounds=6, retention__keep_whole=50) as nodes:

@@ -18,12 +18,12 @@ from shoal.node.verify.formats import OURS, Refused, parse_genesis
 from shoal.training.errors import TrainingError
 from shoal.training.lm.tokenizer import ByteTokenizer
 from shoal.training.lora import Lora
-from tests.support.mesh import found_mesh
+from tests.support.mesh import create_small_mesh
 
 
 @pytest.fixture(scope="module")
 def founded(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return found_mesh(tmp_path_factory.mktemp("mesh") / "mesh", nodes=4)[0]
+    return create_small_mesh(tmp_path_factory.mktemp("mesh") / "mesh", nodes=4)[0]
 
 
 @pytest.fixture
@@ -151,7 +151,7 @@ def test_a_tokenizer_file_never_takes_the_name_of_a_checkpoints_own(
     files = {"tokenizer.json": b"{}", name: b"{}"}
     monkeypatch.setattr(ByteTokenizer, "files", lambda self: files)
     with pytest.raises(UserError, match=f"{name} has a name that checkpoints reserve") as refusal:
-        found_mesh(tmp_path / "mesh", nodes=1)
+        create_small_mesh(tmp_path / "mesh", nodes=1)
     assert "\n" not in str(refusal.value)
     assert not (tmp_path / "mesh" / "node0").exists(), "no key is made for a mesh that is none"
     with pytest.raises(Refused, match="malformed-genesis"):

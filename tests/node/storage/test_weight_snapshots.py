@@ -7,7 +7,7 @@ import numpy as np
 import torch
 
 from shoal.node.storage.genesis import load_genesis
-from tests.support.mesh import found_mesh, running, until
+from tests.support.mesh import create_small_mesh, running, until
 
 
 def read(path: Path) -> torch.Tensor:
@@ -16,7 +16,7 @@ def read(path: Path) -> torch.Tensor:
 
 def test_a_node_keeps_its_own_model_and_the_live_anchor(tmp_path: Path) -> None:
     async def story() -> None:
-        (directory,) = found_mesh(tmp_path, nodes=1, start_share=0.0)
+        (directory,) = create_small_mesh(tmp_path, nodes=1, start_share=0.0)
         kept = directory / "snapshots"
         async with running([directory], rounds=3, train__snapshot_rounds=[1, 3]) as nodes:
             seed = nodes[0].id[0]

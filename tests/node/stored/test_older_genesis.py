@@ -10,7 +10,7 @@ from shoal.node.storage.genesis import parse_document
 from shoal.node.stored.older_genesis import KEYS, has_first_data_rules, recipe_of
 from shoal.recipe.recipe import DEFAULT, FIXED, SEPARATE, STOCK, Recipe, RecipeError
 from shoal.training.privacy.settings import Privacy
-from tests.support.mesh import found_mesh
+from tests.support.mesh import create_small_mesh
 
 BEFORE_7 = Recipe(name=DEFAULT, augment=True, replay=0.2)
 FINE_TUNING = Recipe(name=DEFAULT, fine_tunes=True, momentum=0.5, augment=True)
@@ -25,7 +25,7 @@ def translated(*, is_task=False, has_labels=False, **marks):
 
 @pytest.fixture(scope="module")
 def document(tmp_path_factory):
-    (node,) = found_mesh(tmp_path_factory.mktemp("mesh") / "mesh", nodes=1)
+    (node,) = create_small_mesh(tmp_path_factory.mktemp("mesh") / "mesh", nodes=1)
     content = json.loads((node / "genesis/genesis.json").read_text())
     return {name: each for name, each in content.items() if name not in ("recipe", "access")}
 

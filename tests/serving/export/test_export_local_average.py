@@ -17,7 +17,7 @@ from shoal.node.storage.checkpoint_dirs import newest_checkpoint
 from shoal.node.storage.local_average import OWN, OwnMean
 from shoal.serving.export.export_local_average import own_model
 from tests.node.certified import SCHEMA, TOKENIZER, CertifiedMesh
-from tests.support.mesh import found_mesh, running, until
+from tests.support.mesh import create_small_mesh, running, until
 
 ZEROS = np.zeros(SCHEMA.layout.total, np.float32)
 
@@ -116,7 +116,7 @@ def test_a_full_disk_costs_the_file_and_not_the_node(tmp_path: Path) -> None:
 
 def test_a_node_keeps_its_mean_while_it_trains(tmp_path: Path) -> None:
     async def story() -> None:
-        (directory,) = found_mesh(tmp_path, nodes=1)
+        (directory,) = create_small_mesh(tmp_path, nodes=1)
         snapshots = directory / "snapshots"
         train = {"train__own_mean_rounds": 2, "train__snapshot_rounds": [1, 2, 3]}
         async with running([directory], rounds=3, **train) as nodes:

@@ -12,7 +12,7 @@ from shoal.training.lm.label_answers import are_labels
 from shoal.training.optim.schedule import Schedule
 from tests.node.creation.test_create_mesh import make
 from tests.recipe.views import order_for
-from tests.support.mesh import MadeUpTraining, found_mesh, running, until
+from tests.support.mesh import MadeUpTraining, create_small_mesh, running, until
 from tests.training.base_models import write_base
 from tests.training.worker_process import TINY_MODEL
 
@@ -92,7 +92,7 @@ def test_only_nodes_with_peers_use_short_rounds(tmp_path, monkeypatch, members, 
     write_base(base := tmp_path / "base", TINY_MODEL)
     short = {"short_rounds": True, "short_rate_share": 2.0, "learning_rate": 1e-3, "local_steps": 0}
     short["muon_scale"] = 0.0
-    homes = found_mesh(
+    homes = create_small_mesh(
         tmp_path, nodes=members, base=base, lora={"rank": 2}, ends=True, epochs=0.01, **short
     )
     size = load_genesis(homes[0] / "genesis")[0].run_plan.initial_size // members
