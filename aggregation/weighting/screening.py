@@ -97,7 +97,7 @@ def by_loss(
         if ratio <= 1:
             continue
         harm -= STANDARD_ERRORS * each.error
-        strikes = HARMFUL * (ratio > OUTLIER and harm > max(LOSS_MIN, LOSS_SHARE * abs(loss)))
+        strikes = HARMFUL if ratio > OUTLIER and harm > max(LOSS_MIN, LOSS_SHARE * abs(loss)) else 0
         is_grave = ratio > STARK_OUTLIER and harm > max(GRAVE_MIN, GRAVE_SHARE * abs(loss))
         if is_grave or (strikes and is_first and harm > FIRST_SHARE * abs(loss)):
             strikes = STRIKES
@@ -165,7 +165,7 @@ def by_first_slopes(
         return {}
     evidence = f"up to checkpoint {height}, its updates raised this node's validation loss"
     return {
-        member: Result(HARMFUL * (result.strikes >= HARMFUL), evidence)
+        member: Result(HARMFUL if result.strikes >= HARMFUL else 0, evidence)
         for member, result in by_loss(loss, means, members, height).items()
     }
 
@@ -196,15 +196,18 @@ def confirmed(with_own_rates: Results, plain: Results) -> Results:
     }
 
 
-def after_collapse(results: Results, shares: Mapping[bytes, float]) -> Results:
+def after_collapse(
+    results: Results, shares: Mapping[bytes, float], *, is_repeated: bool = False
+) -> Results:
     """Judge by an ordinary loss that has collapsed (collapse.py).
 
-    No population explains that, unless its member has most of the data.
+    No population explains that, unless its member has most of the data. Such a member gets a
+    second try. If the model collapses again, the others cannot train with it.
     """
     return {
         member: Result(STRIKES, each.evidence)
         for member, each in results.items()
-        if each.strikes >= HARMFUL and shares.get(member, 0.0) <= 1 / 2
+        if each.strikes >= HARMFUL and (is_repeated or shares.get(member, 0.0) <= 1 / 2)
     }
 
 
