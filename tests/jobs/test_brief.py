@@ -12,6 +12,7 @@ from tests.jobs.test_dataset_log import ran
 from tests.jobs.test_evaluation_consent import evaluation
 from tests.jobs.test_private_by_default import asked
 from tests.support.consortium import write_table
+from tests.training.tasks.tiny import PHRASES, pretrained
 
 LINES_MAX, COLUMNS_MAX = 30, 100
 
@@ -123,3 +124,17 @@ def test_a_policy_that_names_no_kind_is_refused(jobs, monkeypatch):
     monkeypatch.setenv("SHOAL_POLICY__ACCEPT_JOBS", "trainig")
     with pytest.raises(shoal.UserError, match="accept_jobs: 'trainig' is not a kind"):
         shoal.Jobs(jobs.site.directory)
+
+
+def test_a_classifier_is_planned_without_a_proposal_and_then_described(jobs, tmp_path):
+    rows = (f"{' '.join(each)},{each[1]}" for each in PHRASES)
+    (tmp_path / "table.csv").write_text("\n".join(["text,label", *rows]))
+    options = {"dataset": "table", "model": pretrained(tmp_path / "encoder", "bert"), "epochs": 2}
+    plan = ask(jobs, IDS[:2]).plan("new", **options)
+    assert "secure aggregation" in " ".join(plan["description"]) and plan["memory_bytes"]
+    assert not jobs.list() and not any(jobs.site.directory.glob("jobs/*"))
+    jobs.propose("new", **options)
+    text = screen(jobs, "new")
+    assert (
+        "train bert for text-classification, for 2 epochs" in text and "names of the labels" in text
+    )
