@@ -131,7 +131,7 @@ def test_a_classifier_is_planned_without_a_proposal_and_then_described(jobs, tmp
     (tmp_path / "table.csv").write_text("\n".join(["text,label", *rows]))
     options = {"dataset": "table", "model": pretrained(tmp_path / "encoder", "bert"), "epochs": 2}
     plan = ask(jobs, IDS[:2]).plan("new", **options)
-    assert plan["privacy"]["secure_aggregation"] and plan["description"]
+    assert f"privacy: {plan['privacy']}" in plan["description"] and "sum" in plan["privacy"]
     assert not jobs.list() and not any(jobs.site.directory.glob("jobs/*"))
     jobs.propose("new", **options)
     text = screen(jobs, "new")
