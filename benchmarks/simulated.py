@@ -23,13 +23,13 @@ from shoal.aggregation.rules.clear import ClearRule, weigh
 from shoal.aggregation.rules.mesh_parameters import MeshParameters
 from shoal.aggregation.rules.rule import Roster
 from shoal.aggregation.rules.senders import sparsify
-from shoal.aggregation.weighting.contributions import first_terms
+from shoal.aggregation.weighting.contributions import first_conditions
 from shoal.compression.codec import encode
 from shoal.compression.residual import Residual
 from shoal.gossip.anchor import Anchor
+from shoal.gossip.conditions import Conditions
 from shoal.gossip.delta import BLOB_OVERHEAD_BYTES, Delta, make_delta
 from shoal.gossip.schema import ModelSchema, TensorSchema, choose_fraction_bits
-from shoal.gossip.terms import DeltaTerms
 from shoal.training.data.builtin_text import SHARDS_MAX
 from shoal.training.lm.corpus import load
 from shoal.training.lm.tokenizer import ByteTokenizer
@@ -148,7 +148,7 @@ class Mesh:
         self._residuals = [Residual(torch.zeros_like(initial), mesh.beta) for _ in self.ids]
         shards = [(me, self._learners.text.lengths[at], 1000) for at, me in enumerate(self.ids)]
         self._roster = Roster(mesh, shards)
-        self.newest = first_terms(
+        self.newest = first_conditions(
             shards,
             self._schema,
             kept_per_chunk=KEPT_PER_CHUNK,
@@ -162,8 +162,8 @@ class Mesh:
         """The number of checkpoints so far."""
         return self.newest.height
 
-    def terms(self, height: int) -> DeltaTerms:
-        """The current aggregation parameters; no delta is ever late here."""
+    def conditions(self, height: int) -> Conditions:
+        """The current conditions; no delta is ever late here."""
         return self.newest
 
     def train(self) -> float:
@@ -173,8 +173,8 @@ class Mesh:
             for me, residual in zip(self.ids, self._trained(number), strict=True):
                 cut.append(self._publish(me, residual, number))
             if (number + 1) % ROUNDS_PER_CUT == 0:
-                terms, cut = rule.terms_after(self, cut, self._roster), []
-                self.newest = replace(terms, kept_per_chunk=KEPT_PER_CHUNK)
+                conditions, cut = rule.conditions_after(self, cut, self._roster), []
+                self.newest = replace(conditions, kept_per_chunk=KEPT_PER_CHUNK)
         return self._learners.loss(self._anchor.to_weights()[None])
 
     def _trained(self, number: int) -> list[Residual]:

@@ -33,7 +33,7 @@ from shoal.aggregation.rules.clear import ClearRule, weigh
 from shoal.aggregation.rules.mesh_parameters import MeshParameters
 from shoal.aggregation.rules.rule import Outcome, Roster
 from shoal.aggregation.rules.senders import sparsify
-from shoal.aggregation.weighting.contributions import first_terms
+from shoal.aggregation.weighting.contributions import first_conditions
 from shoal.compression.codec import encode
 from shoal.compression.residual import Residual
 from shoal.compression.select import select
@@ -200,15 +200,17 @@ def own_round(size: str, place: Path) -> dict[str, Any]:
     anchor = first_anchor(LanguageModel(build_model(config(size), 0)))
     schema, key = anchor.schema, Identity.create(place / "own.key")
     kept = MeshParameters().kept_per_chunk(2)
-    terms = first_terms([(key.node_id, 1000, 1000)], schema, kept_per_chunk=kept, alpha=1.0)
-    index = DeltaIndex(bytes(32), SettledState.genesis(terms, staleness=2))
+    conditions = first_conditions(
+        [(key.node_id, 1000, 1000)], schema, kept_per_chunk=kept, alpha=1.0
+    )
+    index = DeltaIndex(bytes(32), SettledState.genesis(conditions, staleness=2))
     trained = torch.randn(schema.layout.total).mul_(1e-4)
     residual, start = Residual(torch.zeros_like(trained), 0.95), torch.zeros_like(trained)
     seconds = []
     for number in range(1, 5):
         began = time.process_time()
         residual.absorb(trained)
-        sparse = sparsify(residual, terms, schema.layout, STEPS_A_ROUND)
+        sparse = sparsify(residual, conditions, schema.layout, STEPS_A_ROUND)
         residual.error.norm()
         delta = signed(key, number, encode(sparse))
         opened = weigh(delta, index, schema, sparse)
@@ -219,13 +221,13 @@ def own_round(size: str, place: Path) -> dict[str, Any]:
 
 
 def cut(size: str, place: Path) -> dict[str, Any]:
-    """Time a validator's work for a cut: the aggregation parameters, then the anchor."""
+    """Time a validator's work for a cut: the conditions, then the anchor."""
     anchor = first_anchor(LanguageModel(build_model(config(size), 0)))
     schema = anchor.schema
     keys = [Identity.create(place / f"{number}.key") for number in range(MEMBERS)]
     members = sorted((key.node_id, 1000, 1000) for key in keys)
-    terms = first_terms(members, schema, kept_per_chunk=KEPT, alpha=1.0)
-    base = DeltaIndex(bytes(32), SettledState.genesis(terms, staleness=2))
+    conditions = first_conditions(members, schema, kept_per_chunk=KEPT, alpha=1.0)
+    base = DeltaIndex(bytes(32), SettledState.genesis(conditions, staleness=2))
     draws = torch.Generator().manual_seed(0)
     frames = []
     for _ in range(DELTAS):
@@ -238,11 +240,11 @@ def cut(size: str, place: Path) -> dict[str, Any]:
     ]
     rule = ClearRule(schema, verify, sampled=True)
     began = time.process_time()
-    next_terms = rule.terms_after(base, deltas, Roster(MeshParameters(), members))
-    terms_done = time.process_time()
-    Outcome.of(base, anchor, deltas, next_terms, rule.read_initial)
-    seconds = round(terms_done - began, 2), round(time.process_time() - terms_done, 2)
-    return {"cut_terms_s": seconds[0], "cut_anchor_s": seconds[1]}
+    next_conditions = rule.conditions_after(base, deltas, Roster(MeshParameters(), members))
+    conditions_done = time.process_time()
+    Outcome.of(base, anchor, deltas, next_conditions, rule.read_initial)
+    seconds = round(conditions_done - began, 2), round(time.process_time() - conditions_done, 2)
+    return {"cut_conditions_s": seconds[0], "cut_anchor_s": seconds[1]}
 
 
 PLAIN = """

@@ -44,8 +44,8 @@ from shoal.aggregation.weighting.sample import DENSE_PARAMETERS
 from shoal.compression.codec import encode
 from shoal.compression.residual import Residual
 from shoal.gossip.anchor import Anchor
+from shoal.gossip.conditions import Conditions
 from shoal.gossip.delta import Delta, make_delta
-from shoal.gossip.terms import DeltaTerms
 from shoal.node.identity.identity import Identity, verify
 from shoal.training.data.partition import partition
 from shoal.training.optim.local_steps import GRADIENT_NORM_MAX
@@ -122,7 +122,7 @@ class Mesh:
         shards = [(each.identity.node_id, len(each.examples), 1000) for each in self.members]
         self._roster = Roster(chosen, shards)
         self._rule = ClearRule(model.schema, verify, True, DENSE_PARAMETERS)
-        self._terms = self._rule.first_terms(self._roster)
+        self._conditions = self._rule.first_conditions(self._roster)
         self.anchor = Anchor.from_weights(model.schema, model.initial)
         # In whole rounds of the usual length, so that it is the same for every budget.
         usual = run.epochs * len(examples) / (run.members * BATCH * USUAL_STEPS)
@@ -139,11 +139,11 @@ class Mesh:
     @property
     def height(self) -> int:
         """The number of checkpoints so far."""
-        return self._terms.height
+        return self._conditions.height
 
-    def terms(self, height: int) -> DeltaTerms:
-        """The current aggregation parameters; no delta is ever late here."""
-        return self._terms
+    def conditions(self, height: int) -> Conditions:
+        """The current conditions; no delta is ever late here."""
+        return self._conditions
 
     def train(self) -> None:
         """Run all rounds, with checkpoints as often as a real mesh has them."""
@@ -158,8 +158,8 @@ class Mesh:
                 self._receive(delta.to_bytes())
             cut += deltas
             if number % rounds_per_cut == 0:
-                with self._timed("terms", len(cut)):
-                    self._terms = self._rule.terms_after(self, cut, self._roster)
+                with self._timed("conditions", len(cut)):
+                    self._conditions = self._rule.conditions_after(self, cut, self._roster)
                 with self._timed("root"):
                     self.anchor.root()
                 cut = []
@@ -169,7 +169,9 @@ class Mesh:
         self.anchor.write_start(start, member.residual.error, self.parameters.start_share)
         member.train(self._model, start, [*map(self._schedule.at, steps)])
         with self._timed("send"):
-            kept = sparsify(member.residual, self._terms, self._model.schema.layout, len(steps))
+            kept = sparsify(
+                member.residual, self._conditions, self._model.schema.layout, len(steps)
+            )
             return make_delta(
                 encode(kept),
                 mesh_id=bytes(32),
@@ -218,7 +220,7 @@ def measure(run: Run, model: FlatClassifier, data: dict[str, list[Tensors]]) -> 
         **{name: round(accuracy(model, weights, data[name]), 4) for name in ("validation", "test")},
         "parameters": len(weights),
         "rounds": len(mesh.delta_bytes) // run.members,
-        "kept_per_chunk": mesh.terms(mesh.height).kept_per_chunk,
+        "kept_per_chunk": mesh.conditions(mesh.height).kept_per_chunk,
         "delta_bytes": round(fmean(mesh.delta_bytes)),
         **{f"{name}_ms": round(1000 * fmean(each), 3) for name, each in mesh.seconds.items()},
         "cpu_s": round(time.process_time() - began, 1),

@@ -50,7 +50,7 @@ def increments(
 
     round_half_even(alpha * weight * scale_t * centroid * 2^f_t), in fp64 and in this order of
     multiplications; numpy's element-wise fp64 products and rint round as IEEE 754 says, so every
-    machine gets the same integers. `scales`: float64 [T], see terms.clip_scales.
+    machine gets the same integers. `scales`: float64 [T], see conditions.clip_scales.
 
     Raises DeltaError("increment-too-large") if the delta would move a parameter by more than 1.0.
     """

@@ -5,7 +5,7 @@ domain tag and the header, and the header covers the frame by length and hash. S
 a header (member? stale? seen?) before it fetches the frame, and checks the frame's hash before
 parsing or decompressing it.
 
-The header names the committed height under whose terms the delta was made. Those terms
+The header names the committed height under whose conditions the delta was made. Those conditions
 (gain, weight, clip) determine what the delta adds, never the receiver's current ones: otherwise
 two receivers at different heights would add different integers.
 """
@@ -55,8 +55,8 @@ class DeltaReference(NamedTuple):
 class DeltaHeader:
     """The signed part of a delta.
 
-    `sequence` numbers the sender's deltas from 1; `height` is the checkpoint whose terms were in
-    force; `steps` and `tokens` measure the round's training; `spent` is the privacy budget that the
+    `sequence` numbers the sender's deltas from 1; `height` is the checkpoint whose conditions
+    were in force; `steps` and `tokens` measure the round's training; `spent` is the privacy budget that the
     sender has used so far, in thousandths of epsilon, or 0 without differential privacy.
     """
 

@@ -23,7 +23,7 @@ from typing import Any, NamedTuple
 from shoal.compression.layout import Layout
 from shoal.gossip.errors import GossipError
 
-# Together with MEMBERS_MAX of terms.py, keeps the terms of a height below 64 KiB.
+# Together with MEMBERS_MAX of conditions.py, keeps the conditions of a height below 64 KiB.
 TENSORS_MAX = 2048
 RANK_MAX = 8
 PARAMETERS_MAX = 1 << 36
@@ -113,7 +113,7 @@ class ModelSchema:
     """All tensors of the model, in the order of the flat vector.
 
     frozen: the number of weight tensors that no delta changes. They are part of the anchor, so
-    that a checkpoint is a complete model, but not of deltas, residuals or aggregation parameters.
+    that a checkpoint is a complete model, but not of deltas, residuals or conditions.
     constants: the number of tensors of any type, which only a checkpoint's weights file needs.
     state: the number of tensors that a strategy keeps between rounds (strategies/strategy.py).
     """

@@ -12,8 +12,8 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from shoal.aggregation.rules.mesh_parameters import MeshParameters
+from shoal.gossip.conditions import WHOLE_SHARE, Conditions, Stage
 from shoal.gossip.delta import COUNTER_MAX
-from shoal.gossip.terms import WHOLE_SHARE, DeltaTerms, Stage
 from shoal.recipe.recipe import Recipe
 
 # Without shuffled epochs, a dataset of at least TEXT_TOKENS gets this many epochs. A smaller one
@@ -70,33 +70,37 @@ class RunPlan(NamedTuple):
         return min(SHUFFLED_EPOCHS_MAX, max(SHUFFLED_EPOCHS, RUN_TOKENS / size))
 
     def span(
-        self, mesh: MeshParameters, shards: Sequence[int], terms: DeltaTerms | None = None
+        self, mesh: MeshParameters, shards: Sequence[int], conditions: Conditions | None = None
     ) -> Span:
-        """Return the span after the checkpoint with these terms, or else at the genesis."""
-        if mesh.rounds and terms and terms.rounds is not None:
+        """Return the span after the checkpoint with these conditions, or else at the genesis."""
+        if mesh.rounds and conditions and conditions.rounds is not None:
             # The remaining rounds are expected to be as large as those so far.
-            usual = terms.tokens // terms.rounds if terms.rounds else max(1, sum(shards))
-            return Span(0, terms.tokens + max(0, mesh.rounds - terms.rounds) * usual)
+            usual = (
+                conditions.tokens // conditions.rounds if conditions.rounds else max(1, sum(shards))
+            )
+            return Span(0, conditions.tokens + max(0, mesh.rounds - conditions.rounds) * usual)
         if not mesh.ends:
             return Span()
-        stage = (terms and self.stage_after(mesh, shards, terms)) or Stage()
+        stage = (conditions and self.stage_after(mesh, shards, conditions)) or Stage()
         return Span(stage.start, self._end(mesh, shards, stage))
 
     def stage_after(
-        self, mesh: MeshParameters, shards: Sequence[int], terms: DeltaTerms
+        self, mesh: MeshParameters, shards: Sequence[int], conditions: Conditions
     ) -> Stage | None:
         """Return the stage for the next checkpoint; None while the data has its initial size."""
-        stage = terms.stage or Stage(size=self.initial_size)
+        stage = conditions.stage or Stage(size=self.initial_size)
         size = min(sum(shards), COUNTER_MAX)
         if not (mesh.ends and self.initial_size) or size == stage.size:
-            return terms.stage
-        if len(shards) == len(terms.members):
-            stage = stage._replace(changed_after=terms.height)
+            return conditions.stage
+        if len(shards) == len(conditions.members):
+            stage = stage._replace(changed_after=conditions.height)
         continued = stage._replace(size=size)
         if size < stage.size:
             return continued
-        shrunk = max_shrunk(mesh, terms, len(shards)) * _added(shards, stage.size) // sum(shards)
-        new = continued._replace(start=terms.tokens, old_size=stage.size, shrunk=shrunk)
+        shrunk = (
+            max_shrunk(mesh, conditions, len(shards)) * _added(shards, stage.size) // sum(shards)
+        )
+        new = continued._replace(start=conditions.tokens, old_size=stage.size, shrunk=shrunk)
         # A stage in progress continues if enough of it is left for the new data.
         return max(continued, new, key=lambda each: self._end(mesh, shards, each))
 
@@ -113,10 +117,10 @@ def run_plan(recipe: Recipe, sizes: Sequence[int], *, counts_examples: bool) -> 
     return RunPlan(sum(sizes), counts_examples) if recipe.fine_tunes else RunPlan()
 
 
-def max_shrunk(mesh: MeshParameters, terms: DeltaTerms, members: int) -> int:
-    """Return the limit of `Stage.shrunk` if the checkpoint after these terms starts a stage."""
+def max_shrunk(mesh: MeshParameters, conditions: Conditions, members: int) -> int:
+    """Return the limit of `Stage.shrunk` if the next checkpoint starts a stage."""
     # A Byzantine member must not be able to shrink the weights by declaring new sizes.
-    return round(WHOLE_SHARE * mesh.stage_shrink) if members > len(terms.members) else 0
+    return round(WHOLE_SHARE * mesh.stage_shrink) if members > len(conditions.members) else 0
 
 
 def _added(shards: Sequence[int], old_size: int) -> int:

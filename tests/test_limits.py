@@ -39,7 +39,7 @@ READERS = {
         "relay/delta_index",
         "delta",
         "liveness/messages",
-        "terms",
+        "conditions",
         "liveness/probes",
         "relay/relay",
         "liveness/broadcast_queue",

@@ -70,7 +70,7 @@ CORE_FLOORS = {
         {"schema", "delta"},
         {"chunks"},
         {"anchor"},
-        {"manifest", "terms"},
+        {"manifest", "conditions"},
         {"relay"},
         {"liveness"},
     ),

@@ -1,4 +1,4 @@
-"""The rule for unmasked deltas: each is added to the anchor under the terms of its height.
+"""The rule for unmasked deltas: each is added to the anchor under the conditions of its height.
 
     committed(h) = genesis + everything in the cuts 1..h         certified, equal everywhere
     live         = committed(h) + every valid delta held         what the next round starts from
@@ -17,7 +17,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from shoal.aggregation.rules.mesh_parameters import MeshParameters
-from shoal.aggregation.rules.next_terms import effective_members, next_terms
+from shoal.aggregation.rules.next_conditions import effective_members, next_conditions
 from shoal.aggregation.rules.rule import (
     Change,
     Cut,
@@ -35,7 +35,7 @@ from shoal.aggregation.rules.senders import ClearSender
 from shoal.aggregation.rules.shrinkage import ReadInitial, no_initial_weights
 from shoal.aggregation.sums.member import Masker
 from shoal.aggregation.weighting.basis import Weight
-from shoal.aggregation.weighting.contributions import contribution_of, first_terms
+from shoal.aggregation.weighting.contributions import contribution_of, first_conditions
 from shoal.aggregation.weighting.density import budget_for
 from shoal.aggregation.weighting.sample import Sample
 from shoal.compression.codec import SparseDelta, decode, expand, max_frame_bytes
@@ -43,22 +43,22 @@ from shoal.compression.frame import parse_frame
 from shoal.compression.layout import CHUNK
 from shoal.compression.vectors import Array
 from shoal.gossip.anchor import Anchor
+from shoal.gossip.conditions import Conditions, clip_scales
 from shoal.gossip.delta import Delta, DeltaHeader, Verify
 from shoal.gossip.relay.delta_index import DeltaIndex
 from shoal.gossip.schema import ModelSchema
-from shoal.gossip.terms import DeltaTerms, clip_scales
 
-# Decoded deltas to keep while the terms of a cut are computed; others are decoded for each use.
+# Decoded deltas to keep while a cut's conditions are computed; others are decoded for each use.
 HELD_BYTES_MAX = 128 << 20
 
 
 class Heights(Protocol):
-    """The newest committed height, and the terms of those that deltas may still name."""
+    """The newest committed height, and the conditions of those that deltas may still name."""
 
     @property
     def height(self) -> int: ...
 
-    def terms(self, height: int) -> DeltaTerms: ...
+    def conditions(self, height: int) -> Conditions: ...
 
 
 class DecodedDelta(NamedTuple):
@@ -73,10 +73,12 @@ def weigh(
     delta: Delta, base: Heights, schema: ModelSchema, sparse: SparseDelta | None = None
 ) -> DecodedDelta:
     """Compute a delta's increments without checking its signature. sparse: its decoded frame."""
-    header, terms = delta.header, base.terms(delta.header.height)
+    header, conditions = delta.header, base.conditions(delta.header.height)
     if sparse is None:
-        sparse = decode(delta.frame[:], schema.layout, kept_per_chunk=terms.kept_per_chunk)
-    increments = terms.increments(sparse, sender=header.sender, steps=header.steps, schema=schema)
+        sparse = decode(delta.frame[:], schema.layout, kept_per_chunk=conditions.kept_per_chunk)
+    increments = conditions.increments(
+        sparse, sender=header.sender, steps=header.steps, schema=schema
+    )
     return DecodedDelta(header, sparse, increments)
 
 
@@ -84,7 +86,7 @@ def weigh(
 class ClearRule(Rule):
     """schema: the trainable tensors. sampled: measure the gain and trust on a sample of them, with
     about `sample_size` parameters; None is the default of weighting/sample.py. own_gain,
-    ignores_timing, ignores_speed and sample_rounds: as in `next_terms`."""
+    ignores_timing, ignores_speed and sample_rounds: as in `next_conditions`."""
 
     schema: ModelSchema
     verify: Verify
@@ -96,9 +98,9 @@ class ClearRule(Rule):
     ignores_speed: bool = False
     sample_rounds: bool = False
 
-    def first_terms(self, roster: Roster) -> DeltaTerms:
+    def first_conditions(self, roster: Roster) -> Conditions:
         mesh = roster.mesh.worked_out(len(roster.members))
-        return first_terms(
+        return first_conditions(
             effective_members(roster),
             self.schema,
             kept_per_chunk=mesh.kept_per_chunk(len(roster.members)),
@@ -110,8 +112,8 @@ class ClearRule(Rule):
     def frame_bytes_max(self, kept_per_chunk: int = CHUNK) -> int:
         return max_frame_bytes(self.schema.layout, kept_per_chunk)
 
-    def cut_bytes(self, terms: DeltaTerms, count: int) -> float:
-        return count * budget_for(terms.kept_per_chunk, members=2) * self.schema.layout.total
+    def cut_bytes(self, conditions: Conditions, count: int) -> float:
+        return count * budget_for(conditions.kept_per_chunk, members=2) * self.schema.layout.total
 
     def open(
         self, delta: Delta, base: DeltaIndex, sparse: SparseDelta | None = None
@@ -120,26 +122,32 @@ class ClearRule(Rule):
         return weigh(delta, base, self.schema, sparse)
 
     def check(self, delta: Delta, base: DeltaIndex) -> Callable[[], DecodedDelta]:
-        header, schema, terms = delta.header, self.schema, self.require_valid(delta, base)
-        frame = parse_frame(delta.frame[:], schema.layout, kept_per_chunk=terms.kept_per_chunk)
-        added = terms.increments(frame, sender=header.sender, steps=header.steps, schema=schema)
+        header, schema, conditions = delta.header, self.schema, self.require_valid(delta, base)
+        frame = parse_frame(delta.frame[:], schema.layout, kept_per_chunk=conditions.kept_per_chunk)
+        added = conditions.increments(
+            frame, sender=header.sender, steps=header.steps, schema=schema
+        )
         return lambda: DecodedDelta(header, expand(frame, schema.layout), added)
 
-    def terms_after(self, base: Heights, cut: Deltas, roster: Roster) -> DeltaTerms:
+    def conditions_after(self, base: Heights, cut: Deltas, roster: Roster) -> Conditions:
         schema = self.schema
         ids = (delta.header.id for delta in cut)
         sample = Sample(schema, ids, self.sample_size) if self.sampled else None
         held, parts = _Held(sample), []
         for delta in cut:
-            terms = base.terms(delta.header.height)
-            frame = parse_frame(delta.frame[:], schema.layout, kept_per_chunk=terms.kept_per_chunk)
+            conditions = base.conditions(delta.header.height)
+            frame = parse_frame(
+                delta.frame[:], schema.layout, kept_per_chunk=conditions.kept_per_chunk
+            )
             load = partial(held.load, delta, schema)
             parts.append(
-                contribution_of(delta.header, frame, terms=terms, schema=schema, load=load)
+                contribution_of(
+                    delta.header, frame, conditions=conditions, schema=schema, load=load
+                )
             )
         measured = schema if sample is None else sample.schema
-        previous, gain = base.terms(base.height), self.own_gain
-        return next_terms(
+        previous, gain = base.conditions(base.height), self.own_gain
+        return next_conditions(
             previous,
             parts,
             roster,
@@ -151,10 +159,15 @@ class ClearRule(Rule):
         )
 
     def apply_cut(
-        self, base: DeltaIndex, anchor: Anchor, cut: Deltas, terms: DeltaTerms, earlier: Earlier
+        self,
+        base: DeltaIndex,
+        anchor: Anchor,
+        cut: Deltas,
+        conditions: Conditions,
+        earlier: Earlier,
     ) -> Outcome:
         self.add(anchor, cut, base)
-        return Outcome.of(base, anchor, cut, terms, self.read_initial)
+        return Outcome.of(base, anchor, cut, conditions, self.read_initial)
 
     def add(self, anchor: Anchor, deltas: Deltas, base: DeltaIndex) -> None:
         """Check deltas, and add them."""
@@ -221,7 +234,7 @@ class ClearTally(TimedTally):
         for delta in expired:
             header, sparse = delta.header, self.rule.undo(self.live, delta, base)
             if header.sender == self.me:
-                scales = clip_scales(base.terms(header.height), sparse, header.steps)
+                scales = clip_scales(base.conditions(header.height), sparse, header.steps)
                 own.append(Expired(header, sparse, scales))
         return own
 
@@ -262,11 +275,13 @@ class ClearTally(TimedTally):
             return None
         anchor = self.live.copy()
 
-        def finish(base: DeltaIndex, cut: Deltas, terms: DeltaTerms, surplus: Deltas) -> Outcome:
+        def finish(
+            base: DeltaIndex, cut: Deltas, conditions: Conditions, surplus: Deltas
+        ) -> Outcome:
             for delta in surplus:
                 self.rule.undo(anchor, delta, base)
             self.rule.add(anchor, [each for each in cut if each.header.reference not in held], base)
-            return Outcome.of(base, anchor, cut, terms, self.rule.read_initial)
+            return Outcome.of(base, anchor, cut, conditions, self.rule.read_initial)
 
         return Shortcut(sorted(held - set(cut)), finish)
 

@@ -45,26 +45,26 @@ from shoal.compression.dense import DenseFrame, Piece, dense_bytes, pieces
 from shoal.compression.layout import CHUNK
 from shoal.compression.vectors import Array, norm
 from shoal.gossip.anchor import Anchor
+from shoal.gossip.conditions import FULL_PERMILLE, Conditions
 from shoal.gossip.delta import COUNTER_MAX, Delta, DeltaHeader, Verify
 from shoal.gossip.errors import DeltaError, GossipError
 from shoal.gossip.relay.delta_index import DeltaIndex
 from shoal.gossip.relay.settled import SettledState
 from shoal.gossip.schema import ModelSchema
-from shoal.gossip.terms import FULL_PERMILLE, DeltaTerms
 
 # An honest member has one pending delta, or with secure aggregation one for each recent height.
 PENDING_MAX = 8
 TOO_FEW = "a round left the model unchanged, because too few members had examples"
 
 
-def trainers(terms: DeltaTerms) -> frozenset[bytes]:
+def trainers(conditions: Conditions) -> frozenset[bytes]:
     """The members that have declared training data."""
-    return frozenset(member for member, weight in terms.weights if weight)
+    return frozenset(member for member, weight in conditions.weights if weight)
 
 
 def rounds_added(settled: SettledState, height: int) -> int:
     """How many rounds the checkpoint of a recent height has counted; -1 if it made one void."""
-    return (settled.terms(height).rounds or 0) - (settled.terms(height - 1).rounds or 0)
+    return (settled.conditions(height).rounds or 0) - (settled.conditions(height - 1).rounds or 0)
 
 
 @dataclass
@@ -83,21 +83,23 @@ class ExactRule(Rule):
     def proximal_mu(self) -> float:
         return self.strategy.proximal_mu
 
-    def updates_min(self, mesh: MeshParameters, terms: DeltaTerms) -> int:
+    def updates_min(self, mesh: MeshParameters, conditions: Conditions) -> int:
         """How many updates a round needs: by default, those of most members with data."""
-        return max(self.strategy.min_updates, mesh.min_updates or len(trainers(terms)) // 2 + 1)
+        return max(
+            self.strategy.min_updates, mesh.min_updates or len(trainers(conditions)) // 2 + 1
+        )
 
-    def first_terms(self, roster: Roster) -> DeltaTerms:
+    def first_conditions(self, roster: Roster) -> Conditions:
         unknown = (math.inf,) * len(self.schema.tensors)
-        return self._terms(roster, height=0, tokens=0, rounds=0, bounds=unknown)
+        return self._conditions(roster, height=0, tokens=0, rounds=0, bounds=unknown)
 
-    def _terms(
+    def _conditions(
         self, roster: Roster, *, height: int, tokens: int, rounds: int, bounds: tuple[float, ...]
-    ) -> DeltaTerms:
+    ) -> Conditions:
         """The weights only record the declared sizes. Each update carries the one that counts."""
         total = max(1, sum(size for _, size, _ in roster.members))
         shares = tuple((member, size / total) for member, size, _ in sorted(roster.members))
-        return DeltaTerms(
+        return Conditions(
             height=height,
             alpha=1.0,
             weights=roster.weights or shares,
@@ -111,7 +113,7 @@ class ExactRule(Rule):
     def frame_bytes_max(self, kept_per_chunk: int = CHUNK) -> int:
         return dense_bytes(self.schema.layout, self.bits)
 
-    def cut_bytes(self, terms: DeltaTerms, count: int) -> float:
+    def cut_bytes(self, conditions: Conditions, count: int) -> float:
         return count * self.frame_bytes_max()
 
     def check(self, delta: Delta, base: DeltaIndex) -> Callable[[], Any]:
@@ -129,10 +131,10 @@ class ExactRule(Rule):
         """Read all of a frame once, so that no invalid update becomes pending; returns its norm."""
         return math.hypot(*map(norm, self._frame(delta)))
 
-    def terms_after(self, base: DeltaIndex, cut: Deltas, roster: Roster) -> DeltaTerms:
-        before = base.terms(base.height)
+    def conditions_after(self, base: DeltaIndex, cut: Deltas, roster: Roster) -> Conditions:
+        before = base.conditions(base.height)
         updates = self._updates_of_round(before, cut, roster.mesh)
-        return self._terms(
+        return self._conditions(
             roster,
             height=before.height + 1,
             tokens=before.tokens + sum(each.tokens for each in updates),
@@ -141,15 +143,15 @@ class ExactRule(Rule):
         )
 
     def _updates_of_round(
-        self, terms: DeltaTerms, cut: Deltas, mesh: MeshParameters
+        self, conditions: Conditions, cut: Deltas, mesh: MeshParameters
     ) -> Sequence[DeltaHeader]:
         """Return the updates that count; raises GossipError if the cut is no valid round."""
-        senders = {delta.header.sender for delta in cut} & terms.members
-        if cut and not len(cut) == len(senders) >= (least := self.updates_min(mesh, terms)):
+        senders = {delta.header.sender for delta in cut} & conditions.members
+        if cut and not len(cut) == len(senders) >= (least := self.updates_min(mesh, conditions)):
             raise GossipError(
                 "bad-round", f"a round needs one update each from at least {least} members"
             )
-        if not terms.rounds and outranked(self._bases(self._frames(cut))):
+        if not conditions.rounds and outranked(self._bases(self._frames(cut))):
             return ()
         return [delta.header for delta in cut]
 
@@ -161,7 +163,12 @@ class ExactRule(Rule):
         return {who: it.basis for who, it in frames.items() if it.weight and self.strategy.weighted}
 
     def apply_cut(
-        self, base: DeltaIndex, anchor: Anchor, cut: Deltas, terms: DeltaTerms, earlier: Earlier
+        self,
+        base: DeltaIndex,
+        anchor: Anchor,
+        cut: Deltas,
+        conditions: Conditions,
+        earlier: Earlier,
     ) -> Outcome:
         for delta in cut:
             self.require_valid(delta, base)
@@ -169,7 +176,7 @@ class ExactRule(Rule):
         refused = outranked(bases := self._bases(frames))
         weights = {who: it.weight for who, it in frames.items() if it.weight and who not in refused}
         problems: tuple[str, ...] = (MIXED[max(bases.values())],) if refused else ()
-        if refused and not terms.rounds:
+        if refused and not conditions.rounds:
             weights = {}
         elif cut and len(weights) < self.strategy.min_updates:
             weights, problems = {}, (*problems, TOO_FEW)
@@ -188,14 +195,14 @@ class ExactRule(Rule):
             return this.combined(lambda member: frames[member].read(piece), aggregate)
 
         everyone = dict.fromkeys(sorted(frames), 0.0) | shares
-        return self._outcome(base, anchor, cut, terms, everyone, combined, problems)
+        return self._outcome(base, anchor, cut, conditions, everyone, combined, problems)
 
     def _outcome(
         self,
         base: DeltaIndex,
         anchor: Anchor,
         cut: Deltas,
-        terms: DeltaTerms,
+        conditions: Conditions,
         shares: Mapping[bytes, float],
         combined: Callable[[Piece], Values],
         problems: tuple[str, ...],
@@ -203,9 +210,9 @@ class ExactRule(Rule):
         if any(shares.values()):
             anchor = anchor.copy() if anchor.addresses else anchor
             problems += take_step(
-                anchor, self.strategy, combined, terms.rounds or 0, self.statistics
+                anchor, self.strategy, combined, conditions.rounds or 0, self.statistics
             )
-        outcome = Outcome.of(base, anchor, cut, terms, no_initial_weights)
+        outcome = Outcome.of(base, anchor, cut, conditions, no_initial_weights)
         return replace(outcome, shares=shares, problems=problems)
 
     def parts(self, base: DeltaIndex, cut: Deltas, outcome: Outcome) -> dict[bytes, Part]:
@@ -254,12 +261,15 @@ class ExactTally(Tally):
         self.settled = self.index.settled
 
     @property
-    def terms(self) -> DeltaTerms:
-        """The terms of this tally's height, which lags behind the index during a commit."""
-        return self.settled.recent_terms[-1]
+    def conditions(self) -> Conditions:
+        """The conditions of this tally's height, which lags behind the index during a commit."""
+        return self.settled.recent_conditions[-1]
 
     def _pending(self) -> list[tuple[DeltaHeader, Any]]:
-        held, members = sorted(self._held.values(), key=lambda it: it[0].key), self.terms.members
+        held, members = (
+            sorted(self._held.values(), key=lambda it: it[0].key),
+            self.conditions.members,
+        )
         return [each for each in held if each[0].sender in members]
 
     def _for_cut(self) -> list[DeltaHeader]:
@@ -300,7 +310,7 @@ class ExactTally(Tally):
         return [Closed(frozenset(outcome.shares))]
 
     def _expected(self) -> frozenset[bytes]:
-        return trainers(self.terms)
+        return trainers(self.conditions)
 
     def _was_cut_short(self, senders: Collection[bytes], earlier: Earlier | None) -> bool:
         """Whether these senders of the newest cut have started a round again, without waiting."""
@@ -308,7 +318,7 @@ class ExactTally(Tally):
 
     def _due_updates(self, base: DeltaIndex) -> frozenset[bytes]:
         """The members whose updates the round that has just ended should have had."""
-        return trainers(self.terms)
+        return trainers(self.conditions)
 
     def roll_call(self, mesh: MeshParameters) -> RollCall:
         """The state of the open round, from which closing.py decides when it ends."""
@@ -319,8 +329,8 @@ class ExactTally(Tally):
         return last[1]
 
     def _count(self, mesh: MeshParameters) -> RollCall:
-        height, sent = self.terms.height, frozenset(each.sender for each in self._for_cut())
-        least = self.rule.updates_min(mesh, self.terms)
+        height, sent = self.conditions.height, frozenset(each.sender for each in self._for_cut())
+        least = self.rule.updates_min(mesh, self.conditions)
         return RollCall(height, sent, self._expected(), self._missed, least, len(sent) >= least)
 
     def cut(self, limit: int) -> Cut:
@@ -340,8 +350,10 @@ class ExactTally(Tally):
             return None
         live = self.live
 
-        def finish(base: DeltaIndex, cut: Deltas, terms: DeltaTerms, surplus: Deltas) -> Outcome:
+        def finish(
+            base: DeltaIndex, cut: Deltas, conditions: Conditions, surplus: Deltas
+        ) -> Outcome:
             anchor = live if live.addresses else live.copy()
-            return self.rule.apply_cut(base, anchor, cut, terms, earlier)
+            return self.rule.apply_cut(base, anchor, cut, conditions, earlier)
 
         return Shortcut((), finish)

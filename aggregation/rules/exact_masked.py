@@ -38,10 +38,10 @@ from shoal.compression.dense import Piece
 from shoal.compression.layout import CHUNK
 from shoal.compression.vectors import Array
 from shoal.gossip.anchor import Anchor
+from shoal.gossip.conditions import Conditions
 from shoal.gossip.delta import Delta, DeltaHeader
 from shoal.gossip.errors import GossipError
 from shoal.gossip.relay.delta_index import DeltaIndex
-from shoal.gossip.terms import DeltaTerms
 
 REJECTED = "a round was repeated, because its sum failed the check"
 # The step of a round that starts again, which comes after any other.
@@ -84,9 +84,9 @@ class ExactMaskedRule(ExactRule):
     has_range: bool = True
     is_masked = True
 
-    def summands_min(self, terms: DeltaTerms) -> int:
+    def summands_min(self, conditions: Conditions) -> int:
         """How many updates a sum must include before it may be revealed."""
-        return summands_min(len(terms.members)) if self.is_masked else 1
+        return summands_min(len(conditions.members)) if self.is_masked else 1
 
     @cached_property
     def full(self) -> wide.Positions:
@@ -109,22 +109,29 @@ class ExactMaskedRule(ExactRule):
         return not isinstance(self._message(delta), Keys)
 
     def _updates_of_round(
-        self, terms: DeltaTerms, cut: Deltas, mesh: MeshParameters
+        self, conditions: Conditions, cut: Deltas, mesh: MeshParameters
     ) -> Sequence[DeltaHeader]:
         kinds = {(each.header.sender, is_update(each.frame)) for each in cut}
-        if len(kinds) < len(cut) or any(each.header.height != terms.height for each in cut):
+        if len(kinds) < len(cut) or any(each.header.height != conditions.height for each in cut):
             raise GossipError("bad-round", "the round has a repeated or an outdated message")
         updates = [each.header for each in cut if is_update(each.frame)]
         is_mixed = outranked(bases_of((each.header.sender, self._message(each)) for each in cut))
-        return updates if len(updates) >= self.summands_min(terms) and not is_mixed else ()
+        return updates if len(updates) >= self.summands_min(conditions) and not is_mixed else ()
 
     def apply_cut(
-        self, base: DeltaIndex, anchor: Anchor, cut: Deltas, terms: DeltaTerms, earlier: Earlier
+        self,
+        base: DeltaIndex,
+        anchor: Anchor,
+        cut: Deltas,
+        conditions: Conditions,
+        earlier: Earlier,
     ) -> Outcome:
         for delta in cut:
             self.require_valid(delta, base)
         opening, _ = self.rounds(base, earlier)
-        keys = RoundMessages.of(terms.height, [(it.header, self._message(it)) for it in cut]).keys
+        keys = RoundMessages.of(
+            conditions.height, [(it.header, self._message(it)) for it in cut]
+        ).keys
         sums, unopened = open_all(opening, keys)
         members = [member for each in sums for member in each.members]
         bases = bases_of(item for it in opening for item in it.updates.items())
@@ -134,7 +141,7 @@ class ExactMaskedRule(ExactRule):
             mean = wide.Mean([each.quantized for each in sums], anchor.trainable, self.full)
         else:
             problems += (REJECTED,)
-        outcome = self._applied(base, anchor, cut, terms, members, bases, mean, problems)
+        outcome = self._applied(base, anchor, cut, conditions, members, bases, mean, problems)
         has_failed = not (members and mean) and not all(each.is_stored for each in opening)
         return self._voided(base, cut, earlier, outcome) if has_failed else outcome
 
@@ -150,7 +157,7 @@ class ExactMaskedRule(ExactRule):
         base: DeltaIndex,
         anchor: Anchor,
         cut: Deltas,
-        terms: DeltaTerms,
+        conditions: Conditions,
         members: Collection[bytes],
         bases: Mapping[bytes, int],
         mean: Mean | None,
@@ -168,7 +175,7 @@ class ExactMaskedRule(ExactRule):
             return -mean.of(piece)
 
         shares = dict.fromkeys(sorted(members), share)
-        return self._outcome(base, anchor, cut, terms, shares, combined, problems)
+        return self._outcome(base, anchor, cut, conditions, shares, combined, problems)
 
     def parts(self, base: DeltaIndex, cut: Deltas, outcome: Outcome) -> dict[bytes, Part]:
         """Individual contributions to a sum are unknown."""
@@ -198,7 +205,7 @@ class ExactMaskedTally(ExactTally):
         self.begun = [each for each in begun if each.begins and not self.opening]
         if self.begun and earlier and self._lacks_keys(earlier):
             self.begun = []
-        members = self.index.settled.recent_terms[-1].members
+        members = self.index.settled.recent_conditions[-1].members
         plans = {it.group[place]: it.keys_at(place).plan for it in self.begun for place in it.able}
         # The intents of the members that can take part in the round that has begun.
         self._plans = {member: plan for member, plan in plans.items() if member in members}
@@ -223,7 +230,7 @@ class ExactMaskedTally(ExactTally):
         return {
             (header.sender, is_update): header
             for header, is_update in reversed(self._pending())
-            if header.height == self.terms.height
+            if header.height == self.conditions.height
         }
 
     def _for_cut(self) -> list[DeltaHeader]:
@@ -239,7 +246,7 @@ class ExactMaskedTally(ExactTally):
             return False
         # Otherwise one member could hold up the run. Shares are revealed only after a sum.
         follows_sum = any(keys.revealed for each in self.begun for keys in each.keys.values())
-        return (follows_sum or self.terms.height == 1) and bool(restarted & self._expected())
+        return (follows_sum or self.conditions.height == 1) and bool(restarted & self._expected())
 
     def _was_cut_short(self, senders: Collection[bytes], earlier: Earlier | None) -> bool:
         is_given_up = bool(self.begun) and not self._has_updates(earlier or {})
@@ -253,7 +260,7 @@ class ExactMaskedTally(ExactTally):
 
     def _expected(self) -> frozenset[bytes]:
         if not self.begun:
-            return self.terms.members
+            return self.conditions.members
         return frozenset(each for each, plan in self._plans.items() if plan != RoundIntent.FOLLOW)
 
     def _due_updates(self, base: DeltaIndex) -> frozenset[bytes]:
@@ -261,23 +268,23 @@ class ExactMaskedTally(ExactTally):
         resting = {member for member, each in keys if each.plan == RoundIntent.FOLLOW}
         # The keys were sent two checkpoints ago, before any later member could send its own.
         invited = {member for each in self.opening for member in each.group}
-        return (trainers(self.terms) & invited) - resting
+        return (trainers(self.conditions) & invited) - resting
 
     def roll_call(self, mesh: MeshParameters) -> RollCall:
         return self._roll(self._current())
 
     def _roll(self, current: Collection[tuple[bytes, bool]]) -> RollCall:
-        terms = self.terms
+        conditions = self.conditions
         sent, expected = frozenset(member for member, _ in current), self._expected()
-        least = self.rule.summands_min(terms)
+        least = self.rule.summands_min(conditions)
         # Keys count too: if an update that the round needs never comes, their senders are enough
         # to start it again after the deadline.
         is_enough = len(sent) >= least
         unable = sent - {member for member, is_update in current if is_update}
         if self._starts_again(current):
             keys = frozenset(member for member, is_update in current if not is_update)
-            return RollCall(terms.height, keys, keys, self._missed, least, True, STARTS_AGAIN)
+            return RollCall(conditions.height, keys, keys, self._missed, least, True, STARTS_AGAIN)
         if self.begun and len(self._plans.keys() - unable) < least:
             # Too few can still send an update, so the round starts again at once.
             is_enough, expected = True, sent
-        return RollCall(terms.height, sent, expected, self._missed, least, is_enough)
+        return RollCall(conditions.height, sent, expected, self._missed, least, is_enough)

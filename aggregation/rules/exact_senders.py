@@ -22,9 +22,9 @@ from shoal.compression.residual import Residual
 from shoal.compression.select import NonFiniteError
 from shoal.compression.vectors import Array
 from shoal.gossip.anchor import Anchor
+from shoal.gossip.conditions import Conditions, Restored
 from shoal.gossip.delta import TOKENS_MAX, Delta, DeltaHeader
 from shoal.gossip.relay.settled import SettledState
-from shoal.gossip.terms import DeltaTerms, Restored
 
 STEPS_MAX = (1 << 32) - 1
 # In a repeated secure round, an update's secret factor differs from 1 by up to this. It is 1 on
@@ -50,7 +50,7 @@ class Rounds(Protocol):
     shares: Mapping[bytes, float]
 
     @property
-    def terms(self) -> DeltaTerms: ...
+    def conditions(self) -> Conditions: ...
 
 
 class SecureRounds(Rounds, Protocol):
@@ -103,13 +103,13 @@ class ExactSender:
         """Whether it has training for its next update, even without a further round."""
         return bool(self._steps) or (self._sent is not None and self._sent.is_lost)
 
-    def can_send(self, terms: DeltaTerms) -> bool:
+    def can_send(self, conditions: Conditions) -> bool:
         sent = self._sent
-        return self._tally.terms.height == terms.height and (sent is None or sent.is_lost)
+        return self._tally.conditions.height == conditions.height and (sent is None or sent.is_lost)
 
-    def next_delta(self, terms: DeltaTerms) -> Draft | None:
-        terms = self._tally.terms
-        if not (self.has_unsent and self.can_send(terms)):
+    def next_delta(self, conditions: Conditions) -> Draft | None:
+        conditions = self._tally.conditions
+        if not (self.has_unsent and self.can_send(conditions)):
             return None
         values, steps, tokens = self.residual.error, self._steps, self._tokens
         weight = self._weight
@@ -125,7 +125,7 @@ class ExactSender:
         except wide.OutOfRange:
             self._forget()
             raise
-        draft = Draft(frame, terms.height, min(steps, STEPS_MAX), min(tokens, TOKENS_MAX))
+        draft = Draft(frame, conditions.height, min(steps, STEPS_MAX), min(tokens, TOKENS_MAX))
         # An update that is only sent again is no further round.
         self.keys_made += not self._steps
         self._sent = Sent(values, draft._replace(frame=b""), weight)
@@ -183,12 +183,12 @@ class ExactSender:
     def unsent(self) -> Draft:
         """Return the residual, for `resume`. Raises NonFiniteError."""
         frame = self._dense(self.residual.error, self._weight, 32)
-        return Draft(frame, self._tally.terms.height, self._steps, self._tokens)
+        return Draft(frame, self._tally.conditions.height, self._steps, self._tokens)
 
     def resume(self, newest: Delta | None, unsent: Draft | None) -> None:
         """Continue from the member's newest delta and stored residual; raises FrameError."""
         # Training from before a restore must not reach the restored model.
-        restored = self._tally.terms.restored.height
+        restored = self._tally.conditions.restored.height
         if newest is not None and newest.header.height >= restored:
             header = newest.header
             draft = Draft(b"", header.height, header.steps, header.tokens)
@@ -227,8 +227,8 @@ class ExactMaskedSender(ExactSender):
         self._member, self._full = member, full
         # In earlier runs, every second delta was an update.
         self.keys_made, self._spoke_at = made - made // 2, -1
-        restored = tally.terms.restored
-        self._repeats = bool(restored.number) and tally.terms.height <= restored.height + 2
+        restored = tally.conditions.restored
+        self._repeats = bool(restored.number) and tally.conditions.height <= restored.height + 2
 
     def on_change(self, change: Change) -> bool:
         if isinstance(change, Restored):
@@ -246,8 +246,8 @@ class ExactMaskedSender(ExactSender):
     def _open_round(self) -> Round | None:
         return next(filter(self._member.is_able, self._tally.begun), None)
 
-    def can_send(self, terms: DeltaTerms) -> bool:
-        return super().can_send(terms) and self._open_round() is not None
+    def can_send(self, conditions: Conditions) -> bool:
+        return super().can_send(conditions) and self._open_round() is not None
 
     def _encode(self, values: Array, weight: Weight) -> bytes:
         begun, tally = self._open_round(), self._tally
@@ -257,7 +257,7 @@ class ExactMaskedSender(ExactSender):
         return replace(self._member.update(begun, quantized), basis=weight.basis).to_bytes()
 
     def _after(self, sent: Sent, closed: Closed) -> Sent | None:
-        tally, age = self._tally, self._tally.terms.height - sent.draft.height
+        tally, age = self._tally, self._tally.conditions.height - sent.draft.height
         if closed.members is None:
             # After a download, this node cannot know whether the sum was unmasked.
             return super()._after(sent, closed)
@@ -274,19 +274,19 @@ class ExactMaskedSender(ExactSender):
         return None
 
     def _owes_keys(self) -> bool:
-        terms = self._tally.terms
-        is_silent = terms.height != self._spoke_at and self._me in terms.members
+        conditions = self._tally.conditions
+        is_silent = conditions.height != self._spoke_at and self._me in conditions.members
         return is_silent and self._open_round() is None
 
     def keys(self, *, trains: bool) -> Draft | None:
         if not self._owes_keys():
             return None
-        terms = self._tally.terms
+        conditions = self._tally.conditions
         opened = next((each for each in self._tally.opening if self._me in each.group), None)
         plan = RoundIntent.WAIT if trains else RoundIntent.FOLLOW
-        self._spoke_at = terms.height
-        keys = self._member.keys(terms.height, terms.members, opened, plan, self._ask())
-        return Draft(keys.to_bytes(), terms.height, 1, KEYS_TOKENS)
+        self._spoke_at = conditions.height
+        keys = self._member.keys(conditions.height, conditions.members, opened, plan, self._ask())
+        return Draft(keys.to_bytes(), conditions.height, 1, KEYS_TOKENS)
 
     def resume(self, newest: Delta | None, unsent: Draft | None) -> None:
         """A masked update cannot be read back."""

@@ -46,15 +46,15 @@ from shoal.aggregation.sums.recovery import (
     open_all,
 )
 from shoal.aggregation.sums.ring import packed_bytes, width_for
-from shoal.aggregation.sums.step import Step, apply, step_of, terms_after
+from shoal.aggregation.sums.step import Step, apply, conditions_after, step_of
 from shoal.aggregation.weighting.basis import Weight
 from shoal.compression.layout import CHUNK
 from shoal.gossip.anchor import Anchor
+from shoal.gossip.conditions import Conditions
 from shoal.gossip.delta import Delta, DeltaHeader, Verify
 from shoal.gossip.relay.delta_index import DeltaIndex
 from shoal.gossip.relay.settled import CUT_MAX
 from shoal.gossip.schema import ModelSchema
-from shoal.gossip.terms import DeltaTerms
 
 Parsed = tuple[DeltaHeader, Message]
 
@@ -77,16 +77,16 @@ class MaskedRule(Rule):
         self._read_initial = read_initial
         self.rounds = MaskedRounds(lambda delta: self.parse(delta.frame[:]))
 
-    def first_terms(self, roster: Roster) -> DeltaTerms:
+    def first_conditions(self, roster: Roster) -> Conditions:
         limit = roster.mesh.worked_out(len(roster.members)).largest_first_value
-        terms = ClearRule(self.schema, self.verify).first_terms(roster)
-        return replace(terms, clip=(limit,) * len(self.schema.tensors))
+        conditions = ClearRule(self.schema, self.verify).first_conditions(roster)
+        return replace(conditions, clip=(limit,) * len(self.schema.tensors))
 
     def frame_bytes_max(self, kept_per_chunk: int = CHUNK) -> int:
         return frame_bytes_max(self.schema, is_weighted=self.is_weighted)
 
-    def cut_bytes(self, terms: DeltaTerms, count: int) -> float:
-        width = width_for(min(len(terms.members), GROUP_MAX))
+    def cut_bytes(self, conditions: Conditions, count: int) -> float:
+        width = width_for(min(len(conditions.members), GROUP_MAX))
         return count // 2 * packed_bytes(self.schema.layout.total, width)
 
     def check(self, delta: Delta, base: DeltaIndex) -> Callable[[], Parsed]:
@@ -97,32 +97,39 @@ class MaskedRule(Rule):
         """Decode an untrusted frame of this mesh; raises DeltaError."""
         return parse_message(frame, self.schema, is_weighted=self.is_weighted)
 
-    def terms_after(self, base: DeltaIndex, cut: Deltas, roster: Roster) -> DeltaTerms:
-        return terms_after(
-            base.terms(base.height),
+    def conditions_after(self, base: DeltaIndex, cut: Deltas, roster: Roster) -> Conditions:
+        return conditions_after(
+            base.conditions(base.height),
             [member for member, *_ in roster.members],
             tokens=sum(delta.header.tokens for delta in cut if is_update(delta.frame)),
             kept_per_chunk=roster.mesh.kept_per_chunk(len(roster.members)),
         )
 
     def apply_cut(
-        self, base: DeltaIndex, anchor: Anchor, cut: Deltas, terms: DeltaTerms, earlier: Earlier
+        self,
+        base: DeltaIndex,
+        anchor: Anchor,
+        cut: Deltas,
+        conditions: Conditions,
+        earlier: Earlier,
     ) -> Outcome:
         opening, _ = self.rounds(base, earlier)
         opened_deltas = [self.open(delta, base) for delta in cut]
-        step, problems = self.step(opening, opened_deltas, base.terms(base.height))
+        step, problems = self.step(opening, opened_deltas, base.conditions(base.height))
         if step is not None:
             apply(anchor, step)
-        outcome = Outcome.of(base, anchor, cut, terms, self._read_initial)
+        outcome = Outcome.of(base, anchor, cut, conditions, self._read_initial)
         return replace(outcome, step=step, problems=tuple(map(str, problems)))
 
     def step(
-        self, opening: Iterable[Round], opened_deltas: Iterable[Parsed], terms: DeltaTerms
+        self, opening: Iterable[Round], opened_deltas: Iterable[Parsed], conditions: Conditions
     ) -> tuple[Step | None, list[NotOpened]]:
         """A round's change to the anchor (None if there is none), and why some groups have no
         sum."""
-        sums, problems = open_all(opening, RoundMessages.of(terms.height + 1, opened_deltas).keys)
-        return (step_of(sums, terms.clip, self.schema) if sums else None), problems
+        sums, problems = open_all(
+            opening, RoundMessages.of(conditions.height + 1, opened_deltas).keys
+        )
+        return (step_of(sums, conditions.clip, self.schema) if sums else None), problems
 
     def parts(self, base: DeltaIndex, cut: Deltas, outcome: Outcome) -> dict[bytes, Part]:
         """Equal parts, because individual contributions to a sum are unknown."""
@@ -156,8 +163,8 @@ class MaskedTally(TimedTally):
         self.live, self._earlier = committed, earlier
         # The step that the live anchor already contains of the round being unmasked.
         self._step: Step | None = None
-        # The terms of this tally's height, which lags behind the index while a cut is committed.
-        self.terms = self.index.terms(self.index.height)
+        # Those of this tally's height, which lags behind the index while a cut is committed.
+        self.conditions = self.index.conditions(self.index.height)
         return []
 
     def updates(self) -> Sequence[DeltaHeader]:
@@ -167,20 +174,20 @@ class MaskedTally(TimedTally):
         return [header for header, message in current if not isinstance(message, Keys)]
 
     def is_applied(self) -> bool:
-        is_current = self.terms.height == self.index.height
+        is_current = self.conditions.height == self.index.height
         return is_current and not any(each.counts for each in self.opening)
 
     def add(self, opened: Parsed) -> list[Change]:
         self._messages[opened[0].id] = opened
         if self._step is not None or not any(each.counts for each in self.opening):
             return []
-        step, problems = self.rule.step(self.opening, self._messages.values(), self.terms)
+        step, problems = self.rule.step(self.opening, self._messages.values(), self.conditions)
         # Groups with too few members stay masked whatever arrives.
         if step is None or any(problem.reason == "too-few-shares" for problem in problems):
             return []
         apply(self.live, step)
         self._step = step
-        return [Summed(self.terms.height - 1, step, 1)]
+        return [Summed(self.conditions.height - 1, step, 1)]
 
     def commit(
         self,
@@ -223,7 +230,7 @@ class MaskedTally(TimedTally):
         return plans, sent, expected - (excused - sent)
 
     def _are_too_few(self, plans: dict[bytes, RoundIntent]) -> bool:
-        members = len(self.terms.members)
+        members = len(self.conditions.members)
         return members - [*plans.values()].count(RoundIntent.FOLLOW) < summands_min(members)
 
     def lacks_senders(self) -> bool:
@@ -246,7 +253,7 @@ class MaskedTally(TimedTally):
         A checkpoint with only keys is useful only if they unmask a sum or let a new round begin.
         """
         plans, sent, expected = self._progress(away)
-        enough = summands_min(len(self.terms.members))
+        enough = summands_min(len(self.conditions.members))
         if len(plans) < enough:
             return ""
         if expected:
@@ -279,11 +286,13 @@ class MaskedTally(TimedTally):
             return None
         anchor, step = self.live.copy(), self._step
 
-        def finish(base: DeltaIndex, cut: Deltas, terms: DeltaTerms, surplus: Deltas) -> Outcome:
+        def finish(
+            base: DeltaIndex, cut: Deltas, conditions: Conditions, surplus: Deltas
+        ) -> Outcome:
             # The cut's keys may unmask another sum than the pending ones, or none.
             if step is not None:
                 apply(anchor, step, sign=-1)
-            return self.rule.apply_cut(base, anchor, cut, terms, earlier)
+            return self.rule.apply_cut(base, anchor, cut, conditions, earlier)
 
         return Shortcut((), finish)
 

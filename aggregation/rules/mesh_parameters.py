@@ -58,7 +58,7 @@ class MeshParameters:
     """error feedback: the residual's decay factor per round"""
     start_share: float = _declare(0.3, Declared(0.0, 1.0, "d"))
     """fraction of the residual that is applied before each round"""
-    # Later heights measure theirs (gossip/terms.py).
+    # Later heights measure theirs (gossip/conditions.py).
     alpha: float = _declare(
         1.0,
         Declared(

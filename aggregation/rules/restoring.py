@@ -11,36 +11,45 @@ from dataclasses import replace
 
 from shoal.aggregation.rules.rule import Outcome, Roster, Rule
 from shoal.gossip.anchor import Anchor
+from shoal.gossip.conditions import Conditions, Restored
 from shoal.gossip.errors import GossipError
 from shoal.gossip.manifest import Manifest
 from shoal.gossip.relay.delta_index import DeltaIndex
 from shoal.gossip.relay.settled import SettledState
-from shoal.gossip.terms import DeltaTerms, Restored
 
 
-def source_of(before: DeltaTerms, basis: Roster | DeltaTerms) -> int | None:
+def source_of(before: Conditions, basis: Roster | Conditions) -> int | None:
     """Return the height that the checkpoint after `before` restores, or None if it is no restore.
 
-    `basis` is what the ledger has decided, or that checkpoint's certified terms.
+    `basis` is what the ledger has decided, or that checkpoint's certified conditions.
     """
     number, source, *_ = basis.restore if isinstance(basis, Roster) else basis.restored
     return source if number > before.restored.number else None
 
 
-def restored_terms(
+def restored_conditions(
     rule: Rule, base: DeltaIndex, source: SettledState, roster: Roster
-) -> DeltaTerms:
-    """Return the terms of the restore that follows `base`, for the roster's members."""
-    height, terms = base.height + 1, rule.terms_after(DeltaIndex(base.mesh_id, source), (), roster)
+) -> Conditions:
+    """Return the conditions of the restore that follows `base`, for the roster's members."""
+    height, conditions = (
+        base.height + 1,
+        rule.conditions_after(DeltaIndex(base.mesh_id, source), (), roster),
+    )
     if not roster.rewinds:
-        now = base.terms(base.height)
-        terms = replace(terms, tokens=now.tokens, rounds=now.rounds)
-    stage = source.terms(source.height).stage
-    return replace(terms, height=height, stage=stage, restored=Restored(*roster.restore, height))
+        now = base.conditions(base.height)
+        conditions = replace(conditions, tokens=now.tokens, rounds=now.rounds)
+    stage = source.conditions(source.height).stage
+    return replace(
+        conditions, height=height, stage=stage, restored=Restored(*roster.restore, height)
+    )
 
 
-def restored_outcome(base: DeltaIndex, source: Anchor, cut: Sized, terms: DeltaTerms) -> Outcome:
+def restored_outcome(
+    base: DeltaIndex, source: Anchor, cut: Sized, conditions: Conditions
+) -> Outcome:
     """Return the state after a restore; raises GossipError."""
     if len(cut):
         raise GossipError("bad-restore", "a checkpoint that restores another cannot have deltas")
-    return Outcome(source, Manifest.of(source), terms, base.settled.after((), terms), False)
+    return Outcome(
+        source, Manifest.of(source), conditions, base.settled.after((), conditions), False
+    )

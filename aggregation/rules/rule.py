@@ -33,11 +33,11 @@ from shoal.compression.layout import CHUNK
 from shoal.compression.residual import Residual
 from shoal.compression.vectors import Array
 from shoal.gossip.anchor import Anchor
+from shoal.gossip.conditions import Conditions, Restored
 from shoal.gossip.delta import Delta, DeltaHeader, DeltaReference, Verify
 from shoal.gossip.manifest import Manifest
 from shoal.gossip.relay.delta_index import DeltaIndex
 from shoal.gossip.relay.settled import SettledState
-from shoal.gossip.terms import DeltaTerms, Restored
 
 Cut = Sequence[DeltaReference]
 Deltas = Sequence[Delta]
@@ -90,7 +90,7 @@ class Outcome:
 
     step: the sum that the cut unmasked; problems: why other sums could not be unmasked;
     is_void: whether the round of the cut before has failed, and is to be repeated;
-    bounds: what a sliced sum has measured, for the terms' `clip` (sliced/bounds.py);
+    bounds: what a sliced sum has measured, for the conditions' `clip` (sliced/bounds.py);
     shrunk: what a new stage subtracted from the trainable values (shrinkage.py);
     shares: the members' weights, if it ends an exact round. If it checks a sliced sum, blamed: what
     its cut proves about members; silent: those whose answer it lacks; sketches: of a sum
@@ -100,7 +100,7 @@ class Outcome:
     anchor: Anchor
     # Stored, because computing it takes as long as everything else together.
     manifest: Manifest
-    terms: DeltaTerms
+    conditions: Conditions
     settled: SettledState
     out_of_range: bool
     step: Step | None = None
@@ -115,29 +115,34 @@ class Outcome:
 
     @classmethod
     def of(
-        cls, base: DeltaIndex, anchor: Anchor, cut: Deltas, terms: DeltaTerms, initial: ReadInitial
+        cls,
+        base: DeltaIndex,
+        anchor: Anchor,
+        cut: Deltas,
+        conditions: Conditions,
+        initial: ReadInitial,
     ) -> Outcome:
         """Build the outcome from an anchor that already includes the cut, and may now shrink."""
-        share = removed_share(base.terms(base.height), terms)
+        share = removed_share(base.conditions(base.height), conditions)
         shrunk = shrink(anchor, initial(), share) if share else None
-        settled = base.settled.after((delta.header.key for delta in cut), terms)
+        settled = base.settled.after((delta.header.key for delta in cut), conditions)
         return cls(
-            anchor, Manifest.of(anchor), terms, settled, anchor.out_of_range(), shrunk=shrunk
+            anchor, Manifest.of(anchor), conditions, settled, anchor.out_of_range(), shrunk=shrunk
         )
 
-    def completed(self, base: DeltaIndex, terms: DeltaTerms) -> DeltaTerms:
-        """Return the terms of `Rule.terms_after` with what only the opened sum has shown."""
+    def completed(self, base: DeltaIndex, conditions: Conditions) -> Conditions:
+        """Return `Rule.conditions_after` with what only the opened sum has shown."""
         if self.is_void:
-            before = base.terms(base.height - 1)
-            terms = replace(terms, tokens=before.tokens, rounds=before.rounds)
-        return replace(terms, clip=self.bounds or terms.clip)
+            before = base.conditions(base.height - 1)
+            conditions = replace(conditions, tokens=before.tokens, rounds=before.rounds)
+        return replace(conditions, clip=self.bounds or conditions.clip)
 
     def amended(self, base: DeltaIndex, cut: Deltas, **changes: Any) -> Outcome:
-        """Return a copy with other fields, and with the terms that follow from them."""
+        """Return a copy with other fields, and with the conditions that follow from them."""
         outcome = replace(self, **changes)
-        terms = outcome.completed(base, self.terms)
-        settled = base.settled.after((delta.header.key for delta in cut), terms)
-        return replace(outcome, terms=terms, settled=settled)
+        conditions = outcome.completed(base, self.conditions)
+        settled = base.settled.after((delta.header.key for delta in cut), conditions)
+        return replace(outcome, conditions=conditions, settled=settled)
 
     @property
     def root(self) -> bytes:
@@ -242,11 +247,11 @@ class Rule(ABC):
         """The last of those heights, as far as they are needed after this state."""
         return self.looks_back_to(settled.height)
 
-    def require_valid(self, delta: Delta, base: DeltaIndex) -> DeltaTerms:
-        """Check a delta's header and signature, and return the terms that apply to it."""
-        terms = base.examine(delta.header)
+    def require_valid(self, delta: Delta, base: DeltaIndex) -> Conditions:
+        """Check a delta's header and signature, and return the conditions that apply to it."""
+        conditions = base.examine(delta.header)
         delta.require_signature(self.verify)
-        return terms
+        return conditions
 
     def open(self, delta: Delta, base: DeltaIndex, sparse: SparseDelta | None = None) -> Any:
         """Check and decode a delta for `Tally.add`. sparse: its content, if already known."""
@@ -258,15 +263,15 @@ class Rule(ABC):
         return None
 
     @abstractmethod
-    def first_terms(self, roster: Roster) -> DeltaTerms:
-        """The terms until the first checkpoint."""
+    def first_conditions(self, roster: Roster) -> Conditions:
+        """The conditions until the first checkpoint."""
 
     @abstractmethod
     def frame_bytes_max(self, kept_per_chunk: int = CHUNK) -> int:
         """The size of the largest frame at this density."""
 
     @abstractmethod
-    def cut_bytes(self, terms: DeltaTerms, count: int) -> float:
+    def cut_bytes(self, conditions: Conditions, count: int) -> float:
         """The approximate size in bytes of a cut with `count` deltas."""
 
     @abstractmethod
@@ -274,14 +279,19 @@ class Rule(ABC):
         """Do the part of `open` that reads only headers, and return a function for the rest."""
 
     @abstractmethod
-    def terms_after(self, base: DeltaIndex, cut: Deltas, roster: Roster) -> DeltaTerms:
-        """The terms of the next height."""
+    def conditions_after(self, base: DeltaIndex, cut: Deltas, roster: Roster) -> Conditions:
+        """The conditions of the next height."""
 
     @abstractmethod
     def apply_cut(
-        self, base: DeltaIndex, anchor: Anchor, cut: Deltas, terms: DeltaTerms, earlier: Earlier
+        self,
+        base: DeltaIndex,
+        anchor: Anchor,
+        cut: Deltas,
+        conditions: Conditions,
+        earlier: Earlier,
     ) -> Outcome:
-        """Add a cut to the committed anchor, in place. terms: those of the next height.
+        """Add a cut to the committed anchor, in place. conditions: those of the next height.
 
         Members use `Tally.shortcut` instead where they can.
         """
@@ -299,11 +309,11 @@ class Shortcut(NamedTuple):
     """Computes a cut's outcome from a copy of the live anchor.
 
     surplus: the deltas that are in the live anchor but not in the cut; finish: takes the base, the
-    cut, the next terms and the surplus deltas, and returns the same as `Rule.apply_cut`.
+    cut, the next conditions and the surplus deltas, and returns the same as `Rule.apply_cut`.
     """
 
     surplus: Cut
-    finish: Callable[[DeltaIndex, Deltas, DeltaTerms, Deltas], Outcome]
+    finish: Callable[[DeltaIndex, Deltas, Conditions, Deltas], Outcome]
 
 
 class Tally(ABC):
@@ -423,10 +433,10 @@ class Sender(Protocol):
     def absorb(self, delta: Array, steps: int, tokens: int) -> None:
         """Add a round's update to the residual."""
 
-    def next_delta(self, terms: DeltaTerms) -> Draft | None:
+    def next_delta(self, conditions: Conditions) -> Draft | None:
         """The next delta, if it is time for one. Raises NonFiniteError."""
 
-    def can_send(self, terms: DeltaTerms) -> bool:
+    def can_send(self, conditions: Conditions) -> bool:
         """Whether `next_delta` would return a delta."""
 
     def on_change(self, change: Change) -> bool:

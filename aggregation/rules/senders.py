@@ -27,28 +27,28 @@ from shoal.compression.residual import Residual
 from shoal.compression.select import select
 from shoal.compression.vectors import Array
 from shoal.gossip.anchor import Anchor
+from shoal.gossip.conditions import Conditions, Restored, clip_scales, message_norms
 from shoal.gossip.delta import DeltaHeader
-from shoal.gossip.terms import DeltaTerms, Restored, clip_scales, message_norms
 
 # Rounds for which a member keeps the levels it sent, until it knows which of them are in a sum.
 SENT_LEVELS_KEPT = 3
 
 
-def sparsify(residual: Residual, terms: DeltaTerms, layout: Layout, steps: int) -> SparseDelta:
+def sparsify(residual: Residual, conditions: Conditions, layout: Layout, steps: int) -> SparseDelta:
     """Select the top-k values of a residual, and subtract them as receivers will decode them.
 
     steps: the number of local steps in the round. Raises NonFiniteError and leaves the residual
     unchanged.
     """
-    kept = select(residual.error, layout, terms.kept_per_chunk)
-    residual.subtract(kept, clip_scales(terms, kept, steps))
+    kept = select(residual.error, layout, conditions.kept_per_chunk)
+    residual.subtract(kept, clip_scales(conditions, kept, steps))
     return kept
 
 
-def sparse_draft(sparse: SparseDelta, terms: DeltaTerms, steps: int, tokens: int) -> Draft:
+def sparse_draft(sparse: SparseDelta, conditions: Conditions, steps: int, tokens: int) -> Draft:
     """Encode the values that `sparsify` has selected."""
-    kept = _kept_share(message_norms(sparse), clip_scales(terms, sparse, steps))
-    return Draft(encode(sparse), terms.height, steps, tokens, sparse, kept)
+    kept = _kept_share(message_norms(sparse), clip_scales(conditions, sparse, steps))
+    return Draft(encode(sparse), conditions.height, steps, tokens, sparse, kept)
 
 
 def _kept_share(norms: NDArray[np.float64], scales: NDArray[np.float64]) -> float:
@@ -77,11 +77,13 @@ class ClearSender:
         self.residual.absorb(delta)
         self.local_update, self._steps, self._tokens = delta, steps, tokens
 
-    def next_delta(self, terms: DeltaTerms) -> Draft:
-        kept = sparsify(self.residual, terms, self._tally.live.schema.trainable.layout, self._steps)
-        return sparse_draft(kept, terms, self._steps, self._tokens)
+    def next_delta(self, conditions: Conditions) -> Draft:
+        kept = sparsify(
+            self.residual, conditions, self._tally.live.schema.trainable.layout, self._steps
+        )
+        return sparse_draft(kept, conditions, self._steps, self._tokens)
 
-    def can_send(self, terms: DeltaTerms) -> bool:
+    def can_send(self, conditions: Conditions) -> bool:
         return True
 
     def on_change(self, change: Change) -> bool:
@@ -105,7 +107,7 @@ class SummedRounds(Protocol):
     """What a MaskedSender reads of its tally (masked.py)."""
 
     live: Anchor
-    terms: DeltaTerms
+    conditions: Conditions
     opening: list[Round]
     begun: list[Round]
 
@@ -144,18 +146,18 @@ class MaskedSender:
         self.local_update += delta
         self._steps, self._tokens = self._steps + steps, self._tokens + tokens
 
-    def _open_round(self, terms: DeltaTerms) -> Round | None:
+    def _open_round(self, conditions: Conditions) -> Round | None:
         """Return the round to which this member can contribute now."""
         begun = next(filter(self.member.is_able, self._tally.begun), None)
-        if begun is None or begun.height != terms.height or self._tally.awaits(self.member.me):
+        if begun is None or begun.height != conditions.height or self._tally.awaits(self.member.me):
             return None
         return begun
 
-    def can_send(self, terms: DeltaTerms) -> bool:
-        return self._open_round(terms) is not None
+    def can_send(self, conditions: Conditions) -> bool:
+        return self._open_round(conditions) is not None
 
-    def next_delta(self, terms: DeltaTerms) -> Draft | None:
-        if (begun := self._open_round(terms)) is None:
+    def next_delta(self, conditions: Conditions) -> Draft | None:
+        if (begun := self._open_round(conditions)) is None:
             return None
         quantize = self._weighting.quantize if self._weighting else sums.quantize
         quantized = quantize(self.residual.error, self._tally.live.schema.trainable)
@@ -165,9 +167,9 @@ class MaskedSender:
         frame = self.member.update(begun, quantized).to_bytes()
         schema = self._tally.live.schema.trainable
         means = np.array([*map(sums.mean_magnitude, sums.by_tensor(self.residual.error, schema))])
-        scales = np.array(terms.clip) / np.maximum(means, terms.clip)
+        scales = np.array(conditions.clip) / np.maximum(means, conditions.clip)
         kept = _kept_share(means * np.sqrt(schema.layout.sizes), scales)
-        draft = Draft(frame, terms.height, self._steps, self._tokens, kept=kept)
+        draft = Draft(frame, conditions.height, self._steps, self._tokens, kept=kept)
         self._steps = self._tokens = 0
         return draft
 
@@ -190,22 +192,24 @@ class MaskedSender:
         self._tally.live.write_start(out, self.residual.error, share / max(1.0, self._weight))
 
     def owes_keys(self, *, trains: bool) -> bool:
-        terms = self._tally.terms
+        conditions = self._tally.conditions
         # No checkpoint is due while all members only follow, so each announces when it resumes.
         resumes = trains and self._keys is not None and self._keys.plan is RoundIntent.FOLLOW
-        return (terms.height != self._keys_height or resumes) and self.member.me in terms.members
+        return (
+            conditions.height != self._keys_height or resumes
+        ) and self.member.me in conditions.members
 
     def keys(self, *, trains: bool) -> Draft | None:
         if not self.owes_keys(trains=trains):
             return None
-        tally, terms = self._tally, self._tally.terms
+        tally, conditions = self._tally, self._tally.conditions
         opened = next((each for each in tally.opening if self.member.me in each.group), None)
         plan = RoundIntent.SEND if any(map(self.member.is_able, tally.begun)) else RoundIntent.WAIT
         plan = plan if trains else RoundIntent.FOLLOW
-        if self._keys is None or terms.height != self._keys_height:
-            self._keys = self.member.keys(terms.height, terms.members, opened, plan)
+        if self._keys is None or conditions.height != self._keys_height:
+            self._keys = self.member.keys(conditions.height, conditions.members, opened, plan)
         else:
             # Only a member's first keys for a height count, so it must keep their secrets.
             self._keys = replace(self._keys, plan=plan)
-        self._keys_height = terms.height
-        return Draft(self._keys.to_bytes(), terms.height, 1, KEYS_TOKENS)
+        self._keys_height = conditions.height
+        return Draft(self._keys.to_bytes(), conditions.height, 1, KEYS_TOKENS)

@@ -13,8 +13,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from shoal.gossip.anchor import Anchor
+from shoal.gossip.conditions import WHOLE_SHARE, Conditions, Stage
 from shoal.gossip.errors import GossipError
-from shoal.gossip.terms import WHOLE_SHARE, DeltaTerms, Stage
 
 # The precision of the fraction by which a tensor moves.
 FRACTION_BITS = 16
@@ -36,19 +36,19 @@ def no_initial_weights() -> Initial:
     raise GossipError("no-initial-weights", "a new stage needs the initial weights")
 
 
-def removed_share(before: DeltaTerms, after: DeltaTerms) -> float:
-    """Return the fraction by which the checkpoint with the terms `after` shrinks the weights."""
+def removed_share(before: Conditions, after: Conditions) -> float:
+    """Return the fraction by which the checkpoint that has `after` shrinks the weights."""
     old, new = before.stage or Stage(), after.stage or Stage()
     return new.shrunk / WHOLE_SHARE if new.start > old.start else 0.0
 
 
-def is_relearning(terms: DeltaTerms, end: int) -> bool:
+def is_relearning(conditions: Conditions, end: int) -> bool:
     """Whether a checkpoint is in the first half of a stage that shrank the weights.
 
     `end` is the mesh's total tokens at the end of the run.
     """
-    stage = terms.stage or Stage()
-    return stage.shrunk > 0 and 2 * terms.tokens < stage.start + end
+    stage = conditions.stage or Stage()
+    return stage.shrunk > 0 and 2 * conditions.tokens < stage.start + end
 
 
 def shrink(anchor: Anchor, initial: Initial, share: float) -> NDArray[np.int32]:

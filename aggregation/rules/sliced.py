@@ -29,10 +29,10 @@ from shoal.aggregation.sums.recovery import NotOpened, Round
 from shoal.aggregation.weighting.basis import outranked
 from shoal.compression.layout import CHUNK
 from shoal.gossip.anchor import Anchor
+from shoal.gossip.conditions import Conditions
 from shoal.gossip.delta import Delta, DeltaHeader
 from shoal.gossip.errors import GossipError
 from shoal.gossip.relay.delta_index import DeltaIndex
-from shoal.gossip.terms import DeltaTerms
 
 # From this many parameters on, a sketch has at most 6.25% as many numbers as its update.
 PARAMETERS_MIN = 1 << 17
@@ -60,7 +60,7 @@ class SlicedRule(ExactMaskedRule):
     def frame_bytes_max(self, kept_per_chunk: int = CHUNK) -> int:
         return super().frame_bytes_max() + messages.OVERHEAD_BYTES_MAX
 
-    def cut_bytes(self, terms: DeltaTerms, count: int) -> float:
+    def cut_bytes(self, conditions: Conditions, count: int) -> float:
         return self.bits / 4 * self.schema.layout.total
 
     def _message(self, delta: Delta) -> Any:
@@ -74,16 +74,16 @@ class SlicedRule(ExactMaskedRule):
     def _said(self, cut: Deltas) -> Said:
         return Said((each.header, self._message(each)) for each in cut)
 
-    def sliced(self, groups: list[Round], terms: DeltaTerms) -> SlicedRound | None:
-        """Return the round of these groups, whose keys came with these terms, if it is sliced."""
+    def sliced(self, groups: list[Round], conditions: Conditions) -> SlicedRound | None:
+        """Return the round of these groups, if it is sliced. conditions: those of their keys."""
         size = self.schema.layout.total
-        found = SlicedRound(groups, terms, size, self.bits, is_private=self.is_masked)
+        found = SlicedRound(groups, conditions, size, self.bits, is_private=self.is_masked)
         return found if is_sliced(groups) else None
 
     def committed(self, base: DeltaIndex, earlier: Earlier) -> Committed | None:
         """Return the sliced round whose updates the newest cut may hold."""
         opening, _ = self.rounds(base, earlier)
-        if not opening or not (found := self.sliced(opening, base.terms(base.height - 1))):
+        if not opening or not (found := self.sliced(opening, base.conditions(base.height - 1))):
             return None
         cut, known = earlier[base.height], self._committed
         key = base.settled.digest, *(each.header.id for each in cut)
@@ -92,18 +92,18 @@ class SlicedRule(ExactMaskedRule):
         return known[1]
 
     def _updates_of_round(
-        self, terms: DeltaTerms, cut: Deltas, mesh: MeshParameters
+        self, conditions: Conditions, cut: Deltas, mesh: MeshParameters
     ) -> list[DeltaHeader]:
         if not any(map(self._belongs_to_sliced_round, cut)):
-            return [*super()._updates_of_round(terms, cut, mesh)]
-        if any(each.header.height != terms.height for each in cut):
+            return [*super()._updates_of_round(conditions, cut, mesh)]
+        if any(each.header.height != conditions.height for each in cut):
             raise GossipError("bad-round", "the round has an outdated message")
         said = self._said(cut)
         kind = Head if said.of(Head) else Whole
         updates: Mapping[bytes, Any] = said.of(kind)
         is_cancelled = any(each.ask == Ask.CANCEL for each in said.of(Keys).values())
         measures = kind is Whole and not any(len(each.words) for each in updates.values())
-        if is_cancelled or measures or len(updates) < self.summands_min(terms):
+        if is_cancelled or measures or len(updates) < self.summands_min(conditions):
             return []
         return [] if outranked(bases_of(updates.items())) else said.headers(kind, updates)
 
@@ -114,18 +114,23 @@ class SlicedRule(ExactMaskedRule):
         )
 
     def apply_cut(
-        self, base: DeltaIndex, anchor: Anchor, cut: Deltas, terms: DeltaTerms, earlier: Earlier
+        self,
+        base: DeltaIndex,
+        anchor: Anchor,
+        cut: Deltas,
+        conditions: Conditions,
+        earlier: Earlier,
     ) -> Outcome:
         said, committed = self._said(cut), self.committed(base, earlier)
         if heads := said.of(Head):
-            begun = self.sliced(self.rounds(base, earlier)[1], base.terms(base.height))
+            begun = self.sliced(self.rounds(base, earlier)[1], base.conditions(base.height))
             if begun is None or begun.summed(said).keys() != heads.keys():
                 raise GossipError("bad-round", "the round lacks the sums of some updates' slices")
         if committed is None or not committed.groups:
-            return super().apply_cut(base, anchor, cut, terms, earlier)
+            return super().apply_cut(base, anchor, cut, conditions, earlier)
         for delta in cut:
             self.require_valid(delta, base)
-        outcome = self._opened(base, anchor, cut, terms, committed, said)
+        outcome = self._opened(base, anchor, cut, conditions, committed, said)
         has_failed = outcome.sketches is None and not committed.round.is_stored
         return self._voided(base, cut, earlier, outcome) if has_failed else outcome
 
@@ -134,12 +139,12 @@ class SlicedRule(ExactMaskedRule):
         base: DeltaIndex,
         anchor: Anchor,
         cut: Deltas,
-        terms: DeltaTerms,
+        conditions: Conditions,
         committed: Committed,
         said: Said,
     ) -> Outcome:
         """Unmask a sum, check it, and apply it if it has passed."""
-        applied = partial(self._applied, base, anchor, cut, terms)
+        applied = partial(self._applied, base, anchor, cut, conditions)
         try:
             check = committed.check(said)
         except NotOpened as error:

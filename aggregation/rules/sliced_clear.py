@@ -40,11 +40,11 @@ from shoal.compression.dense import is_dense
 from shoal.compression.layout import CHUNK
 from shoal.compression.vectors import Array
 from shoal.gossip.anchor import Anchor
+from shoal.gossip.conditions import Conditions
 from shoal.gossip.delta import Delta, DeltaHeader
 from shoal.gossip.errors import GossipError
 from shoal.gossip.relay.delta_index import DeltaIndex
 from shoal.gossip.relay.settled import SettledState
-from shoal.gossip.terms import DeltaTerms
 
 # Whole updates need one checkpoint instead of two, which is worth this many float32 models.
 WHOLE_MODELS_MAX = 4
@@ -90,9 +90,9 @@ class ClearSlicedRule(ExactRule):
         given = self.schema, self.verify, self.strategy, self.bits, self.statistics
         return _Summing(*given, has_full=False)
 
-    def are_few(self, terms: DeltaTerms) -> bool:
+    def are_few(self, conditions: Conditions) -> bool:
         """Whether these members always send whole updates."""
-        return (len(terms.members) - 1) * self.bits <= 32 * WHOLE_MODELS_MAX
+        return (len(conditions.members) - 1) * self.bits <= 32 * WHOLE_MODELS_MAX
 
     def looks_back_to(self, height: int) -> range:
         return range(max(1, height - 1), height + 1)
@@ -106,28 +106,33 @@ class ClearSlicedRule(ExactRule):
     def frame_bytes_max(self, kept_per_chunk: int = CHUNK) -> int:
         return self.summing.frame_bytes_max()
 
-    def cut_bytes(self, terms: DeltaTerms, count: int) -> float:
-        if self.are_few(terms):
+    def cut_bytes(self, conditions: Conditions, count: int) -> float:
+        if self.are_few(conditions):
             return count * super().frame_bytes_max()
-        return self.summing.cut_bytes(terms, count)
+        return self.summing.cut_bytes(conditions, count)
 
     def _decode(self, delta: Delta) -> Any:
         return super()._decode(delta) if is_dense(delta.frame) else self.summing._decode(delta)
 
     def _updates_of_round(
-        self, terms: DeltaTerms, cut: Deltas, mesh: MeshParameters
+        self, conditions: Conditions, cut: Deltas, mesh: MeshParameters
     ) -> Sequence[DeltaHeader]:
         if _is_whole(cut):
-            return super()._updates_of_round(terms, cut, mesh)
-        updates = self.summing._updates_of_round(terms, cut, mesh)
-        return updates if len(updates) >= self.updates_min(mesh, terms) else []
+            return super()._updates_of_round(conditions, cut, mesh)
+        updates = self.summing._updates_of_round(conditions, cut, mesh)
+        return updates if len(updates) >= self.updates_min(mesh, conditions) else []
 
     def apply_cut(
-        self, base: DeltaIndex, anchor: Anchor, cut: Deltas, terms: DeltaTerms, earlier: Earlier
+        self,
+        base: DeltaIndex,
+        anchor: Anchor,
+        cut: Deltas,
+        conditions: Conditions,
+        earlier: Earlier,
     ) -> Outcome:
         if _is_whole(cut):
-            return super().apply_cut(base, anchor, cut, terms, earlier)
-        outcome = self.summing.apply_cut(base, anchor, cut, terms, earlier)
+            return super().apply_cut(base, anchor, cut, conditions, earlier)
+        outcome = self.summing.apply_cut(base, anchor, cut, conditions, earlier)
         committed = self.summing.committed(base, earlier)
         if committed is None or committed.round.measures or any(outcome.shares.values()):
             return outcome
@@ -166,7 +171,7 @@ class ClearSlicedTally(SlicedTally):
     @property
     def are_few(self) -> bool:
         """Whether the members at the index's height always send whole updates."""
-        return self._clear.are_few(self.index.settled.recent_terms[-1])
+        return self._clear.are_few(self.index.settled.recent_conditions[-1])
 
     def _move_to(self, committed: Anchor, earlier: Earlier | None) -> None:
         if earlier is None:
@@ -181,12 +186,12 @@ class ClearSlicedTally(SlicedTally):
 
     def _needs_whole(self, last: list[Round], begun: list[Round]) -> bool:
         settled = self.index.settled
-        height, terms = settled.height, settled.recent_terms[-1]
-        if self.are_few or terms.restored.height == height:
+        height, conditions = settled.height, settled.recent_conditions[-1]
+        if self.are_few or conditions.restored.height == height:
             return self.are_few
         if self.was_cancelled:
             # Other units may be enough.
-            cancelled = self._slicing.sliced(last, terms)
+            cancelled = self._slicing.sliced(last, conditions)
             return cancelled is None or not cancelled.may_be_cancelled
         is_stuck = _has_no_round(settled, height) and not any(each.begins for each in begun)
         return is_stuck or rounds_added(settled, height) < 0
@@ -211,7 +216,7 @@ class ClearSlicedTally(SlicedTally):
         expired: Deltas,
         earlier: Earlier | None,
     ) -> list[Change]:
-        expected = trainers(self.terms) if self.is_whole else self._expected()
+        expected = trainers(self.conditions) if self.is_whole else self._expected()
         # The inner tally follows, so that it never shows a round at a height of another kind.
         changes = super().commit(base, outcome, unknown, expired, earlier)
         self._whole.commit(base, outcome, unknown, expired, earlier)
@@ -219,9 +224,9 @@ class ClearSlicedTally(SlicedTally):
         self.has_readable_updates = bool(outcome.shares) and outcome.sketches is None
         if self.has_readable_updates:
             self.left_out = self._whole.left_out
-        if rounds_added(outcome.settled, outcome.terms.height) > 0:
+        if rounds_added(outcome.settled, outcome.conditions.height) > 0:
             sent = self._committed.updates if self._committed else outcome.shares
-            cut = (earlier or {}).get(outcome.terms.height, ())
+            cut = (earlier or {}).get(outcome.conditions.height, ())
             restarted = (each.header.sender for each in cut if is_keys(each.frame))
             self._late = expected.difference(sent, restarted)
         return changes
@@ -230,7 +235,7 @@ class ClearSlicedTally(SlicedTally):
         if self.is_whole:
             roll = self._whole.roll_call(mesh)
             return roll if self._late <= roll.missed else self._with_late(roll)
-        roll, least = super().roll_call(mesh), self.rule.updates_min(mesh, self.terms)
+        roll, least = super().roll_call(mesh), self.rule.updates_min(mesh, self.conditions)
         if roll.step:
             return roll._replace(minimum=least)
         roll = roll._replace(minimum=least, is_enough=len(roll.sent) >= least)

@@ -12,8 +12,8 @@ from shoal.aggregation.sums.member import Masker
 from shoal.aggregation.weighting.basis import Weight
 from shoal.compression.dense import is_dense
 from shoal.compression.vectors import Array
+from shoal.gossip.conditions import Conditions
 from shoal.gossip.delta import Delta
-from shoal.gossip.terms import DeltaTerms
 
 
 class MixedRounds(SlicedRounds, Protocol):
@@ -35,13 +35,13 @@ class ClearSlicedSender(SlicedSender):
     ) -> None:
         super().__init__(tally, member, made, weight)
         self._bits, self._sent_whole = bits, True
-        self.keys_made = 0 if tally.are_few else max(0, made - (tally.terms.rounds or 0))
+        self.keys_made = 0 if tally.are_few else max(0, made - (tally.conditions.rounds or 0))
 
-    def can_send(self, terms: DeltaTerms) -> bool:
-        return (ExactSender if self._tally.is_whole else SlicedSender).can_send(self, terms)
+    def can_send(self, conditions: Conditions) -> bool:
+        return (ExactSender if self._tally.is_whole else SlicedSender).can_send(self, conditions)
 
-    def next_delta(self, terms: DeltaTerms) -> Draft | None:
-        return (ExactSender if self._tally.is_whole else SlicedSender).next_delta(self, terms)
+    def next_delta(self, conditions: Conditions) -> Draft | None:
+        return (ExactSender if self._tally.is_whole else SlicedSender).next_delta(self, conditions)
 
     def _encode(self, values: Array, weight: Weight) -> bytes:
         self._sent_whole = self._tally.is_whole

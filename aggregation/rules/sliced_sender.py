@@ -23,7 +23,7 @@ from shoal.aggregation.weighting.basis import Weight
 from shoal.compression.blob import Blob
 from shoal.compression.dense import WEIGHT_MAX
 from shoal.compression.vectors import Array
-from shoal.gossip.terms import DeltaTerms
+from shoal.gossip.conditions import Conditions
 
 # After a sum that has failed, a member asks for wide words in this many rounds.
 WIDE_ROUNDS = 8
@@ -98,26 +98,31 @@ class SlicedSender(ExactMaskedSender):
         self._repeats, self._measured = not any(tally.shares.values()), 0
         self._wide_rounds = WIDE_ROUNDS if self._repeats else max(0, self._wide_rounds - 1)
         has_counted = self._me in members and not self._repeats
-        if has_counted and own and own.rest is not None and own.height == tally.terms.height - 2:
+        if (
+            has_counted
+            and own
+            and own.rest is not None
+            and own.height == tally.conditions.height - 2
+        ):
             self.residual.error += own.rest
         self._own = None
 
     def _open_round(self) -> Round | None:
-        return None if self._declined_at == self._tally.terms.height else super()._open_round()
+        return None if self._declined_at == self._tally.conditions.height else super()._open_round()
 
     def _ask(self) -> Ask:
-        if self._declined_at == self._tally.terms.height:
+        if self._declined_at == self._tally.conditions.height:
             return Ask.CANCEL
         if self._wide_rounds or self._measured >= MEASURED_MAX:
             return Ask.WIDE
         return Ask.MEASURE if self._tally.was_cancelled else Ask.USUAL
 
-    def next_delta(self, terms: DeltaTerms) -> Draft | None:
+    def next_delta(self, conditions: Conditions) -> Draft | None:
         try:
-            draft = super().next_delta(terms)
+            draft = super().next_delta(conditions)
         except DoesNotFit:
             # The training stays in the residual, and the member's keys start the round again.
-            self._declined_at = self._tally.terms.height
+            self._declined_at = self._tally.conditions.height
             return None
         return draft and draft._replace(sliced_bytes=len(self._own.masked) if self._own else 0)
 
@@ -170,7 +175,7 @@ class SlicedSender(ExactMaskedSender):
             self._me in progress.said.of(kind)
             or (height == self._answered[0] and kind in self._answered[1])
         )
-        return kind if not is_sent and self._me in self._tally.terms.members else None
+        return kind if not is_sent and self._me in self._tally.conditions.members else None
 
     def owes_keys(self, *, trains: bool) -> bool:
         return self._owes_keys() or self._owed() is not None
@@ -178,7 +183,7 @@ class SlicedSender(ExactMaskedSender):
     def keys(self, *, trains: bool) -> Draft | None:
         if self._owes_keys() or (kind := self._owed()) is None:
             return super().keys(trains=trains)
-        height = self._tally.terms.height
+        height = self._tally.conditions.height
         if self._answered[0] != height:
             self._answered = height, set()
         self._answered[1].add(kind)

@@ -18,15 +18,15 @@ from shoal.aggregation.sums.recovery import NotOpened, Round
 from shoal.aggregation.weighting.basis import Weight
 from shoal.compression.blob import Blob
 from shoal.gossip.anchor import Anchor
+from shoal.gossip.conditions import Conditions
 from shoal.gossip.delta import DeltaHeader
 from shoal.gossip.relay.delta_index import DeltaIndex
-from shoal.gossip.terms import DeltaTerms
 
 
 class Slicing(Protocol):
     """What the tally needs of its rule."""
 
-    def sliced(self, groups: list[Round], terms: DeltaTerms) -> SlicedRound | None: ...
+    def sliced(self, groups: list[Round], conditions: Conditions) -> SlicedRound | None: ...
 
     def committed(self, base: DeltaIndex, earlier: Earlier) -> Committed | None: ...
 
@@ -62,7 +62,7 @@ class SlicedTally(ExactMaskedTally):
         self._closed: frozenset[bytes] | None = None
         self._gave_up = False
         super()._move_to(committed, earlier)
-        self.collecting = self._slicing.sliced([*self.begun], self.terms)
+        self.collecting = self._slicing.sliced([*self.begun], self.conditions)
         self._refresh()
 
     def _rounds(self, earlier: Earlier) -> tuple[list[Round], list[Round]]:
@@ -109,7 +109,7 @@ class SlicedTally(ExactMaskedTally):
         return {owner: (each, offered[each]) for owner, each in owned if each in offered}
 
     def end_step(self, roll: RollCall) -> None:
-        if (roll.height, roll.step) == (self.terms.height, self.progress.roll.step):
+        if (roll.height, roll.step) == (self.conditions.height, self.progress.roll.step):
             self._gave_up |= roll.step == Step.SUMS
             self._closed = self._closed or frozenset(each.sender for each in self.updates())
             self._refresh()
@@ -147,7 +147,7 @@ class SlicedTally(ExactMaskedTally):
         return {(it.sender, False): it for it in keys} | {(it.sender, True): it for it in updates}
 
     def _refresh(self) -> None:
-        height = self.terms.height
+        height = self.conditions.height
         current = [each for each in self._pending() if each[0].height == height]
         said = Said(current)
         roll, keys = self._roll(self._first(said)), said.headers(Keys, said.of(Keys))

@@ -28,10 +28,10 @@ from shoal.aggregation.sliced.sketch import CELLS
 from shoal.aggregation.sums.messages import CURRENT, GROUP_MAX
 from shoal.aggregation.weighting.basis import Basis
 from shoal.compression.blob import Blob, tail
+from shoal.gossip.conditions import MEMBERS_MAX
 from shoal.gossip.delta import DeltaHeader
 from shoal.gossip.errors import DeltaError
 from shoal.gossip.schema import TENSORS_MAX
-from shoal.gossip.terms import MEMBERS_MAX
 
 _UPDATE, _SUM, _CELL = Struct("<cBQB"), Struct("<c32sH"), Struct("<cH")
 _HASH, _VALUE, _KEY = Struct("32s"), Struct("<Q"), Struct("B32s")

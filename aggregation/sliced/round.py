@@ -27,7 +27,7 @@ from shoal.aggregation.sums.recovery import Round
 from shoal.aggregation.sums.ring import pack, unpack
 from shoal.aggregation.sums.sum import Mask, added, masked
 from shoal.compression.blob import PIECE_BYTES, Blob
-from shoal.gossip.terms import DeltaTerms
+from shoal.gossip.conditions import Conditions
 
 
 @dataclass(frozen=True, eq=False)
@@ -49,7 +49,8 @@ class Group(Round):
 class SlicedRound:
     """The owners, slices and words that follow from a checkpoint of keys.
 
-    terms: those of that checkpoint, whose `clip` has the bounds. parameters: the trainable ones.
+    conditions: those of that checkpoint, whose `clip` has the bounds.
+    parameters: the trainable ones.
     bits: the mesh's `update_bits`. is_private: false if the mesh has no secure aggregation, so that
     any sum may be opened.
     """
@@ -57,7 +58,7 @@ class SlicedRound:
     def __init__(
         self,
         groups: Iterable[Round],
-        terms: DeltaTerms,
+        conditions: Conditions,
         parameters: int,
         bits: int,
         *,
@@ -66,7 +67,7 @@ class SlicedRound:
         self.is_private = is_private
         self._groups = [each for each in groups if each.begins]
         keys = {it.group[place]: it.keys_at(place) for it in self._groups for place in it.able}
-        self.able = sorted(keys.keys() & terms.members)
+        self.able = sorted(keys.keys() & conditions.members)
         self._is_able = frozenset(self.able)
         training = [each for each in self.able if keys[each].plan != RoundIntent.FOLLOW]
         self.owners = training or self.able
@@ -78,8 +79,8 @@ class SlicedRound:
         else:
             # Eight packed words end at the border of a byte.
             step, asked = 8, [keys[each].ask for each in self.able]
-            self.scale = Scale.agreed(asked, terms.clip, bits, -(-parameters // step) * step)
-            self.size, self.squares_bytes = self.scale.size, DIGIT_BYTES * len(terms.clip)
+            self.scale = Scale.agreed(asked, conditions.clip, bits, -(-parameters // step) * step)
+            self.size, self.squares_bytes = self.scale.size, DIGIT_BYTES * len(conditions.clip)
         self.word_type = unsigned_type(self.scale.bits)
         self.cell_type = unsigned_type(self.scale.cell_bits)
         count = max(1, len(self.owners))

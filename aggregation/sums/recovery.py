@@ -262,7 +262,9 @@ class MaskedRounds:
             if height < 1:
                 return []
             keys, updates = messages_at(height).keys, messages_at(height + 1).updates
-            return rounds_of(base.mesh_id, height, base.terms(height - 1).members, keys, updates)
+            return rounds_of(
+                base.mesh_id, height, base.conditions(height - 1).members, keys, updates
+            )
 
         return groups(base.height - 1), groups(base.height)
 

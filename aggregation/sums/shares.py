@@ -38,8 +38,8 @@ def split(
 
 def combine(shares: Mapping[int, bytes]) -> bytes:
     """Reconstruct a secret from shares by position. Wrong shares give 32 other bytes."""
-    terms = zip(shares.values(), _factors(tuple(place + 1 for place in shares)), strict=True)
-    total = sum(int.from_bytes(share, "big") * factor for share, factor in terms)
+    conditions = zip(shares.values(), _factors(tuple(place + 1 for place in shares)), strict=True)
+    total = sum(int.from_bytes(share, "big") * factor for share, factor in conditions)
     return (total % PRIME % (1 << 256)).to_bytes(SECRET_BYTES, "big")
 
 

@@ -6,7 +6,8 @@
 
 Each member subtracts the value of its own levels from its residual, whatever the others sent. This
 h minimises the error of four levels for a normally distributed value (Max, 1960). The gain of 1.6
-equals that of unmasked deltas that all change the same positions (gossip/terms.py). Everything here
+equals that of unmasked deltas that all change the same positions (gossip/conditions.py).
+Everything here
 is computed in integers or element by element in fp64, so all members get the same anchor.
 
 In a weighted mesh, m_t is a weighted mean, and members choose their levels as in weighting.py.
@@ -24,9 +25,9 @@ from shoal.aggregation.sums.ring import LEVEL_MAX, Levels, Magnitudes, Quantized
 from shoal.aggregation.weighting.contributions import GAIN
 from shoal.compression.vectors import Array
 from shoal.gossip.anchor import Anchor
+from shoal.gossip.conditions import FULL_PERMILLE, Conditions
 from shoal.gossip.delta import COUNTER_MAX
 from shoal.gossip.schema import ModelSchema
-from shoal.gossip.terms import FULL_PERMILLE, DeltaTerms
 
 # Magnitudes are sent in units of the anchor's integers, with this many extra bits.
 MORE_BITS = 4
@@ -137,16 +138,16 @@ def take_out(error: Array, levels: Levels, step: Step, schema: ModelSchema, sign
         error[places] -= amounts.astype(np.float32)[levels[places]]
 
 
-def terms_after(
-    previous: DeltaTerms, members: Sequence[bytes], *, tokens: int, kept_per_chunk: int
-) -> DeltaTerms:
-    """The next height's terms, with equal weights and unchanged limits on magnitudes.
+def conditions_after(
+    previous: Conditions, members: Sequence[bytes], *, tokens: int, kept_per_chunk: int
+) -> Conditions:
+    """The next height's conditions, with equal weights and unchanged limits on magnitudes.
 
     They use no information about individual members. kept_per_chunk: the density that the bandwidth
     budget allows, although masked updates are dense.
     """
     known = sorted(members)
-    return DeltaTerms(
+    return Conditions(
         height=previous.height + 1,
         alpha=GAIN,
         weights=tuple((member, 1 / len(known)) for member in known),

@@ -30,8 +30,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from shoal.aggregation.weighting.gain import ROOT_BITS, Contribution, squares_per_tensor
+from shoal.gossip.conditions import FULL_PERMILLE
 from shoal.gossip.schema import FRACTION_BITS_MAX, ModelSchema
-from shoal.gossip.terms import FULL_PERMILLE
 
 FLOOR_PERMILLE = 100
 REGAINED_PERMILLE = 250

@@ -1,4 +1,4 @@
-"""What a cut's deltas contribute to the next terms (gossip/terms.py), and the first terms."""
+"""What a cut's deltas contribute to the next conditions, and the first conditions."""
 
 import math
 from collections.abc import Callable, Sequence
@@ -10,9 +10,9 @@ from shoal.aggregation.weighting.gain import Contribution
 from shoal.aggregation.weighting.weights import MemberShare, objective_weights
 from shoal.compression.codec import SparseDelta
 from shoal.compression.frame import Frame
+from shoal.gossip.conditions import FULL_PERMILLE, Conditions, message_norms, step_factor
 from shoal.gossip.delta import DeltaHeader
 from shoal.gossip.schema import ModelSchema
-from shoal.gossip.terms import FULL_PERMILLE, DeltaTerms, message_norms, step_factor
 
 # Above 1 because runs were measured to learn faster if the sum of deltas is made longer than kappa
 # alone makes it (docs/design/aggregation.md).
@@ -23,16 +23,18 @@ def contribution_of(
     header: DeltaHeader,
     message: SparseDelta | Frame,
     *,
-    terms: DeltaTerms,
+    conditions: Conditions,
     schema: ModelSchema,
     load: Callable[[], SparseDelta],
 ) -> Contribution:
-    """A delta of a cut for `next_terms`; terms: of `header.height`.
+    """A delta of a cut for `next_conditions`; conditions: of `header.height`.
 
     A parsed frame is enough: `load` decodes it when, and only if, it is needed.
     """
-    assert terms.height == header.height, "a delta must be weighted by the terms of its own height"
-    factor = step_factor(terms.steps, header.steps)
+    assert conditions.height == header.height, (
+        "a delta must be weighted by the conditions of its own height"
+    )
+    factor = step_factor(conditions.steps, header.steps)
     return Contribution(
         member=header.sender,
         sequence=header.sequence,
@@ -40,14 +42,14 @@ def contribution_of(
         tokens=header.tokens,
         usual_tokens=max(1, int(header.tokens * factor)),
         norms=message_norms(message) * factor,
-        increments=terms.increments(
+        increments=conditions.increments(
             message, sender=header.sender, steps=header.steps, schema=schema
         ),
         load=load,
     )
 
 
-def first_terms(
+def first_conditions(
     members: Sequence[tuple[bytes, int, int]],
     schema: ModelSchema,
     *,
@@ -55,15 +57,15 @@ def first_terms(
     alpha: float,
     largest_value: float = math.inf,
     steps: int = 0,
-) -> DeltaTerms:
-    """The terms of checkpoint 0, when there are no messages yet to take a median of.
+) -> Conditions:
+    """The conditions of checkpoint 0, when there are no messages yet to take a median of.
 
     `members`: (id, shard tokens, share permille). largest_value: the limit for the root mean square
     of a message's values, needed because a Byzantine node's deltas before the first checkpoint are
     never undone. steps: the usual number of steps of a delta, if steps are normalised.
     """
     kept = schema.layout.kept_per_tensor(kept_per_chunk).tolist()
-    return DeltaTerms(
+    return Conditions(
         height=0,
         alpha=alpha,
         weights=objective_weights([MemberShare(*member) for member in members], {}),

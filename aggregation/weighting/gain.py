@@ -41,7 +41,7 @@ SAMPLED_ROUNDS = 3
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Contribution:
-    """The properties of one delta of a cut that the next height's terms depend on.
+    """The properties of one delta of a cut that the next height's conditions depend on.
 
     steps, tokens: from its header; usual_tokens: scaled to the mesh's usual steps (weights.py);
     norms: float64 [T], of the message before clipping, scaled to the usual steps; increments:

@@ -34,7 +34,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from statistics import median_low
 from typing import NamedTuple
 
-from shoal.gossip.terms import STEP_FACTOR_MAX
+from shoal.gossip.conditions import STEP_FACTOR_MAX
 
 # Weights are ratios, so their scale is free: this many bits keep the rounding error below fp64's.
 RATIO_BITS = 96

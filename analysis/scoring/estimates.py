@@ -1,7 +1,7 @@
 """Metrics with paired 95% confidence intervals, from sums that add up over sites.
 
 Each metric is a ratio of two sums over independent records, such as correct answers to answers. A
-site sums the products of all terms in (1, numerator, denominator, numerator, denominator, ...),
+site sums the products of all values in (1, numerator, denominator, numerator, denominator, ...),
 with one pair for each model. The delta method then gives the variance of a ratio, and of the
 difference of two ratios on the same records. Pooled figures use only Python's own arithmetic, so
 that all sites sign the same bytes.
@@ -27,15 +27,15 @@ _DIRECTIONS = {
 }
 METRICS = tuple(_DIRECTIONS)
 _SHARES = ("accuracy", "exact_match")
-# These count pairs. Each pair is in the terms of two records, which halves their deviations.
+# These count pairs. Each pair is in the fractions of two records, which halves their deviations.
 OF_PAIRS = ("auroc", "concordance")
 UP_TO_ONE = (*OF_PAIRS, *_SHARES, "micro_f1")
 
 
-def totals_of(terms: Mapping[str, Floats], records: int) -> Totals:
-    """Sum each metric's terms, which have the shape [independent units, models, 2]."""
+def totals_of(fractions: Mapping[str, Floats], records: int) -> Totals:
+    """Sum each metric's fractions, which have the shape [independent units, models, 2]."""
     sums = {}
-    for name, each in terms.items():
+    for name, each in fractions.items():
         rows = np.column_stack([np.ones(len(each)), each.reshape(len(each), -1)])
         products = rows.T @ rows
         if not records:

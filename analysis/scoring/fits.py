@@ -36,9 +36,9 @@ class Fitted(NamedTuple):
 
 
 class Scored(NamedTuple):
-    """The terms of `totals_of`, a hash of each record, and the rows that were left out."""
+    """The fractions of `totals_of`, a hash of each record, and the rows that were left out."""
 
-    terms: dict[str, Floats]
+    fractions: dict[str, Floats]
     records: list[int]
     trained: int = 0
     unusable: int = 0
@@ -52,7 +52,7 @@ def hash_of(*content: object) -> int:
 
 
 def score_fits(fits: Sequence[Fitted], source: str, *, is_forgiving: bool = False) -> Scored:
-    """Return the terms of each person's rows; raises TableError.
+    """Return the fractions of each person's rows; raises TableError.
 
     With `is_forgiving`, a cell that cannot be read leaves out only its own row.
     """
@@ -76,21 +76,23 @@ def score_fits(fits: Sequence[Fitted], source: str, *, is_forgiving: bool = Fals
     chosen = sorted(rows_of.items())[:PEOPLE_MAX]
     rows = np.array([row for _, own in chosen for row in own], np.int64)
     starts = np.cumsum([0, *(len(own) for _, own in chosen)])[:-1]
-    terms: dict[str, list[Floats]] = {}
+    fractions: dict[str, list[Floats]] = {}
     risks, follow_up = list[Floats](), list[Floats]()
     for (request, model, *_), (table, _) in zip(fits, read, strict=True) if chosen else ():
         time = request.parsed.time
         linear, outcome = model.score(table), model.design.outcome.read(table)
         times = table.numbers(time.value) if time else -outcome
         risks, follow_up = [*risks, linear], [times, outcome]
-        for name, pair in _terms(model.family, linear[rows], outcome[rows], times[rows]).items():
-            terms.setdefault(name, []).append(np.add.reduceat(pair, starts))
+        for name, pair in _fractions(
+            model.family, linear[rows], outcome[rows], times[rows]
+        ).items():
+            fractions.setdefault(name, []).append(np.add.reduceat(pair, starts))
     ranked: Floats | None = None
     if chosen and fits[0].model.family in (BINOMIAL, COX):
         firsts = np.column_stack([*follow_up, *risks])[[own[0] for own in rows_of.values()]]
         ranked = np.column_stack([np.array([it >> 12 for it in rows_of], np.float64), firsts])
     return Scored(
-        {name: np.stack(each, axis=1) for name, each in terms.items()},
+        {name: np.stack(each, axis=1) for name, each in fractions.items()},
         [hash_of(person, [contents[row] for row in own]) for person, own in chosen],
         int(is_trained.sum()),
         int(is_unusable.sum()),
@@ -98,7 +100,7 @@ def score_fits(fits: Sequence[Fitted], source: str, *, is_forgiving: bool = Fals
     )
 
 
-def _terms(family: str, linear: Floats, outcome: Floats, times: Floats) -> dict[str, Floats]:
+def _fractions(family: str, linear: Floats, outcome: Floats, times: Floats) -> dict[str, Floats]:
     if family == COX:
         return {"concordance": pairs_of_rows(times, outcome == 1, linear)}
     errors, deviance = outcome - mean_of(family, linear), deviances(family, outcome, linear)
@@ -107,10 +109,10 @@ def _terms(family: str, linear: Floats, outcome: Floats, times: Floats) -> dict[
         values = {"brier": errors**2, "log_loss": deviance / 2}
     elif family != GAUSSIAN:
         values["deviance"] = deviance
-    terms = {name: np.column_stack([each, np.ones(len(each))]) for name, each in values.items()}
+    fractions = {name: np.column_stack([each, np.ones(len(each))]) for name, each in values.items()}
     if family == BINOMIAL:
-        terms["auroc"] = pairs_of_rows(times, outcome == 1, linear)
-    return terms
+        fractions["auroc"] = pairs_of_rows(times, outcome == 1, linear)
+    return fractions
 
 
 def pairs_of_rows(times: Floats, is_event: Mask, risks: Floats) -> Floats:

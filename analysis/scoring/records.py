@@ -50,13 +50,13 @@ NO_RECORDS = Records("", np.zeros((0, _LABELS_MAX)))
 
 def records_of(scored: Scored) -> Records:
     """Return the records with their main metric."""
-    metric = next((each for each in METRICS if each in scored.terms), "")
+    metric = next((each for each in METRICS if each in scored.fractions), "")
     if metric in OF_PAIRS and scored.ranked is not None:
         return Records(metric, scored.ranked)
     if not metric:
         return NO_RECORDS
     with np.errstate(all="ignore"):
-        return Records(metric, scored.terms[metric][..., 0] / scored.terms[metric][..., 1])
+        return Records(metric, scored.fractions[metric][..., 0] / scored.fractions[metric][..., 1])
 
 
 def records_of_labels(labels: Sequence[Collection[str]]) -> Records:

@@ -24,7 +24,7 @@ class Scoring(JsonForm):
     alone: bool = False
     # The built-in task whose labels are collected.
     task: str = ""
-    # The id of the job whose terms include this evaluation.
+    # The id of the job whose proposal includes this evaluation.
     follows: str = ""
     # If positive, the evaluation is differentially private.
     epsilon: float = 0.0

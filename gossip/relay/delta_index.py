@@ -18,11 +18,11 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from itertools import groupby
 
+from shoal.gossip.conditions import Conditions
 from shoal.gossip.delta import DeltaHeader, DeltaKey, DeltaReference, EquivocationError
 from shoal.gossip.errors import DeltaError
 from shoal.gossip.relay.due import is_due
 from shoal.gossip.relay.settled import CUT_MAX, SettledState
-from shoal.gossip.terms import DeltaTerms
 
 # Per member. An honest one has at most E for each of staleness + 1 checkpoints.
 PENDING_MAX = 1024
@@ -77,12 +77,12 @@ class DeltaIndex:
         """The last committed height."""
         return self.settled.height
 
-    def terms(self, height: int) -> DeltaTerms:
-        """The terms of deltas made under `height`; raises DeltaError("stale" or "future")."""
-        return self.settled.terms(height)
+    def conditions(self, height: int) -> Conditions:
+        """The conditions of deltas made under `height`; raises DeltaError("stale" or "future")."""
+        return self.settled.conditions(height)
 
-    def examine(self, header: DeltaHeader) -> DeltaTerms:
-        """Judge a header by the committed cuts alone; returns the terms that apply to it.
+    def examine(self, header: DeltaHeader) -> Conditions:
+        """Judge a header by the committed cuts alone; returns the conditions that apply to it.
 
         All members at one height reach the same verdict, so the rule also applies to the entries
         of another member's cut. Raises DeltaError: "wrong-mesh", "future" (made under a height
@@ -93,8 +93,8 @@ class DeltaIndex:
             raise DeltaError("wrong-mesh", f"the delta belongs to mesh {header.mesh_id.hex()[:16]}")
         if header.height < self.settled.oldest_height:
             raise self.settled.expired(header.height)
-        terms = self.settled.terms(header.height)
-        if header.sender not in terms.members:
+        conditions = self.settled.conditions(header.height)
+        if header.sender not in conditions.members:
             raise DeltaError(
                 "not-a-member", f"the sender {header.sender.hex()[:16]} is not a member"
             )
@@ -103,7 +103,7 @@ class DeltaIndex:
                 "replayed",
                 f"the delta with sequence number {header.sequence} is already committed or expired",
             )
-        return terms
+        return conditions
 
     def admit(self, header: DeltaHeader) -> bool:
         """Make a verified header pending: True if it is new, False if it was pending already.
@@ -136,7 +136,7 @@ class DeltaIndex:
         return (
             key not in self._pending
             and not self.settled.is_settled(key)
-            and any(key[0] in terms.members for terms in self.settled.recent_terms)
+            and any(key[0] in conditions.members for conditions in self.settled.recent_conditions)
         )
 
     def pending(self) -> tuple[DeltaHeader, ...]:
@@ -178,9 +178,9 @@ class DeltaIndex:
         """The entries of a proposed cut that are not pending here with the same id."""
         return tuple(e for e in entries if not self._holds(e))
 
-    def commit(self, entries: Collection[DeltaReference], terms: DeltaTerms) -> Settled:
-        """Settle a committed cut; `terms` were committed with it."""
-        settled = self.settled.after((entry.key for entry in entries), terms)
+    def commit(self, entries: Collection[DeltaReference], conditions: Conditions) -> Settled:
+        """Settle a committed cut; `conditions` were committed with it."""
+        settled = self.settled.after((entry.key for entry in entries), conditions)
         unknown = sorted(self.lacking(entries))
         included = [self._remove(e.key) for e in sorted(entries) if self._holds(e)]
         self.settled = settled
@@ -201,7 +201,7 @@ class DeltaIndex:
             for header in self.pending()
             if header.height < settled.oldest_height
             or settled.is_settled(header.key)
-            or header.sender not in settled.terms(header.height).members
+            or header.sender not in settled.conditions(header.height).members
         ]
         return tuple(self._remove(key) for key in gone)
 
@@ -222,7 +222,9 @@ class DeltaIndex:
         wanted: list[DeltaKey] = []
         # A summary may name a thousand non-members with a thousand numbers each, so those are
         # skipped first.
-        known = frozenset[bytes]().union(*(terms.members for terms in self.settled.recent_terms))
+        known = frozenset[bytes]().union(
+            *(conditions.members for conditions in self.settled.recent_conditions)
+        )
         for member, (base, bitmap) in sorted(summary.items()):
             if member not in known:
                 continue

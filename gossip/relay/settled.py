@@ -11,8 +11,8 @@ two things are enough to refuse every replay forever:
 
 Nothing local enters it: no clock, no arrival order, not even which deltas a node has seen. So every
 member has the same bytes at the same height, and their digest can be certified for later joiners.
-The state includes the terms of the heights that deltas may still name, because without them the
-next deltas cannot be applied.
+The state includes the conditions of the heights that deltas may still name, because without
+them the next deltas cannot be applied.
 """
 
 import hashlib
@@ -22,21 +22,21 @@ from functools import cached_property
 from itertools import groupby, pairwise
 from struct import Struct, error, pack, unpack_from
 
+from shoal.gossip.conditions import CONDITIONS_BYTES_MAX, MEMBERS_MAX, Conditions
 from shoal.gossip.delta import COUNTER_MAX, DeltaKey
 from shoal.gossip.errors import DeltaError, GossipError
-from shoal.gossip.terms import MEMBERS_MAX, TERMS_BYTES_MAX, DeltaTerms
 
 CUT_MAX = 4096
 STALENESS_MAX = 16
 DOMAIN = b"SHOAL-SETTLED\x01"
-# height, staleness; how many terms, recent cuts and floors
+# height, staleness; how many conditions, recent cuts and floors
 FIXED = Struct(">QBBBH")
 FLOOR = Struct(">32sQ")
 RUN = Struct(">32sH")
 # Hard limit, checked before parsing; the state of a small mesh has a few KiB.
 SETTLED_BYTES_MAX = (
     FIXED.size
-    + (STALENESS_MAX + 1) * (4 + TERMS_BYTES_MAX)
+    + (STALENESS_MAX + 1) * (4 + CONDITIONS_BYTES_MAX)
     + (STALENESS_MAX + 1) * MEMBERS_MAX * FLOOR.size
     + STALENESS_MAX * (2 + CUT_MAX * (RUN.size + 8))
 )
@@ -48,14 +48,14 @@ Cut = tuple[DeltaKey, ...]
 class SettledState:
     """The effect of all cuts up to `height`; built by `genesis`, `after` or `from_bytes`.
 
-    recent_terms: of the heights that deltas may still name, ascending, the last one being
+    recent_conditions: of the heights that deltas may still name, ascending, the last one being
     `height`; floors: (member, floor) in order, floors of 0 left out; recent: the last cuts, oldest
     first, each in order.
     """
 
     height: int
     staleness: int
-    recent_terms: tuple[DeltaTerms, ...]
+    recent_conditions: tuple[Conditions, ...]
     floors: tuple[tuple[bytes, int], ...]
     recent: tuple[Cut, ...]
 
@@ -66,11 +66,11 @@ class SettledState:
                 "the checkpoint's height, or its setting for when deltas expire (staleness), is "
                 "out of range",
             )
-        heights = [terms.height for terms in self.recent_terms]
+        heights = [conditions.height for conditions in self.recent_conditions]
         if heights != list(range(max(0, self.height - self.staleness), self.height + 1)):
             raise GossipError(
                 "bad-settled",
-                "the checkpoint stores aggregation parameters for the wrong heights; expected "
+                "the checkpoint stores conditions for the wrong heights; expected "
                 "one set for its own height and one for each recent checkpoint",
             )
         if len(self.recent) != min(self.staleness, self.height):
@@ -98,30 +98,30 @@ class SettledState:
                 )
 
     @classmethod
-    def genesis(cls, terms: DeltaTerms, *, staleness: int) -> SettledState:
-        """Before any cut; `terms` are those of height 0."""
-        return cls(0, staleness, (terms,), (), ())
+    def genesis(cls, conditions: Conditions, *, staleness: int) -> SettledState:
+        """Before any cut; `conditions` are those of height 0."""
+        return cls(0, staleness, (conditions,), (), ())
 
-    def after(self, cut: Iterable[DeltaKey], terms: DeltaTerms) -> SettledState:
-        """The state once `cut` is committed with these terms at the next height.
+    def after(self, cut: Iterable[DeltaKey], conditions: Conditions) -> SettledState:
+        """The state once `cut` is committed with these conditions at the next height.
 
         Floors are kept for members of any height that deltas may still name. The deltas of a member
         that left earlier are stale, so they cannot be replayed.
         """
-        assert terms.height == self.height + 1, "cuts are committed in order of height"
+        assert conditions.height == self.height + 1, "cuts are committed in order of height"
         keys = tuple(sorted(cut))
         assert len(keys) <= CUT_MAX and _ascending(keys), "a cut names a delta once"
         recent = (*self.recent, keys)
         leaving = recent[: len(recent) - self.staleness] if len(recent) > self.staleness else ()
-        recent_terms = (*self.recent_terms, terms)[-(self.staleness + 1) :]
+        recent_conditions = (*self.recent_conditions, conditions)[-(self.staleness + 1) :]
         floors = dict(self.floors)
         for member, sequence in (key for old in leaving for key in old):
             floors[member] = max(sequence, floors.get(member, 0))
-        alive = frozenset[bytes]().union(*(terms.members for terms in recent_terms))
+        alive = frozenset[bytes]().union(*(conditions.members for conditions in recent_conditions))
         return SettledState(
-            height=terms.height,
+            height=conditions.height,
             staleness=self.staleness,
-            recent_terms=recent_terms,
+            recent_conditions=recent_conditions,
             floors=tuple(sorted((m, floor) for m, floor in floors.items() if m in alive)),
             recent=recent[len(leaving) :],
         )
@@ -129,19 +129,19 @@ class SettledState:
     @property
     def oldest_height(self) -> int:
         """The smallest height that a delta may name now. A restore ends all earlier ones."""
-        return max(self.recent_terms[0].height, self.recent_terms[-1].restored.height)
+        return max(self.recent_conditions[0].height, self.recent_conditions[-1].restored.height)
 
-    def terms(self, height: int) -> DeltaTerms:
-        """The terms of deltas made under `height`; raises DeltaError("stale" or "future")."""
+    def conditions(self, height: int) -> Conditions:
+        """The conditions of deltas made under `height`; raises DeltaError("stale" or "future")."""
         if height > self.height:
             raise DeltaError(
                 "future",
                 f"the delta refers to checkpoint {height}, but this node is only at checkpoint "
                 f"{self.height}",
             )
-        if height < self.recent_terms[0].height:
+        if height < self.recent_conditions[0].height:
             raise self.expired(height)
-        return self.recent_terms[height - self.recent_terms[0].height]
+        return self.recent_conditions[height - self.recent_conditions[0].height]
 
     def expired(self, height: int) -> DeltaError:
         """The error for a delta that names a height below `oldest_height`."""
@@ -179,13 +179,13 @@ class SettledState:
             FIXED.pack(
                 self.height,
                 self.staleness,
-                len(self.recent_terms),
+                len(self.recent_conditions),
                 len(self.recent),
                 len(self.floors),
             )
         ]
-        for terms in self.recent_terms:
-            encoded = terms.to_bytes()
+        for conditions in self.recent_conditions:
+            encoded = conditions.to_bytes()
             pieces += [pack(">I", len(encoded)), encoded]
         pieces += [FLOOR.pack(member, floor) for member, floor in self.floors]
         for cut in self.recent:
@@ -218,12 +218,12 @@ class SettledState:
 
 
 def _read(data: bytes) -> SettledState:
-    height, staleness, terms_count, cut_count, floor_count = FIXED.unpack_from(data)
+    height, staleness, conditions_count, cut_count, floor_count = FIXED.unpack_from(data)
     at = FIXED.size
-    recent_terms = []
-    for _ in range(terms_count):
+    recent_conditions = []
+    for _ in range(conditions_count):
         (size,) = unpack_from(">I", data, at)
-        recent_terms.append(DeltaTerms.from_bytes(data[at + 4 : at + 4 + size]))
+        recent_conditions.append(Conditions.from_bytes(data[at + 4 : at + 4 + size]))
         at += 4 + size
     floors = tuple(FLOOR.iter_unpack(data[at : at + floor_count * FLOOR.size]))
     at += floor_count * FLOOR.size
@@ -238,7 +238,7 @@ def _read(data: bytes) -> SettledState:
             cut += [(member, sequence) for sequence in unpack_from(f">{count}Q", data, at)]
             at += 8 * count
         cuts.append(tuple(cut))
-    return SettledState(height, staleness, tuple(recent_terms), floors, tuple(cuts))
+    return SettledState(height, staleness, tuple(recent_conditions), floors, tuple(cuts))
 
 
 def _by_member(cut: Cut) -> Iterator[tuple[bytes, Iterator[DeltaKey]]]:

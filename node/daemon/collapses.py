@@ -43,7 +43,7 @@ class Collapses:
         words = model.live.array[: model.schema.trainable.layout.total].view(np.float32)
         weights = words[:: len(words) // COORDINATES | 1].astype(np.float64)
         self._before = model.height, weights
-        if known is None or known[0] < model.terms.restored.height:
+        if known is None or known[0] < model.conditions.restored.height:
             self._leapt = None
         elif self._leapt is None:
             step = float(np.linalg.norm(weights - known[1]))
@@ -54,11 +54,11 @@ class Collapses:
 
     def _losses(self) -> tuple[float, dict[int, float]]:
         """Return the first loss, and those of the checkpoints that led to the present model."""
-        state, restored = self._state, self._state.model.terms.restored
+        state, restored = self._state, self._state.model.conditions.restored
         # Differential privacy does not cover an objection that follows from validation data.
         every = {} if state.genesis.budget else state.best.own | state.facts.evaluations
         # Other data, or weights that have shrunk, give other losses.
-        stage = state.model.terms.stage
+        stage = state.model.conditions.stage
         since = max(restored.height, stage.changed_after + 1 if stage else 0)
         losses = {height: each for height, each in every.items() if height >= since}
         if since == restored.height and restored.source in every:
@@ -85,7 +85,7 @@ class Collapses:
         state, ledger = self._state, self._state.member.replica.ledger
         # A secure run has that loss only once it is over.
         pooled = {} if state.genesis.privacy else state.best.pooled(ledger.contributors)
-        since = max(1, state.model.terms.restored.height)
+        since = max(1, state.model.conditions.restored.height)
         losses = [each for height, each in sorted(pooled.items()) if height >= since]
         is_at_end = is_at_end and state.model.height in pooled
         if not is_running_away(first := pooled.get(0, 0.0), losses, is_at_end=is_at_end):
@@ -99,7 +99,7 @@ class Collapses:
         (first, losses), state = self._losses(), self._state
         if not first:
             is_current = (
-                self._leapt is not None and self._leapt >= state.model.terms.restored.height
+                self._leapt is not None and self._leapt >= state.model.conditions.restored.height
             )
             return self._leapt if is_current else None
         return last_sound(first, losses, is_repeated=self.is_repeated)

@@ -7,7 +7,7 @@ from statistics import median_low
 from shoal.aggregation.weighting.screening import STRIKES, Finding
 from shoal.consensus.ledger.ledger import Ledger
 from shoal.consensus.ledger.oversight import COST_UNKNOWN, WHOLE_LOSS, objections_needed
-from shoal.gossip.terms import Restored
+from shoal.gossip.conditions import Restored
 from shoal.proto import inspect_pb2
 
 HARMS_SHOWN = 64

@@ -15,9 +15,9 @@ from numpy.typing import NDArray
 from shoal.aggregation.weighting.screening import REMOVED_SHARE, Lengths
 from shoal.compression.layout import Layout
 from shoal.compression.vectors import Array, norm
+from shoal.gossip.conditions import FULL_PERMILLE
 from shoal.gossip.delta import DeltaReference
 from shoal.gossip.relay.delta_index import DeltaIndex
-from shoal.gossip.terms import FULL_PERMILLE
 from shoal.node.daemon.node_state import NodeState
 from shoal.node.storage.certified_checkpoint import CertifiedCheckpoint
 from shoal.node.storage.checkpoints import model_file
@@ -39,7 +39,7 @@ class Contributions:
     def __init__(self, state: NodeState, found: CertifiedCheckpoint) -> None:
         self.height, self._model = found.height, state.model
         self._base: DeltaIndex = state.model.base
-        self.is_first = not self._base.terms(self._base.height).tokens
+        self.is_first = not self._base.conditions(self._base.height).tokens
         self.deltas: dict[bytes, list[DeltaReference]] = {}
         for each in found.cut:
             self.deltas.setdefault(each.member, []).append(each)
@@ -48,10 +48,10 @@ class Contributions:
         self.unstated = self.sketches.unstated if self.sketches else frozenset[bytes]()
         self.members = {*self.deltas} if tally.has_readable_updates else set()
         if self.sketches and any(self.shares.values()):
-            self.members, self.is_first = {*self.sketches.cells}, found.terms.rounds == 1
+            self.members, self.is_first = {*self.sketches.cells}, found.conditions.rounds == 1
         # The checkpoint at which the slopes of sketches are measured.
         self.probed = self.height
-        trusted = self._base.terms(self._base.height).trusted
+        trusted = self._base.conditions(self._base.height).trusted
         self.trust = {n: trusted.get(n, FULL_PERMILLE) / FULL_PERMILLE for n in self.members}
 
     async def step(self, member: bytes) -> Array | None:

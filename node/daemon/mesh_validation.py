@@ -185,7 +185,7 @@ class MeshValidation:
 
     def _training_progress(self) -> float | None:
         """Return the completed share of the run's current stage, or None if it has no end."""
-        span, tokens = self._state.run_span(), self._state.model.terms.tokens
+        span, tokens = self._state.run_span(), self._state.model.conditions.tokens
         return (tokens - span.start) / max(1, span.length) if span.end else None
 
     async def _sampled(self, height: int, score: Score) -> None:
@@ -204,10 +204,10 @@ class MeshValidation:
         state, model = self._state, self._state.model
         if not state.settings.train.program:
             return
-        news, restored = Watch(state.checkpoint_written, state.evaluated), model.terms.restored
+        news, restored = Watch(state.checkpoint_written, state.evaluated), model.conditions.restored
 
         def is_undone() -> bool:
-            return state.awaits_restore() or model.terms.restored != restored
+            return state.awaits_restore() or model.conditions.restored != restored
 
         async def verdict() -> None:
             # The tests may need the program, and so does a repetition of the run.
@@ -330,7 +330,7 @@ class MeshValidation:
         state = self._state
         if state.awaits_restore() or state.awaits_verdict():
             return False
-        if 0 < (length := state.run_tokens()) <= state.model.terms.tokens:
+        if 0 < (length := state.run_tokens()) <= state.model.conditions.tokens:
             # With secure aggregation, one more checkpoint unmasks the last sum.
             return state.model.has_committed(length)
         # A private run has no agreed end. Each member stops when its budget or rounds are used up.
@@ -500,7 +500,7 @@ class MeshValidation:
         )
         # A suspended member's data would distort the metrics.
         groups = self.scores.by_checkpoint(state.member.replica.ledger.contributors)
-        first = state.model.terms.restored.height
+        first = state.model.conditions.restored.height
         groups = {key: each for key, each in groups.items() if key.height >= first}
         if self.secure.sums:
             summary.secure_sum = SUMMED if summed else OVERDUE if is_collected else PENDING

@@ -136,12 +136,12 @@ class NodeState:
             return SUSPENDED
         if self.held_back:
             return self.held_back
-        is_listed = self.node_id in self.model.terms.members
+        is_listed = self.node_id in self.model.conditions.members
         if self.facts.is_withheld and not is_listed and self.node_id in self.shards():
             return "waiting for membership"
         ledger, least = self.member.replica.ledger, self.settings.policy.min_members
         # A sum covers the members of the last checkpoint, which may lag behind the ledger.
-        members = len(ledger.members.keys() & self.model.terms.members)
+        members = len(ledger.members.keys() & self.model.conditions.members)
         if members < least:
             return f"{AWAITING_MEMBERS} ({members} of {least}, {BY_POLICY})"
         if excess := ledger.admissions.in_excess(ledger.members):
@@ -207,7 +207,7 @@ class NodeState:
     def budgets_are_spent(self) -> bool:
         """Whether this node and its neighbours have finished training with differential privacy."""
         has_finished = self.genesis.budget and self.has_stopped_training
-        is_committed = self.model.terms.tokens and self.model.tally.is_applied()
+        is_committed = self.model.conditions.tokens and self.model.tally.is_applied()
         return bool(has_finished and is_committed) and all(
             map(self.has_stopped.get, self.neighbours)
         )
@@ -258,7 +258,7 @@ class NodeState:
             signers=tuple(keys[signer] for signer in found.certificate.signers),
             view=found.certificate.view,
             deltas=len(found.record.cut),
-            tokens=found.terms.tokens,
+            tokens=found.conditions.tokens,
             materialised=materialised,
         )
         for member in {each.member for each in found.record.cut}:

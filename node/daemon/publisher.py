@@ -76,10 +76,10 @@ class Publisher:
         sender = self.sender
         await self.certain.wait()
         while True:
-            terms = self.model.terms
-            if sender.has_unsent and sender.can_send(terms) and self._is_member and may_send():
+            conditions = self.model.conditions
+            if sender.has_unsent and sender.can_send(conditions) and self._is_member and may_send():
                 try:
-                    if draft := await self.model.compute(partial(sender.next_delta, terms)):
+                    if draft := await self.model.compute(partial(sender.next_delta, conditions)):
                         await self.publish(draft, Stages())
                 except DeltaError as error:
                     log.warning("round.refused", round=self.facts.sequence, why=str(error))
@@ -87,7 +87,7 @@ class Publisher:
 
     @property
     def _is_member(self) -> bool:
-        return self.identity.node_id in self.model.terms.members
+        return self.identity.node_id in self.model.conditions.members
 
     async def send_keys(self, *, trains: bool, length: Callable[[], int]) -> None:
         """Publish secure-aggregation keys after each checkpoint, if required, until cancelled.
@@ -97,7 +97,7 @@ class Publisher:
 
         def still_trains() -> bool:
             state, end = self.facts.state, length()
-            is_over = self.model.terms.tokens >= end if end else state == "finished"
+            is_over = self.model.conditions.tokens >= end if end else state == "finished"
             # A last round whose sum fails is repeated.
             is_over &= self.model.tally.is_applied() or not self.model.rule.is_exact
             is_spent = self.facts.has_spent_budget(self.model.mesh_now.local_steps)

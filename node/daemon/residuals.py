@@ -3,7 +3,7 @@
 from shoal.aggregation.rules.rule import Change, Draft, Expired, Sender
 from shoal.aggregation.rules.senders import sparse_draft
 from shoal.compression.vectors import Array, norm
-from shoal.gossip.terms import DeltaTerms
+from shoal.gossip.conditions import Conditions
 from shoal.node.daemon.shared_model import SharedModel
 from shoal.node.daemon.trainer import RoundResult, TrainerProcess
 from shoal.node.telemetry.run_events import Stages
@@ -18,9 +18,9 @@ class InNode:
         self.norm = 0.0
 
     async def next_delta(
-        self, result: RoundResult, terms: DeltaTerms | None, stages: Stages
+        self, result: RoundResult, conditions: Conditions | None, stages: Stages
     ) -> Draft | None:
-        """Absorb a round and return the update to send, or None if `terms` is None.
+        """Absorb a round and return the update to send, or None if `conditions` is None.
 
         Raises NonFiniteError.
         """
@@ -32,7 +32,7 @@ class InNode:
             with stages("residual"):
                 sender.absorb(delta, result.steps, result.tokens)
             with stages("compress"):
-                draft = None if terms is None else sender.next_delta(terms)
+                draft = None if conditions is None else sender.next_delta(conditions)
             self.norm = norm(sender.residual.error)
             return draft
 
@@ -64,22 +64,22 @@ class InTrainer:
         return self._sender.on_change(change)
 
     async def next_delta(
-        self, result: RoundResult, terms: DeltaTerms | None, stages: Stages
+        self, result: RoundResult, conditions: Conditions | None, stages: Stages
     ) -> Draft | None:
         if self._expired:
             slot = await self._trainer.weights_slot()
             await self._model.compute(lambda: self._write_expired(slot))
             self._trainer.put_back()
         with stages("residual"):
-            self.norm = await self._trainer.sparsify(result, self._model.mesh_now, terms)
-        if terms is None:
+            self.norm = await self._trainer.sparsify(result, self._model.mesh_now, conditions)
+        if conditions is None:
             return None
 
         def work() -> Draft:
             with stages("compress"):
                 layout = self._model.schema.trainable.layout
-                kept = self._trainer.sparse_delta(layout, terms.kept_per_chunk)
-                return sparse_draft(kept, terms, result.steps, result.tokens)
+                kept = self._trainer.sparse_delta(layout, conditions.kept_per_chunk)
+                return sparse_draft(kept, conditions, result.steps, result.tokens)
 
         return await self._model.compute(work)
 

@@ -76,7 +76,7 @@ class Restores:
         watch = Watch(state.ledger_changed, state.checkpoint_written)
         restored = None
         while True:
-            if restored != (restored := state.model.terms.restored) and restored.number:
+            if restored != (restored := state.model.conditions.restored) and restored.number:
                 await state.best.choose()
             if state.node_id in state.member.replica.validators.keys:
                 await self._as_validator()

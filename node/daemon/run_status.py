@@ -74,7 +74,7 @@ def _training(state: NodeState) -> inspect_pb2.Training:
         waiting_for=named(awaited, state.names) or _lacking(state),
         sum_awaits=named(unsent, state.names),
         strategy=state.genesis.recipe.strategy,
-        mesh_rounds=state.model.terms.rounds or 0,
+        mesh_rounds=state.model.conditions.rounds or 0,
         updates_min=roll_call(state.model).minimum if state.model.rule.is_exact else 1,
         continued_without=named(facts.skipped, state.names),
         dominant_label=state.dominant_labels.get(state.node_id, ""),
@@ -94,7 +94,7 @@ def _lacking(state: NodeState) -> str:
 def _rounds_left(state: NodeState, per_round: int) -> int:
     """Estimate this node's remaining rounds, given the mesh's tokens in the current one."""
     model, length = state.model, state.run_tokens()
-    members, mesh, early = len(model.terms.members), model.mesh_now, 0
+    members, mesh, early = len(model.conditions.members), model.mesh_now, 0
     if model.is_warming_up:
         mesh = model.mesh().worked_out(members)
         early = max(0, warmup_end(length, per_round) - model.tokens)
@@ -110,15 +110,15 @@ def _run(state: NodeState, mesh_loss_before: float) -> inspect_pb2.Run | None:
     mesh = model.mesh_now
     tokens, left_s, rounds, soon_s = model.tokens, 0.0, facts.sequence, 0.0
     if state.trainer is not None and state.trainer.ready and facts.state == "training":
-        members = max(1, len(model.terms.members))
+        members = max(1, len(model.conditions.members))
         step_tokens = facts.step_tokens * members
         per_round = step_tokens * model.mesh_now.local_steps
         left = _rounds_left(state, per_round)
         # Rounds are counted by sequence number, and secure aggregation uses two per round.
         rounds += 2 * left if state.genesis.is_secure else left
         # The length of such a run in tokens is a mere guess until its first round has closed.
-        counts_rounds = bool(mesh.rounds) and model.terms.rounds is not None
-        is_guess = counts_rounds and not model.terms.rounds
+        counts_rounds = bool(mesh.rounds) and model.conditions.rounds is not None
+        is_guess = counts_rounds and not model.conditions.rounds
         rounds = mesh.rounds if counts_rounds else rounds
         # Assume that the other members are as far into their rounds as this node.
         tokens += step_tokens * state.trainer.steps_done
@@ -140,13 +140,15 @@ def _run(state: NodeState, mesh_loss_before: float) -> inspect_pb2.Run | None:
             soon_s = seconds_to_checkpoint(
                 warmup_end(stage, per_round) if model.is_warming_up else stage / CHECKPOINTS,
                 seconds_per_token,
-                learned=tokens - model.terms.tokens,
+                learned=tokens - model.conditions.tokens,
                 waited_s=waited_s,
             )
             if not model.rule.is_open:
                 # A checkpoint follows each round.
                 usual = (
-                    model.terms.tokens // model.terms.rounds if model.terms.rounds else per_round
+                    model.conditions.tokens // model.conditions.rounds
+                    if model.conditions.rounds
+                    else per_round
                 )
                 soon_s = seconds_per_token * usual
     return inspect_pb2.Run(

@@ -181,10 +181,10 @@ class ScoreSum:
         group = next((each for each in groups if _hides_members(each, members)), ())
         if not group or not offers.keys() >= {*group}:
             return None
-        terms = _Terms.of(group, offers)
+        conditions = _Conditions.of(group, offers)
         if final and self._me in group and not self.message.masked:
-            await self._mask(terms, final)
-        if totals := terms.unmasked(self._messages(root)):
+            await self._mask(conditions, final)
+        if totals := conditions.unmasked(self._messages(root)):
             await self._settle(root, group, totals)
         return None
 
@@ -193,15 +193,15 @@ class ScoreSum:
         known = {self._me: self.message} | self._peers
         return {who: each for who, each in known.items() if each.root == root}
 
-    async def _mask(self, terms: _Terms, final: Score) -> None:
-        if not self.candidates.keys() >= {*terms.heights}:
+    async def _mask(self, conditions: _Conditions, final: Score) -> None:
+        if not self.candidates.keys() >= {*conditions.heights}:
             return
-        used = [self.candidates[each] for each in terms.heights]
-        numbers = terms.numbers([final, *(each.score for each in used)], final.weight)
+        used = [self.candidates[each] for each in conditions.heights]
+        numbers = conditions.numbers([final, *(each.score for each in used)], final.weight)
         words = (fixed_point.encode(numbers),)
-        (lane,) = terms.sum.summand(self._me, words, self._identity.shared_with)
+        (lane,) = conditions.sum.summand(self._me, words, self._identity.shared_with)
         assert isinstance(lane, bytes), "masks keep the type of a lane"
-        message = MaskedScore(group=terms.sum.members, masked=lane)
+        message = MaskedScore(group=conditions.sum.members, masked=lane)
         message.MergeFrom(self.message)
         self._masked |= {message.root, *(each.root for each in used)}
         await self._publish(message)
@@ -225,7 +225,7 @@ class ScoreSum:
         self.message = message
 
 
-class _Terms(NamedTuple):
+class _Conditions(NamedTuple):
     """What all members of a group have offered."""
 
     sum: Sum
@@ -234,7 +234,7 @@ class _Terms(NamedTuple):
     weighting: str
 
     @classmethod
-    def of(cls, group: Group, offers: Mapping[bytes, MaskedScore]) -> _Terms:
+    def of(cls, group: Group, offers: Mapping[bytes, MaskedScore]) -> _Conditions:
         heights = sorted(set.intersection(*({*offers[each].heights} for each in group)))
         names = sorted(set.intersection(*({*offers[each].names} for each in group)))
         weightings = [each for each in names if each.startswith((BY_COUNT, BY_SIZE))]

@@ -166,7 +166,7 @@ class Screening:
             self._sized, self._held_until = height, 0.0
             for member, length in norms.items():
                 self._largest[member] = max(length, self._largest.get(member, 0.0))
-            members = self._state.model.terms.members
+            members = self._state.model.conditions.members
             self._largest = {n: it for n, it in self._largest.items() if n in members}
             if len(self._largest) > JUDGES_MIN and (
                 results := tests.by_size(norms, self._largest, shares, height)
@@ -178,7 +178,7 @@ class Screening:
 
     @property
     def _is_at_end(self) -> bool:
-        return 0 < self._state.run_tokens() <= self._state.model.terms.tokens
+        return 0 < self._state.run_tokens() <= self._state.model.conditions.tokens
 
     def holds_end(self) -> bool:
         """Whether the run has reached its end, but a verdict may still undo it."""
@@ -187,7 +187,7 @@ class Screening:
         if not (takes_part and self._is_at_end and state.model.tally.is_applied()):
             return False
         # Later checkpoints only change the members or their keys.
-        if (run := (state.model.terms.restored.number, state.run_tokens())) != self._end.run:
+        if (run := (state.model.conditions.restored.number, state.run_tokens())) != self._end.run:
             self._end = _End(run, state.model.height, state.committed_at)
         if self._running or any(not each.empty() for each in self._due.values()):
             return True
@@ -216,10 +216,14 @@ class Screening:
         if state.trainer is None or not (self._suspends or self._expels):
             return
         self.holds_training()
-        if found.terms.restored.number != self._restores:
+        if found.conditions.restored.number != self._restores:
             self._findings |= {test: {} for test in DIFFERING}
             self._recent = {}
-            self._restores, self._senders, self._reports = found.terms.restored.number, set(), {}
+            self._restores, self._senders, self._reports = (
+                found.conditions.restored.number,
+                set(),
+                {},
+            )
         cut = Contributions(state, found)
         if len(cut.members - {state.node_id}) < (JUDGES_MIN if self._suspends else 1):
             return
@@ -311,7 +315,7 @@ class Screening:
             others = [each for each in cut.members if each != self._state.node_id]
             drawn = random.sample(others, min(len(others), MEMBERS_MAX))
             members = sorted({*drawn, *(self._suspects() | self._differing()).intersection(others)})
-            if cut.height < self._state.model.terms.restored.height:
+            if cut.height < self._state.model.conditions.restored.height:
                 continue
             self._running += 1
             began = asyncio.get_running_loop().time()
@@ -520,7 +524,7 @@ class Screening:
 
     def _undo_collapse(self) -> None:
         state, latest = self._state, self._latest
-        record, restored = state.member.replica.ledger.oversight, state.model.terms.restored
+        record, restored = state.member.replica.ledger.oversight, state.model.conditions.restored
         is_decided = record.restore.number > restored.number
         if is_decided or record.causes(record.restore.number + 1) or not self._may_object:
             return

@@ -90,7 +90,7 @@ class SecureValidation:
         root, tokens = (known.root, known.tokens) if height and known else (initial, 0)
         new = Candidate(root, tokens, replace(score, means=bounded(score.means)))
         if "loss" in new.score:
-            first = state.model.terms.restored.height
+            first = state.model.conditions.restored.height
             async with self._lock:
                 await self.sum.add_candidate(height, new, state.run_span(), first)
 
@@ -116,7 +116,7 @@ class SecureValidation:
             self._root, self._stage, self._progress = root, COLLECTING, 0
             self._ended_s = self._step_s = now
             self._collected = set()
-        members = state.model.terms.members
+        members = state.model.conditions.members
         if self.sums and (self._is_timely(now) or not self.totals(last)):
             await self._exchange(root, members, now)
         totals = self.totals(last)

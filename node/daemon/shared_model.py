@@ -18,20 +18,20 @@ import structlog
 
 from shoal.aggregation.rules.mesh_parameters import MeshParameters, most_kept_per_chunk
 from shoal.aggregation.rules.outer_step import STRATEGY_FAILED
-from shoal.aggregation.rules.restoring import restored_outcome, restored_terms, source_of
+from shoal.aggregation.rules.restoring import restored_conditions, restored_outcome, source_of
 from shoal.aggregation.rules.rule import Change, Cut, Earlier, Outcome, Roster, Rule, Tally
 from shoal.compression.blob import Blob, LazyBytes
 from shoal.compression.codec import SparseDelta
 from shoal.compression.frame import FrameError
 from shoal.consensus.ledger.records import Checkpoint, parse_operation
 from shoal.gossip.anchor import Anchor
+from shoal.gossip.conditions import Conditions
 from shoal.gossip.delta import Delta, DeltaHeader, DeltaReference
 from shoal.gossip.errors import DeltaError, GossipError
 from shoal.gossip.relay.delta_index import DeltaIndex
 from shoal.gossip.relay.settled import SettledState
 from shoal.gossip.relay.topology import is_large
 from shoal.gossip.schema import ModelSchema
-from shoal.gossip.terms import DeltaTerms
 from shoal.node.common.errors import PeerError
 from shoal.node.identity.identity import verify
 from shoal.node.member.calls import MissingDeltas
@@ -56,7 +56,7 @@ INLINE_BYTES = 128 << 10
 
 class _CachedOutcome(NamedTuple):
     key: tuple[bytes, ...]
-    basis: Roster | DeltaTerms
+    basis: Roster | Conditions
     outcome: Outcome
 
 
@@ -72,7 +72,7 @@ def _from_disk[T](read: Callable[[int], T], height: int) -> T:
 
 
 class SharedModel:
-    """The anchors, aggregation parameters and deltas of one mesh."""
+    """The anchors, conditions and deltas of one mesh."""
 
     def __init__(
         self,
@@ -156,14 +156,14 @@ class SharedModel:
         return self.index.height
 
     @property
-    def terms(self) -> DeltaTerms:
-        """The current aggregation parameters: those of the newest committed height."""
-        return self.index.terms(self.height)
+    def conditions(self) -> Conditions:
+        """The current conditions: those of the newest committed height."""
+        return self.index.conditions(self.height)
 
     @property
     def tokens(self) -> int:
         """Tokens that all members have trained the live anchor on."""
-        return self.terms.tokens + sum(header.tokens for header in self.tally.updates())
+        return self.conditions.tokens + sum(header.tokens for header in self.tally.updates())
 
     @property
     def has_updates(self) -> bool:
@@ -172,20 +172,22 @@ class SharedModel:
 
     def has_committed(self, tokens: int) -> bool:
         """Whether the newest checkpoint has been trained on at least this many tokens."""
-        return self.terms.tokens >= tokens and self.tally.is_applied()
+        return self.conditions.tokens >= tokens and self.tally.is_applied()
 
     @property
     def is_warming_up(self) -> bool:
         """Whether rounds are shorter and batches smaller, until the first checkpoint."""
-        terms = self.terms
-        return is_warming_up(self.mesh(), len(terms.members), terms.tokens, self.short_steps)
+        conditions = self.conditions
+        return is_warming_up(
+            self.mesh(), len(conditions.members), conditions.tokens, self.short_steps
+        )
 
     @property
     def mesh_now(self) -> MeshParameters:
         """The mesh parameters of this node's current rounds."""
         return round_parameters(
             self.mesh(),
-            len(self.terms.members),
+            len(self.conditions.members),
             self.short_steps,
             self.is_warming_up,
             is_secure=not self.rule.is_open,
@@ -195,7 +197,10 @@ class SharedModel:
     def frame_bytes_max(self) -> int:
         """The maximum size of frames that are valid now or after the next commit."""
         upcoming = most_kept_per_chunk(self.mesh())
-        kept = max(upcoming, *(terms.kept_per_chunk for terms in self.index.settled.recent_terms))
+        kept = max(
+            upcoming,
+            *(conditions.kept_per_chunk for conditions in self.index.settled.recent_conditions),
+        )
         return self.rule.frame_bytes_max(kept)
 
     async def compute[T](self, work: Callable[[], T]) -> T:
@@ -213,7 +218,7 @@ class SharedModel:
     def _is_small(self, header: DeltaHeader) -> bool:
         # The density bounds the work, whereas a small frame may expand to many values.
         return header.frame_bytes <= self._inline_bytes and (
-            self.rule.frame_bytes_max(self.terms.kept_per_chunk) <= self._inline_bytes
+            self.rule.frame_bytes_max(self.conditions.kept_per_chunk) <= self._inline_bytes
         )
 
     def _is_note(self, header: DeltaHeader) -> bool:
@@ -225,9 +230,9 @@ class SharedModel:
         return work() if self._queued is None else await self.compute(work)
 
     async def wait_until_member(self, member: bytes) -> None:
-        """Wait until the aggregation parameters include `member`, so that its deltas count."""
+        """Wait until the conditions include `member`, so that its deltas count."""
         async with self._changed:
-            await self._changed.wait_for(lambda: member in self.terms.members)
+            await self._changed.wait_for(lambda: member in self.conditions.members)
 
     async def wait_for_change(self) -> None:
         """Wait until a delta was added or a cut committed."""
@@ -290,7 +295,7 @@ class SharedModel:
             if not self.index.admit(header):
                 return False
             # A node can download the messages of a sliced round again.
-            may_wait = self.rule.is_sliced or is_large(len(self.terms.members))
+            may_wait = self.rule.is_sliced or is_large(len(self.conditions.members))
             await self.deltas.put(delta, own=own, may_wait=may_wait)
             await compute(lambda: self._emit_changes(self.tally.add(opened)))
         if is_staged:
@@ -336,7 +341,7 @@ class SharedModel:
         if self.deltas.files is None:
             if sum(len(other.frame) for other in waiting) + len(delta.frame) <= WAITING_BYTES_MAX:
                 self._waiting[header.id] = delta
-        elif header.sender in self.terms.members and (
+        elif header.sender in self.conditions.members and (
             sum(other.header.sender == header.sender for other in waiting) < WAITING_FILES_MAX
         ):
             await self.deltas.put(delta)
@@ -360,16 +365,16 @@ class SharedModel:
 
     # --- cuts ---------------------------------------------------------------------------------
 
-    async def outcome(self, cut: Cut, basis: Roster | DeltaTerms) -> Outcome:
-        """Return the result of `cut` as the next height: anchor, root and aggregation parameters.
+    async def outcome(self, cut: Cut, basis: Roster | Conditions) -> Outcome:
+        """Return the result of `cut` as the next height: anchor, root and conditions.
 
-        The aggregation parameters are computed from a `Roster`, or passed in if already certified.
+        The conditions are computed from a `Roster`, or passed in if already certified.
         Raises MissingDeltas if part of the cut is missing, and GossipError or FrameError if it
         contains an invalid delta.
         """
         # A commit may happen during any await below.
         base = DeltaIndex(self.mesh_id, self.index.settled)
-        if isinstance(basis, DeltaTerms):
+        if isinstance(basis, Conditions):
             # The slowest validator may still be checking the cut that the others have committed.
             if finished := self._checking.get(tuple(cut)):
                 await finished.wait()
@@ -392,11 +397,11 @@ class SharedModel:
                 "because the mesh committed a checkpoint at that height in the meantime",
             )
 
-    async def _outcome(self, base: DeltaIndex, cut: Cut, basis: Roster | DeltaTerms) -> Outcome:
+    async def _outcome(self, base: DeltaIndex, cut: Cut, basis: Roster | Conditions) -> Outcome:
         key = (base.settled.digest, *(reference.delta_id for reference in cut))
         known = self._last_outcome
         # The result is known already if this node attested the cut.
-        if known and known.key == key and basis in (known.basis, known.outcome.terms):
+        if known and known.key == key and basis in (known.basis, known.outcome.conditions):
             return known.outcome
         # Its memory is needed for the next one.
         self._last_outcome = known = None
@@ -414,21 +419,23 @@ class SharedModel:
         return outcome
 
     async def _compute_outcome(
-        self, base: DeltaIndex, cut: Cut, basis: Roster | DeltaTerms
+        self, base: DeltaIndex, cut: Cut, basis: Roster | Conditions
     ) -> Outcome:
-        if (source := source_of(base.terms(base.height), basis)) is not None:
+        if (source := source_of(base.conditions(base.height), basis)) is not None:
             return await self._run_on_cut_thread(lambda: self._restored(base, source, cut, basis))
         rule, deltas = self.rule, await self._load_all(cut)
         for delta in deltas:
             base.examine(delta.header)
         earlier = await self._earlier(base.settled)
         # Computed first, because this needs the memory of several anchors.
-        if isinstance(basis, DeltaTerms):
-            terms = basis
+        if isinstance(basis, Conditions):
+            conditions = basis
         elif self._is_tiny:
-            terms = self._terms_after(base, deltas, basis)
+            conditions = self._conditions_after(base, deltas, basis)
         else:
-            terms = await self._run_on_cut_thread(partial(self._terms_after, base, deltas, basis))
+            conditions = await self._run_on_cut_thread(
+                partial(self._conditions_after, base, deltas, basis)
+            )
         async with self._lock:
             self._require_current(base)
             committed = self._committed_reader()
@@ -436,24 +443,28 @@ class SharedModel:
         if shortcut is not None:
             surplus = await self._load_all(shortcut.surplus)
             return await self._run_on_cut_thread(
-                lambda: shortcut.finish(base, deltas, terms, surplus)
+                lambda: shortcut.finish(base, deltas, conditions, surplus)
             )
         return await self._run_on_cut_thread(
-            lambda: rule.apply_cut(base, committed(), deltas, terms, earlier)
+            lambda: rule.apply_cut(base, committed(), deltas, conditions, earlier)
         )
 
-    def _terms_after(self, base: DeltaIndex, cut: Sequence[Delta], roster: Roster) -> DeltaTerms:
+    def _conditions_after(
+        self, base: DeltaIndex, cut: Sequence[Delta], roster: Roster
+    ) -> Conditions:
         shards = [size for _, size, _ in roster.members]
-        before = base.terms(base.height)
+        before = base.conditions(base.height)
         stage = self.run_plan.stage_after(roster.mesh, shards, before)
-        terms = self.rule.terms_after(base, cut, roster)
-        return replace(terms, stage=stage, restored=before.restored)
+        conditions = self.rule.conditions_after(base, cut, roster)
+        return replace(conditions, stage=stage, restored=before.restored)
 
     def _restored(
-        self, base: DeltaIndex, source: int, cut: Cut, basis: Roster | DeltaTerms
+        self, base: DeltaIndex, source: int, cut: Cut, basis: Roster | Conditions
     ) -> Outcome:
         if isinstance(basis, Roster):
-            basis = restored_terms(self.rule, base, _from_disk(self._read_settled, source), basis)
+            basis = restored_conditions(
+                self.rule, base, _from_disk(self._read_settled, source), basis
+            )
         return restored_outcome(base, _from_disk(self._read_anchor, source), cut, basis)
 
     async def _earlier(self, settled: SettledState) -> Earlier:
@@ -513,18 +524,18 @@ class SharedModel:
     async def commit(self, cut: Cut, outcome: Outcome) -> None:
         """Make `outcome` the committed state."""
         self._last_outcome = None
-        if outcome.terms.restored != self.terms.restored:
+        if outcome.conditions.restored != self.conditions.restored:
             await self._jump(outcome.anchor, outcome.settled)
             return
         if outcome.shrunk is not None:
             why = "the mesh has new data, and will train on the earlier data again"
-            log.info("weights.shrunk", height=outcome.terms.height, why=why)
+            log.info("weights.shrunk", height=outcome.conditions.height, why=why)
         async with self._lock:
             if self.rule.is_exact:
                 self.problems = outcome.problems
             self.base = base = DeltaIndex(self.mesh_id, self.index.settled)
             self._unwritten = outcome.anchor
-            settled = self.index.commit(cut, outcome.terms)
+            settled = self.index.commit(cut, outcome.conditions)
             unknown = await self._load_all(settled.unknown)
             expired = await self._load_all([header.reference for header in settled.expired])
             self.late += len(expired)
@@ -544,8 +555,8 @@ class SharedModel:
 
     async def _jump(self, anchor: Anchor, settled: SettledState) -> None:
         async with self._lock:
-            restored = settled.terms(settled.height).restored
-            news = [restored] if restored != self.terms.restored else []
+            restored = settled.conditions(settled.height).restored
+            news = [restored] if restored != self.conditions.restored else []
             # The relay refers to the same index.
             gone = self.index.jump(settled)
             self._unwritten = anchor

@@ -108,7 +108,7 @@ def member_status(state: NodeState, *, brief: bool = False) -> StatusReply:
         harms=harm_status.harms(replica.ledger, state.findings(), state.names),
         differences=harm_status.differences(replica.ledger, state.names),
         restore=harm_status.restore(
-            replica.ledger, state.model.terms.restored, is_initial=_is_initial(state)
+            replica.ledger, state.model.conditions.restored, is_initial=_is_initial(state)
         ),
         evicted=[
             inspect_pb2.Evicted(node_id=member.hex(), why=why_out(eviction))
@@ -136,7 +136,7 @@ def _mesh(mesh: MeshParameters | None) -> inspect_pb2.MeshParameters | None:
 
 
 def _gossip(state: NodeState) -> inspect_pb2.Gossip:
-    facts, terms = state.facts, state.model.terms
+    facts, conditions = state.facts, state.model.conditions
     # The keys that follow the last checkpoint of a run need no further checkpoint.
     is_done = state.run_tokens() > 0 and state.model.has_committed(state.run_tokens())
     is_done = is_done or state.budgets_are_spent
@@ -155,9 +155,9 @@ def _gossip(state: NodeState) -> inspect_pb2.Gossip:
         download_share=state.meters.downloads.share,
         bits_per_kept_value=8 * facts.frame_bytes / max(1, facts.values_kept),
         compression_vs_fp32=4 * facts.values_dense / max(1, facts.frame_bytes),
-        alpha=terms.alpha,
-        kept_per_chunk=terms.kept_per_chunk if state.model.rule.is_open else CHUNK,
-        weight=dict(shares or terms.weights).get(state.node_id, 0.0),
+        alpha=conditions.alpha,
+        kept_per_chunk=conditions.kept_per_chunk if state.model.rule.is_open else CHUNK,
+        weight=dict(shares or conditions.weights).get(state.node_id, 0.0),
     )
 
 

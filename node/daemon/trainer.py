@@ -30,7 +30,7 @@ from shoal.compression.codec import SparseDelta
 from shoal.compression.layout import Layout
 from shoal.compression.select import NonFiniteError
 from shoal.compression.vectors import Array
-from shoal.gossip.terms import DeltaTerms
+from shoal.gossip.conditions import Conditions
 from shoal.node.common.errors import UserError
 from shoal.node.daemon.trainer_process import LINE_BYTES_MAX, ProgramThread, Trainer, command_line
 from shoal.training.scores import Score, ScreeningLoss
@@ -272,12 +272,12 @@ class TrainerProcess:
         self._send({"cmd": "rebase", "round": number, "slot": self._start_in, "keep": keep})
 
     async def sparsify(
-        self, result: RoundResult, mesh: MeshParameters, terms: DeltaTerms | None
+        self, result: RoundResult, mesh: MeshParameters, conditions: Conditions | None
     ) -> float:
         """Have the child add a round's delta to its residual and select the values to send.
 
         Returns the norm of the remaining residual. This needs a child that reported `has_residual`.
-        If `terms` is None, nothing is selected. Raises NonFiniteError.
+        If `conditions` is None, nothing is selected. Raises NonFiniteError.
         """
         event = await self._answer(
             "sparsify",
@@ -286,7 +286,7 @@ class TrainerProcess:
             steps=result.steps,
             beta=mesh.beta,
             start_share=mesh.start_share,
-            terms=terms and terms.to_bytes().hex(),
+            conditions=conditions and conditions.to_bytes().hex(),
         )
         if event["norm"] is None:
             raise NonFiniteError

@@ -17,7 +17,7 @@ from shoal.aggregation.rules.shrinkage import is_relearning
 from shoal.aggregation.sums import member as masking
 from shoal.aggregation.weighting.basis import Weight
 from shoal.consensus.ledger.changes import Change
-from shoal.gossip.terms import Stage
+from shoal.gossip.conditions import Stage
 from shoal.node.common.errors import UserError
 from shoal.node.daemon.best_checkpoint import BestCheckpoint
 from shoal.node.daemon.extension import RunObserver
@@ -97,12 +97,12 @@ class TrainingRun:
             directory=self._settings.node.directory,
             remember=self._database.put_meta,
             measures_all=lambda: state.run_tokens() > 0 and not self._settings.train.program,
-            changed_after=lambda: (model.terms.stage or Stage()).changed_after,
+            changed_after=lambda: (model.conditions.stage or Stage()).changed_after,
             # A node's own losses would favour a model that leans toward its own data, and epsilon
             # does not cover a choice that depends on them.
             takes_newest=lambda: self._genesis.privacy is not None,
-            is_relearning=lambda: is_relearning(model.terms, state.run_tokens()),
-            restored_at=lambda: model.terms.restored.height,
+            is_relearning=lambda: is_relearning(model.conditions, state.run_tokens()),
+            restored_at=lambda: model.conditions.restored.height,
             ignored=self._excluded,
             collapsed=self._collapsed,
             by_programs=self._genesis.workload.needs_program,
@@ -117,7 +117,7 @@ class TrainingRun:
         # A program's own loss may rise by any factor while that of all members falls.
         if not self._genesis.is_secure or self._genesis.budget or self._settings.train.program:
             return {}
-        start, first = self._state.run_span().start, self._model.terms.restored.height
+        start, first = self._state.run_span().start, self._model.conditions.restored.height
         # A copy, since another thread calls this.
         stage = {each.height for each in [*self._state.checkpoints.values()] if each.tokens > start}
         own = self._state.best.own.items()
@@ -241,7 +241,7 @@ class TrainingRun:
     def on_written(self, found: CertifiedCheckpoint, directory: Path) -> None:
         """Have a new checkpoint on disk scored and screened."""
         # A checkpoint without any training updates equals the initial model.
-        if found.height != self._model.height or not found.terms.tokens:
+        if found.height != self._model.height or not found.conditions.tokens:
             return
         self._validation.news()
         self._screening.on_checkpoint(found)

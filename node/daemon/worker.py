@@ -280,6 +280,6 @@ class NodeWorker:
             view=found.certificate.view,
             deltas=len(found.record.cut),
             delta_bytes=delta_bytes,
-            tokens=found.terms.tokens,
+            tokens=found.conditions.tokens,
             stages=self._times.take(found.height),
         )

@@ -9,8 +9,8 @@ from typing import Any
 
 from shoal.aggregation.rules.rule import Cut, Outcome, RollCall, Roster, Slice
 from shoal.compression.blob import Blob
+from shoal.gossip.conditions import Conditions
 from shoal.gossip.delta import Delta, DeltaReference
-from shoal.gossip.terms import DeltaTerms
 from shoal.node.network.transfer_messages import Recalled
 from shoal.node.storage.certified_checkpoint import CertifiedCheckpoint
 
@@ -93,7 +93,7 @@ class AddUp(Call[Outcome]):
     """Compute the next height from a cut. Raises MissingDeltas, GossipError or FrameError."""
 
     cut: Cut
-    basis: Roster | DeltaTerms
+    basis: Roster | Conditions
 
 
 @dataclass(frozen=True, eq=False)

@@ -18,8 +18,8 @@ from shoal.aggregation.rules.rule import Cut, Outcome, Roster
 from shoal.compression.frame import FrameError
 from shoal.consensus.ledger.records import CheckpointRecord, CutEntry
 from shoal.consensus.pbft.effects import CandidateReady, Checked, Propose
+from shoal.gossip.conditions import FULL_PERMILLE, Conditions
 from shoal.gossip.errors import GossipError
-from shoal.gossip.terms import FULL_PERMILLE, DeltaTerms
 from shoal.node.identity.identity import short
 from shoal.node.member.calls import (
     AddUp,
@@ -39,7 +39,12 @@ from shoal.node.member.views import Model
 from shoal.node.member.voting import Voting
 from shoal.node.network.transfers import FetchFailed
 from shoal.node.replication.retention import Retention
-from shoal.node.storage.certified_checkpoint import CertifiedCheckpoint, certified, cut_of, terms_of
+from shoal.node.storage.certified_checkpoint import (
+    CertifiedCheckpoint,
+    certified,
+    conditions_of,
+    cut_of,
+)
 
 log = structlog.get_logger()
 
@@ -98,12 +103,12 @@ class Checkpointer:
             self._vote(CandidateReady(record))
 
     def check(self, record: CheckpointRecord) -> Procedure[None]:
-        """Recompute a candidate, and report whether root, terms and settled state are equal."""
+        """Recompute a candidate, and report whether its root, conditions and state are equal."""
         try:
-            terms = terms_of(record)
-            listed, restores = terms.members, terms.restored.number
+            conditions = conditions_of(record)
+            listed, restores = conditions.members, conditions.restored.number
         except GossipError:
-            # No terms that this node computes can be equal to these.
+            # No conditions that this node computes can be equal to these.
             listed, restores = frozenset(), 0
         yield from self._await_decisions(listed, restores)
         work = partial(self._check, record)
@@ -152,7 +157,7 @@ class Checkpointer:
         awaited = self._model.mesh_now.rounds_per_checkpoint
         rounds = CUT_ROUNDS * max(awaited, mesh.worked_out(members).rounds_per_checkpoint)
         cut = self._model.tally.cut(rounds * members) if cut is None else cut
-        cut = cut if source_of(self._model.terms, roster) is None else ()
+        cut = cut if source_of(self._model.conditions, roster) is None else ()
         try:
             outcome = yield from AddUp(cut, roster)
             if outcome.out_of_range:
@@ -180,14 +185,14 @@ class Checkpointer:
             attempt=wish.attempt,
             anchor_root=outcome.root,
             cut=tuple(CutEntry(*entry) for entry in cut),
-            parameters=outcome.terms.to_bytes() + outcome.settled.digest,
+            parameters=outcome.conditions.to_bytes() + outcome.settled.digest,
         )
 
     def _check(self, record: CheckpointRecord, roster: Roster) -> Procedure[bool]:
         yield from self._run.until(lambda: self._model.height >= record.height - 1, self._obtain_s)
         if self._model.height != record.height - 1:
             return False
-        if record.cut and source_of(self._model.terms, roster) is not None:
+        if record.cut and source_of(self._model.conditions, roster) is not None:
             # It was proposed before the restore was decided.
             return False
         try:
@@ -195,24 +200,24 @@ class Checkpointer:
         except (MissingDeltas, GossipError, FrameError) as error:
             log.warning("candidate.unchecked", height=record.height, why=str(error))
             return False
-        is_restore = outcome.terms.restored.height == record.height
+        is_restore = outcome.conditions.restored.height == record.height
         equal = (
             outcome.root == record.anchor_root
-            and outcome.terms.to_bytes() + outcome.settled.digest == record.parameters
+            and outcome.conditions.to_bytes() + outcome.settled.digest == record.parameters
             and not outcome.out_of_range
             and (is_restore or self._model.tally.is_fair(outcome))
         )
         if not equal:
             log.warning("candidate.wrong", height=record.height, proposer=short(record.proposer))
         elif self._closing and not is_restore:
-            listed = outcome.terms.members
+            listed = outcome.conditions.members
             equal = yield from self._closing.accepts(record.height, cut_of(record), listed)
             if not equal and self._model.height < record.height:
                 log.warning("candidate.unfair", height=record.height, by=short(record.proposer))
         return equal
 
     def _obtain_outcome(
-        self, cut: Cut, basis: Roster | DeltaTerms, peer: bytes
+        self, cut: Cut, basis: Roster | Conditions, peer: bytes
     ) -> Procedure[Outcome]:
         try:
             return (yield from AddUp(cut, basis))
@@ -252,7 +257,9 @@ class Checkpointer:
             return False
         found = certified(*kept, self._replica.epochs)
         try:
-            outcome = yield from self._obtain_outcome(found.cut, found.terms, found.record.proposer)
+            outcome = yield from self._obtain_outcome(
+                found.cut, found.conditions, found.record.proposer
+            )
         except (MissingDeltas, GossipError, FrameError) as error:
             log.warning("checkpoint.not-rebuilt", height=height, why=str(error))
             return False
@@ -262,15 +269,15 @@ class Checkpointer:
         ):
             log.error("checkpoint.diverged", height=height)
             return False
-        before = self._model.terms.trusted
+        before = self._model.conditions.trusted
         yield from Commit(found.cut, outcome)
-        _log_trust_changes(before, outcome.terms.trusted)
+        _log_trust_changes(before, outcome.conditions.trusted)
         for problem in outcome.problems:
             log.warning("sum.closed", height=height, why=problem)
         if outcome.step is not None:
             log.info("sum.opened", height=height, members=len(outcome.step.members))
         if outcome.shares:
-            log.info("round.closed", round=outcome.terms.rounds, members=len(outcome.shares))
+            log.info("round.closed", round=outcome.conditions.rounds, members=len(outcome.shares))
         yield from self._keep(found, outcome)
         return True
 

@@ -189,7 +189,7 @@ class Closing:
         # An operator's deadline is meant to leave out slow members, which a later step cannot do.
         if mesh.round_deadline_s and not (roll.due_bytes or self._training.is_guarded):
             return 0.0
-        round_bytes = self._model.rule.cut_bytes(self._model.terms, len(roll.expected))
+        round_bytes = self._model.rule.cut_bytes(self._model.conditions, len(roll.expected))
         longest_s = max(roll.due_bytes, round_bytes) / SLOW_BYTES_PER_S
         return min(max(0.0, self._flowed_at - self._enough_at), longest_s)
 
@@ -212,7 +212,7 @@ class Closing:
         """
         tally, roll = _tally(self._model), self._roll()
         if not cut:
-            return listed != self._model.terms.members
+            return listed != self._model.conditions.members
         if self._is_over():
             return False
         if roll.is_last and roll.sent >= roll.expected and tally.covers(cut, tally.cut(0)):

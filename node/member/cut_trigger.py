@@ -35,7 +35,7 @@ PAUSE_PER_MEMBER_S, PAUSE_MAX_S = 0.5, 60.0
 def run_span(model: Model, replica: Replica) -> Span:
     """Return where the current stage of the run begins, and where the run ends."""
     shards = [each.shard_tokens for each in replica.ledger.contributors.values()]
-    return model.run_plan.span(model.mesh(), shards, model.terms)
+    return model.run_plan.span(model.mesh(), shards, model.conditions)
 
 
 def _pending_of_active(model: Model, replica: Replica, liveness: Liveness) -> Iterator[int]:
@@ -59,14 +59,14 @@ def _pause(run: Procedures, me: bytes, model: Model, replica: Replica) -> Proced
 
 def is_restoring(model: Model, replica: Replica) -> bool:
     """Whether a restore has been decided that no checkpoint has carried out yet."""
-    return replica.ledger.last_restore.number > model.terms.restored.number
+    return replica.ledger.last_restore.number > model.conditions.restored.number
 
 
 class MembershipChange:
     """Tells when a checkpoint is due because it must list other members, or restore another."""
 
     def __init__(self, model: Model) -> None:
-        self._members, self._until_height = set(model.terms.members), 0
+        self._members, self._until_height = set(model.conditions.members), 0
         self._height, self._committed_at = -1, 0.0
 
     def why_due(self, now: float, model: Model, replica: Replica) -> str:
@@ -78,7 +78,9 @@ class MembershipChange:
             self._height, self._committed_at = model.height, now
         if is_restoring(model, replica):
             return "the validators had decided to restore a checkpoint"
-        is_outdated = members != set(model.terms.members) and model.height <= self._until_height
+        is_outdated = (
+            members != set(model.conditions.members) and model.height <= self._until_height
+        )
         pause_s = min(PAUSE_MAX_S, PAUSE_PER_MEMBER_S * (len(members) - 1))
         is_due = is_outdated and now - self._committed_at >= pause_s
         return "the membership had changed" if is_due else ""
@@ -129,7 +131,7 @@ def watch_for_cuts(
             stragglers.observe(now, model.index.pending(), has_ended=tokens >= span.end)
             why = run_length.why_due(
                 span.length,
-                committed=model.terms.tokens - span.start,
+                committed=model.conditions.tokens - span.start,
                 tokens=tokens - span.start,
                 waited_s=cut_history.waited_s(now) or 0.0,
                 quiet_s=0.0 if stragglers.are_expected(now, liveness.dead) else now - since,

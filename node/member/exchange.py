@@ -59,8 +59,10 @@ REQUEST_BYTES, LARGE_REQUEST_BYTES = 32 << 10, 2 * SMALL_DELTA_BYTES_MAX
 def deltas_per_request(model: Model) -> int:
     """How many deltas of the current size one request fetches; 1 if each needs its own stream."""
     # Two, since secure aggregation alternates between large and small messages.
-    usual_bytes = model.rule.cut_bytes(model.terms, 2) / 2 + BLOB_OVERHEAD_BYTES
-    request_bytes = LARGE_REQUEST_BYTES if is_large(len(model.terms.members)) else REQUEST_BYTES
+    usual_bytes = model.rule.cut_bytes(model.conditions, 2) / 2 + BLOB_OVERHEAD_BYTES
+    request_bytes = (
+        LARGE_REQUEST_BYTES if is_large(len(model.conditions.members)) else REQUEST_BYTES
+    )
     return max(1, min(PER_REQUEST_MAX, int(request_bytes / usual_bytes)))
 
 
@@ -133,7 +135,7 @@ class Exchange:
         waiter = object()
         lacking = self._awaited[waiter] = set(items)
         self.step(DeltasNeeded(tuple(items), peer))
-        size = self._model.rule.cut_bytes(self._model.terms, len(items) + 1)
+        size = self._model.rule.cut_bytes(self._model.conditions, len(items) + 1)
         last_at = self._run.now + size * len(self.neighbours) / SLOW_BYTES_PER_S
         while True:
             began_at, count = self._run.now, len(lacking)

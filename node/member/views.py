@@ -5,9 +5,9 @@ from typing import Protocol
 
 from shoal.aggregation.rules.mesh_parameters import MeshParameters
 from shoal.aggregation.rules.rule import Rule, Tally
+from shoal.gossip.conditions import Conditions
 from shoal.gossip.relay.delta_index import DeltaIndex
 from shoal.gossip.schema import ModelSchema
-from shoal.gossip.terms import DeltaTerms
 from shoal.recipe.run_plan import RunPlan
 
 
@@ -28,7 +28,7 @@ class Model(Protocol):
     def height(self) -> int: ...
 
     @property
-    def terms(self) -> DeltaTerms: ...
+    def conditions(self) -> Conditions: ...
 
     @property
     def tokens(self) -> int: ...

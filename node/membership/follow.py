@@ -364,7 +364,7 @@ class Follower(Polling):
         if self._genesis.recipe.is_exact:
             # One dense update is as large as the model.
             return False
-        if self._genesis.rule.cut_bytes(found.terms, count) > described.anchor_bytes:
+        if self._genesis.rule.cut_bytes(found.conditions, count) > described.anchor_bytes:
             return False
         if await asyncio.to_thread(self._writer.needs_download, found):
             return False

@@ -79,8 +79,11 @@ class CheckpointWriter:
     def needs_download(self, found: CertifiedCheckpoint) -> bool:
         """Whether the next checkpoint shrinks or restores weights, so its deltas do not suffice."""
         _, index = self._before(found)
-        before = index.terms(index.height)
-        return bool(removed_share(before, found.terms)) or before.restored != found.terms.restored
+        before = index.conditions(index.height)
+        return (
+            bool(removed_share(before, found.conditions))
+            or before.restored != found.conditions.restored
+        )
 
     def _before(self, found: CertifiedCheckpoint) -> tuple[ChunkDirectory, DeltaIndex]:
         height = found.height - 1
@@ -97,7 +100,7 @@ class CheckpointWriter:
         found, schema = self.certifier.check(described), self._genesis.schema
         before, index = self._before(found)
         anchor = mapped_anchor(before, schema, self.store.directory)
-        outcome = self._genesis.rule.apply_cut(index, anchor, deltas, found.terms, earlier)
+        outcome = self._genesis.rule.apply_cut(index, anchor, deltas, found.conditions, earlier)
         if outcome.root != found.record.anchor_root:
             raise PeerError(
                 "checkpoint-root", "applying the deltas does not reproduce the certified model"

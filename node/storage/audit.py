@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from shoal.aggregation.rules.mesh_parameters import MeshParameters
-from shoal.aggregation.rules.restoring import restored_outcome, restored_terms, source_of
+from shoal.aggregation.rules.restoring import restored_conditions, restored_outcome, source_of
 from shoal.aggregation.rules.rule import Deltas, Outcome, Roster, Rule
 from shoal.aggregation.rules.shrinkage import removed_share
 from shoal.compression.frame import FrameError
@@ -23,16 +23,16 @@ from shoal.consensus.errors import ConsensusError
 from shoal.consensus.ledger.epochs import LINK_BYTES_MAX, parse_link
 from shoal.consensus.ledger.records import Checkpoint, CheckpointRecord, parse_operation
 from shoal.gossip.anchor import Anchor
+from shoal.gossip.conditions import WHOLE_SHARE, Conditions
 from shoal.gossip.delta import BLOB_OVERHEAD_BYTES, Delta
 from shoal.gossip.errors import DeltaError, GossipError
 from shoal.gossip.relay.delta_index import DeltaIndex
 from shoal.gossip.relay.settled import SettledState
-from shoal.gossip.terms import WHOLE_SHARE, DeltaTerms
 from shoal.node.common.errors import DamagedError, PeerError, UserError
 from shoal.node.common.progress import report_progress
 from shoal.node.identity.identity import verify
 from shoal.node.settings.parameters_in_force import follow
-from shoal.node.storage.certified_checkpoint import DIGEST_BYTES, cut_of, terms_of
+from shoal.node.storage.certified_checkpoint import DIGEST_BYTES, conditions_of, cut_of
 from shoal.node.storage.checkpoint_heights import checkpoint_directories, ranges
 from shoal.node.storage.checkpoints import read_blobs, read_checkpoint, read_list
 from shoal.node.storage.cut_deltas import read_delta_log
@@ -156,8 +156,8 @@ def audit_checkpoint(directory: Path, previous: Path | None = None, strategy: st
     problems: list[Problem] = []
     cut = list(_valid(directory, rule, base, record, problems))
     try:
-        certified = DeltaTerms.from_bytes(record.parameters[:-DIGEST_BYTES])
-        shrinkage = removed_share(base.terms(base.height), certified)
+        certified = Conditions.from_bytes(record.parameters[:-DIGEST_BYTES])
+        shrinkage = removed_share(base.conditions(base.height), certified)
         if shrinkage and not (initial / "anchor.bin").is_file():
             raise UserError(
                 f"{directory} starts a stage, so auditing it needs the initial model, but "
@@ -173,12 +173,15 @@ def audit_checkpoint(directory: Path, previous: Path | None = None, strategy: st
         roster = Roster(_in_force(directory, genesis), members, certified.weights)
         # Like the weights, the stage depends on the sizes that members had declared at that time.
         try:
-            terms, restored = rule.terms_after(base, cut, roster), base.terms(base.height).restored
-            terms = replace(terms, stage=certified.stage, restored=restored)
-            problems += _differences(record, outcome, outcome.completed(base, terms))
+            conditions, restored = (
+                rule.conditions_after(base, cut, roster),
+                base.conditions(base.height).restored,
+            )
+            conditions = replace(conditions, stage=certified.stage, restored=restored)
+            problems += _differences(record, outcome, outcome.completed(base, conditions))
         except GossipError as error:
             problems.append(Problem(error.reason, str(error)))
-        limit = max_shrunk(roster.mesh, base.terms(base.height), len(members)) / WHOLE_SHARE
+        limit = max_shrunk(roster.mesh, base.conditions(base.height), len(members)) / WHOLE_SHARE
         if shrinkage > limit:
             why = f"stage_shrink and the change of members allow {limit:.1%}"
             detail = f"the checkpoint shrinks the weights by {shrinkage:.1%}, but {why}"
@@ -206,8 +209,8 @@ def _audit_restore(
 ) -> Audit | None:
     """Compare a restore with the checkpoint that it names; None if it is no restore."""
     try:
-        certified = terms_of(record)
-        if (source := source_of(base.terms(base.height), certified)) is None:
+        certified = conditions_of(record)
+        if (source := source_of(base.conditions(base.height), certified)) is None:
             return None
         around = directory.resolve().parent
         if not source:
@@ -220,12 +223,12 @@ def _audit_restore(
         members = [(member, 1, 1000) for member, _ in certified.weights]
         decision = certified.restored.number, source
         # Only a secure run may undo rounds without repeating them.
-        rewinds = not rule.is_masked or certified.tokens != base.terms(base.height).tokens
+        rewinds = not rule.is_masked or certified.tokens != base.conditions(base.height).tokens
         roster = Roster(
             _in_force(directory, genesis), members, certified.weights, decision, rewinds
         )
         outcome = restored_outcome(base, anchor, record.cut, certified)
-        problems = _differences(record, outcome, restored_terms(rule, base, settled, roster))
+        problems = _differences(record, outcome, restored_conditions(rule, base, settled, roster))
     except GossipError as error:
         raise DamagedError(f"{directory} cannot be replayed: {error}") from None
     roots = record.anchor_root.hex(), outcome.root.hex()
@@ -322,7 +325,7 @@ def _state(before: Path, genesis: Genesis, height: int) -> tuple[Anchor, Settled
         raise DamagedError(f"{before} is damaged: {error}") from None
     if settled.digest != parent.parameters[-DIGEST_BYTES:] or anchor.root() != parent.anchor_root:
         raise DamagedError(f"{before} is damaged: its content does not match its certificate")
-    tensors = {len(terms.clip) for terms in settled.recent_terms}
+    tensors = {len(conditions.clip) for conditions in settled.recent_conditions}
     if settled.height != parent.height or tensors != {len(genesis.schema.trainable.tensors)}:
         raise DamagedError(
             f"{before} is certified but inconsistent: settled.bin (the list of processed deltas) "
@@ -372,7 +375,7 @@ def _valid(
     directory: Path, rule: Rule, base: DeltaIndex, record: CheckpointRecord, problems: list[Problem]
 ) -> Iterator[Delta]:
     """Yield the valid deltas; adds a problem for each of the others."""
-    frame_max = rule.frame_bytes_max(max(t.kept_per_chunk for t in base.settled.recent_terms))
+    frame_max = rule.frame_bytes_max(max(t.kept_per_chunk for t in base.settled.recent_conditions))
     blobs = read_blobs(directory / "deltas.bin", BLOB_OVERHEAD_BYTES + frame_max)
     for number, entry in enumerate(cut_of(record)):
         report_progress(f"replaying checkpoint {record.height}, deltas", number, len(record.cut))
@@ -413,14 +416,14 @@ def _valid(
             )
 
 
-def _differences(record: CheckpointRecord, outcome: Outcome, due: DeltaTerms) -> Iterator[Problem]:
-    """Entries of the record that do not follow from its cut. due: the recomputed terms."""
+def _differences(record: CheckpointRecord, outcome: Outcome, due: Conditions) -> Iterator[Problem]:
+    """Entries of the record that do not follow from its cut. due: the recomputed conditions."""
     if outcome.root != record.anchor_root:
         yield Problem(
             "root-differs", "applying the deltas does not reproduce the certified Merkle root"
         )
     for name in (each.name for each in fields(due)):
-        if getattr(due, name) != getattr(outcome.terms, name):
+        if getattr(due, name) != getattr(outcome.conditions, name):
             yield Problem(
                 "parameters-differ",
                 f"the certified value of {name} differs from the one recomputed from the deltas",

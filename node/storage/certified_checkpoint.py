@@ -25,12 +25,12 @@ from shoal.consensus.ledger.validators import STABILITY_INTERVAL
 from shoal.consensus.ledger.votes import VoteKind
 from shoal.gossip.anchor import Anchor
 from shoal.gossip.chunks.chunks import root_of_chunks
+from shoal.gossip.conditions import Conditions
 from shoal.gossip.delta import DeltaReference
 from shoal.gossip.errors import GossipError
 from shoal.gossip.manifest import Manifest
 from shoal.gossip.relay.settled import SettledState
 from shoal.gossip.schema import ModelSchema
-from shoal.gossip.terms import DeltaTerms
 from shoal.node.common.errors import PeerError
 from shoal.node.identity.identity import verify
 from shoal.node.network.transfer_messages import Description
@@ -60,9 +60,9 @@ class CertifiedCheckpoint:
         return self.record.height
 
     @property
-    def terms(self) -> DeltaTerms:
-        """The terms in force from this height on."""
-        return terms_of(self.record)
+    def conditions(self) -> Conditions:
+        """The conditions in force from this height on."""
+        return conditions_of(self.record)
 
     @property
     def settled_digest(self) -> bytes:
@@ -75,9 +75,9 @@ class CertifiedCheckpoint:
         return cut_of(self.record)
 
 
-def terms_of(record: CheckpointRecord) -> DeltaTerms:
-    """The terms that a record puts in force; raises GossipError."""
-    return DeltaTerms.from_bytes(record.parameters[:-DIGEST_BYTES])
+def conditions_of(record: CheckpointRecord) -> Conditions:
+    """The conditions that a record puts in force; raises GossipError."""
+    return Conditions.from_bytes(record.parameters[:-DIGEST_BYTES])
 
 
 def cut_of(record: CheckpointRecord) -> list[DeltaReference]:
@@ -101,10 +101,8 @@ def certified(operation: bytes, certificate: bytes, epochs: EpochChain) -> Certi
     if not isinstance(parsed, Checkpoint):
         raise ConsensusError("not-a-checkpoint", "the certified operation is not a checkpoint")
     found = CertifiedCheckpoint(parsed.record, operation, proof)
-    if found.terms.height != found.height:
-        raise GossipError(
-            "bad-parameters", "the checkpoint's aggregation parameters belong to another height"
-        )
+    if found.conditions.height != found.height:
+        raise GossipError("bad-parameters", "the checkpoint's conditions belong to another height")
     return found
 
 
@@ -199,7 +197,7 @@ def check_state(
         raise PeerError(
             "checkpoint-root", "the checkpoint's weights do not match the certified Merkle root"
         )
-    return Outcome(values, manifest, found.terms, state, out_of_range=False)
+    return Outcome(values, manifest, found.conditions, state, out_of_range=False)
 
 
 def read_anchor(directory: Path, schema: ModelSchema, height: int) -> Anchor:
@@ -247,7 +245,7 @@ def write_checkpoint(
     checkpoint.json records whether they are.
     """
     keys = epochs.validators(found.certificate.epoch).keys
-    restored = found.terms.restored
+    restored = found.conditions.restored
     whole = [blob for blob in deltas or () if blob is not None]
     complete = deltas is not None and len(whole) == len(found.record.cut)
     store.write(
@@ -279,9 +277,11 @@ def write_checkpoint(
             "signers": [keys[signer].hex() for signer in found.certificate.signers],
             "deltas": len(found.record.cut),
             "deltas_kept": complete,
-            "tokens": found.terms.tokens,
-            "alpha": found.terms.alpha,
+            "tokens": found.conditions.tokens,
+            "alpha": found.conditions.alpha,
             **({"restored_at": restored.height} if restored.number else {}),
-            **({} if found.terms.rounds is None else {"exact_rounds": found.terms.rounds}),
+            **(
+                {} if found.conditions.rounds is None else {"exact_rounds": found.conditions.rounds}
+            ),
         },
     )

@@ -2,7 +2,7 @@
 
 genesis.json       the document that names the mesh and its first validators
 epochs.bin         a list: the chain of epochs up to the validators that signed this checkpoint
-operation.bin      the operation that PBFT committed: cut, root, next terms
+operation.bin      the operation that PBFT committed: cut, root, next conditions
 certificate.bin    Q validators' commit signatures over it
 settled.bin        which deltas are final, applied or expired, as of this height
 manifest.bin       the addresses of the anchor's chunks (gossip/manifest.py)

@@ -25,10 +25,10 @@ from shoal.aggregation.rules.shrinkage import Initial
 from shoal.consensus.ledger.admission import Approval
 from shoal.consensus.ledger.epochs import EpochRecord, first_epoch
 from shoal.gossip.anchor import Anchor
+from shoal.gossip.conditions import Conditions
 from shoal.gossip.errors import GossipError
 from shoal.gossip.relay.settled import SettledState
 from shoal.gossip.schema import ModelSchema
-from shoal.gossip.terms import DeltaTerms
 from shoal.node.common.atomic_files import write_durably
 from shoal.node.common.errors import DamagedError, PeerError
 from shoal.node.settings.access import Access, approval_rule
@@ -198,7 +198,7 @@ class Genesis:
 
     def first_settled(self) -> SettledState:
         """Return the settled state before the first checkpoint."""
-        return SettledState.genesis(self.first_terms(), staleness=self.parameters.staleness)
+        return SettledState.genesis(self.first_conditions(), staleness=self.parameters.staleness)
 
     def public_size(self, member: bytes = b"") -> int:
         """Return the size that a member of a private mesh announces; by default, the mean."""
@@ -237,10 +237,10 @@ class Genesis:
         """Epoch 0 of the ledger, in which the initial members vote."""
         return first_epoch(self.mesh_id, self.validators)
 
-    def first_terms(self) -> DeltaTerms:
-        """Return the terms in force until the first checkpoint."""
+    def first_conditions(self) -> Conditions:
+        """Return the conditions in force until the first checkpoint."""
         members = [(f.node_id, f.shard_tokens, f.share_permille) for f in self.initial_members]
-        return self.rule.first_terms(Roster(self.parameters, members))
+        return self.rule.first_conditions(Roster(self.parameters, members))
 
     def read_anchor(self, data: bytes | memoryview) -> Anchor:
         """Decode `anchor.bin`; raises PeerError if it does not match the document."""

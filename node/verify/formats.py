@@ -317,7 +317,7 @@ def parse_operation(data: bytes) -> tuple[Record, Certificate]:
             "the checkpoint's round number differs from the latest round among its deltas"
         )
     if len(parameters) < 40:
-        raise fields.wrong("the checkpoint's aggregation parameters are truncated")
+        raise fields.wrong("the checkpoint's conditions are truncated")
     digest = hash_of(b"SHOAL-RECORD\x01", fields.since(1))
     attestation = parse_certificate(fields)
     fields.end()

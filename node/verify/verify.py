@@ -410,9 +410,7 @@ def _check_record(directory: Path, genesis: Genesis, epoch: Epoch, record: Recor
             f"the certificate is for checkpoint {record.height}, but the directory is named {name}",
         )
     if int.from_bytes(record.parameters[:8], "big") != record.height:
-        raise Refused(
-            "record-parameters", "the checkpoint's aggregation parameters belong to another height"
-        )
+        raise Refused("record-parameters", "the checkpoint's conditions belong to another height")
     if record.mesh_id != genesis.mesh_id:
         raise Refused("record-mesh", "the checkpoint belongs to another mesh")
     if record.height == 1 and record.parent != genesis.mesh_id:

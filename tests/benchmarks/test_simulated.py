@@ -6,7 +6,7 @@ import pytest
 
 from benchmarks.simulated import Mesh, Run, isolated, read_texts
 from shoal.aggregation.weighting.contribution_trust import FLOOR_PERMILLE
-from shoal.gossip.terms import FULL_PERMILLE
+from shoal.gossip.conditions import FULL_PERMILLE
 
 RUN = Run(members=8, hidden=24, batch=2)
 

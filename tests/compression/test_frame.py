@@ -17,7 +17,7 @@ from shoal.compression.frame import (
 )
 from shoal.compression.layout import Layout
 from shoal.compression.select import select
-from shoal.gossip.terms import message_norms
+from shoal.gossip.conditions import message_norms
 from tests.support.deltas import tensor_ids
 
 # Two tensors, 64 of 4096 kept: 79 + 1 values. Magnitudes start at byte 16, lo before hi; counts

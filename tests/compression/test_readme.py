@@ -11,7 +11,7 @@ import pytest
 from shoal.compression.codec import SparseDelta, decode, encode
 from shoal.compression.frame import FrameError, parse_frame
 from shoal.compression.layout import Layout
-from shoal.gossip.terms import message_norms
+from shoal.gossip.conditions import message_norms
 
 README = Path(__file__).parents[2] / "compression" / "README.md"
 BLOCKS = re.findall(r"```json\n(.*?)```", README.read_text(), re.DOTALL)

@@ -9,9 +9,9 @@ from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
+from shoal.gossip.conditions import Conditions
 from shoal.gossip.errors import GossipError
 from shoal.gossip.relay.settled import SettledState
-from shoal.gossip.terms import DeltaTerms
 from shoal.node.common.errors import PeerError, UserError
 from shoal.node.identity.identity import Identity
 from shoal.node.settings.node_settings import SECTIONS, Settings, document_settings, load_settings
@@ -58,7 +58,7 @@ def genesis(data: bytes) -> None:
     assert again.validators == found.validators
     assert again.tokenizer == found.tokenizer_hashes
     assert found.first_epoch().keys == found.validators
-    assert found.first_terms().to_bytes()
+    assert found.first_conditions().to_bytes()
 
 
 def genesis_seeds() -> list[bytes]:
@@ -71,7 +71,7 @@ def genesis_seeds() -> list[bytes]:
 def settled(data: bytes) -> None:
     """The settled state and the parameters of an epoch, which come with a checkpoint."""
     with suppress(GossipError):
-        assert DeltaTerms.from_bytes(data).to_bytes() == data
+        assert Conditions.from_bytes(data).to_bytes() == data
     try:
         found = SettledState.from_bytes(data)
     except GossipError:

@@ -8,14 +8,14 @@ import torch
 from numpy.typing import NDArray
 
 from shoal.aggregation.rules.mesh_parameters import MeshParameters
-from shoal.aggregation.rules.next_terms import next_terms
+from shoal.aggregation.rules.next_conditions import next_conditions
 from shoal.aggregation.rules.rule import Roster
-from shoal.aggregation.weighting.contributions import first_terms
+from shoal.aggregation.weighting.contributions import first_conditions
 from shoal.compression.codec import SparseDelta
 from shoal.gossip.anchor import Anchor
+from shoal.gossip.conditions import Conditions
 from shoal.gossip.delta import DeltaHeader
 from shoal.gossip.schema import ModelSchema, TensorSchema
-from shoal.gossip.terms import DeltaTerms
 
 MESH = b"M" * 32
 # Two chunks, two scales, a tensor shorter than a chunk and a scalar.
@@ -109,15 +109,17 @@ def header(
 
 def epoch(
     height: int, count: int, *, schema: ModelSchema = SCHEMA, alpha: float = 1.0
-) -> DeltaTerms:
+) -> Conditions:
     """Parameters of `count` equal members at some height."""
-    start = first_terms(members(count), schema, kept_per_chunk=256, alpha=alpha)
-    return DeltaTerms(
+    start = first_conditions(members(count), schema, kept_per_chunk=256, alpha=alpha)
+    return Conditions(
         height, start.alpha, start.weights, start.clip, start.kept_per_chunk, 0, start.trust
     )
 
 
-def terms_after(previous, contributions, members, schema, **mesh) -> DeltaTerms:
-    """The next terms under these mesh parameters, with the density as it was."""
-    terms = next_terms(previous, contributions, Roster(MeshParameters(**mesh), members), schema)
-    return replace(terms, kept_per_chunk=previous.kept_per_chunk)
+def conditions_after(previous, contributions, members, schema, **mesh) -> Conditions:
+    """The next conditions under these mesh parameters, with the density as it was."""
+    conditions = next_conditions(
+        previous, contributions, Roster(MeshParameters(**mesh), members), schema
+    )
+    return replace(conditions, kept_per_chunk=previous.kept_per_chunk)

@@ -7,10 +7,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from shoal.gossip.conditions import Conditions
 from shoal.gossip.delta import DeltaKey
 from shoal.gossip.errors import DeltaError, GossipError
 from shoal.gossip.relay.settled import SettledState
-from shoal.gossip.terms import DeltaTerms
 from tests.gossip.builders import epoch, member
 
 
@@ -62,11 +62,11 @@ def test_a_far_jump_of_sequence_numbers_costs_nothing() -> None:
 
 def test_epochs_that_deltas_may_name_are_kept_and_no_others() -> None:
     state = chain([[]] * 5)
-    assert [parameters.height for parameters in state.recent_terms] == [3, 4, 5]
-    assert state.terms(3).height == 3
+    assert [parameters.height for parameters in state.recent_conditions] == [3, 4, 5]
+    assert state.conditions(3).height == 3
     for height, reason in ((2, "stale"), (6, "future")):
         with pytest.raises(DeltaError) as caught:
-            state.terms(height)
+            state.conditions(height)
         assert caught.value.reason == reason
 
 
@@ -79,7 +79,7 @@ def test_the_floor_of_one_who_left_is_forgotten_when_his_deltas_are_all_stale() 
     state = state.after([], epoch(6, 3))
     assert state.floor(member(4)) == 0
     with pytest.raises(DeltaError):
-        state.terms(3)
+        state.conditions(3)
 
 
 cut_lists = st.lists(
@@ -163,7 +163,7 @@ def test_cuts_out_of_order_are_refused() -> None:
     good = chain([[key(1, 1), key(2, 1)]])
     for cut in [(key(2, 1), key(1, 1)), (key(1, 1), key(1, 1))]:
         with pytest.raises(GossipError):
-            SettledState(1, 2, good.recent_terms, (), (cut,))
+            SettledState(1, 2, good.recent_conditions, (), (cut,))
 
 
 def test_heights_are_committed_one_by_one() -> None:
@@ -172,6 +172,6 @@ def test_heights_are_committed_one_by_one() -> None:
 
 
 def test_parameters_of_the_wrong_height_are_refused() -> None:
-    wrong: tuple[DeltaTerms, ...] = (epoch(0, 4), epoch(2, 4))
+    wrong: tuple[Conditions, ...] = (epoch(0, 4), epoch(2, 4))
     with pytest.raises(GossipError):
         SettledState(1, 2, wrong, (), ((),))

@@ -7,7 +7,7 @@ import pytest
 
 import shoal
 from shoal.cli.main import main
-from shoal.gossip.terms import Restored
+from shoal.gossip.conditions import Restored
 from shoal.jobs.core import consent
 from shoal.jobs.core.records import Accept, Allow, Decline, End, Start
 from shoal.jobs.core.site import DataCheck, keep_data_check
@@ -200,8 +200,8 @@ def test_the_first_sum_is_checked_with_the_sites_that_are_in_it(jobs, has_earlie
     everyone = [*map(bytes.fromhex, ids(jobs, [ME, 0, 1, 2]))]
 
     def allows(senders, rounds):
-        terms = SimpleNamespace(rounds=rounds, restored=Restored())
-        return OpenedSums(place, lambda: terms).allows(senders, everyone)
+        conditions = SimpleNamespace(rounds=rounds, restored=Restored())
+        return OpenedSums(place, lambda: conditions).allows(senders, everyone)
 
     assert allows(everyone[:3], 1) != has_earlier_job
     assert allows(everyone, 1) and allows(everyone[:3], 1) != has_earlier_job

@@ -29,11 +29,11 @@ from shoal.consensus.ledger.votes import VoteKind, vote_bytes
 from shoal.consensus.quorum import quorum
 from shoal.gossip.anchor import Anchor
 from shoal.gossip.chunks.chunks import chunk_address, split
+from shoal.gossip.conditions import Conditions
 from shoal.gossip.delta import Delta, make_delta
 from shoal.gossip.manifest import Manifest
 from shoal.gossip.relay.settled import SettledState
 from shoal.gossip.schema import ModelSchema, TensorSchema
-from shoal.gossip.terms import DeltaTerms
 from shoal.node.common.errors import DAMAGED
 from shoal.node.identity.identity import Identity
 from shoal.node.storage.checkpoints import CheckpointFiles, CheckpointStore
@@ -241,8 +241,8 @@ class CertifiedMesh:
     def settled(self) -> bytes:
         weights = tuple((key.id, 1 / len(self.sets[0])) for key in self.sets[0])
         clip = (1.0,) * len(self.anchor.schema.tensors)
-        kept = self.genesis.first_terms().kept_per_chunk
-        parameters = DeltaTerms(
+        kept = self.genesis.first_conditions().kept_per_chunk
+        parameters = Conditions(
             self.height, 1.0, weights, clip, kept, 400, (self.trust,) * len(weights), self.steps
         )
         return SettledState(self.height, 0, (parameters,), (), ()).to_bytes()
@@ -262,7 +262,7 @@ class CertifiedMesh:
             attempt=attempt,
             anchor_root=self.anchor.root(),
             cut=tuple(CutEntry(*delta.header.reference) for delta in self.deltas),
-            parameters=state.recent_terms[0].to_bytes() + state.digest,
+            parameters=state.recent_conditions[0].to_bytes() + state.digest,
         )
 
     @cached_property

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from shoal.aggregation.rules.senders import sparsify
-from shoal.aggregation.weighting.contributions import first_terms
+from shoal.aggregation.weighting.contributions import first_conditions
 from shoal.compression.codec import encode
 from shoal.compression.residual import Residual
 from shoal.gossip.anchor import Anchor
@@ -215,7 +215,7 @@ def bytes_of_a_round(**settings: Any) -> int:
     delta = torch.empty(session.parameters)
     order = RoundOrder(round=1, steps=2, tokens_done=0, tokens_per_step=64)
     session.run_round(order, delta, before_step=lambda: None)
-    parameters = first_terms(
+    parameters = first_conditions(
         [(bytes(32), 1000, 1000)], anchor.schema, kept_per_chunk=512, alpha=1.0
     )
     residual = Residual(torch.zeros(session.parameters), beta=0.95)

@@ -76,7 +76,7 @@ def test_each_late_member_gets_a_stage_and_different_labels_shorten_rounds(tmp_p
 
             def has_ended():
                 ends = {each.node.state.run_tokens() for each in nodes}
-                has_all = len(first.model.terms.members) == len(nodes)
+                has_all = len(first.model.conditions.members) == len(nodes)
                 return has_all and len(ends) == 1 and all(map(is_done, nodes))
 
             async def add_member(name):
@@ -114,7 +114,7 @@ def test_a_late_member_shrinks_a_classifier_which_a_follower_downloads(tmp_path,
             first = nodes[0]
             await until(lambda: is_done(first), nodes)
             nodes.append(await joined(tmp_path / "second", first, QUICK))
-            await until(lambda: first.model.terms.stage and all(map(is_done, nodes)), nodes)
+            await until(lambda: first.model.conditions.stage and all(map(is_done, nodes)), nodes)
             logs = await advanced(follower, stubs, first.model.height)
             assert "follow.refused" not in {entry["event"] for entry in logs}
 
@@ -134,7 +134,7 @@ def test_more_data_resumes_the_run_and_its_end_reports_an_offline_member(tmp_pat
         async with running([home], rounds=0) as nodes:
             await until(lambda: is_done(nodes[0]), nodes)
             nodes.append(await joined(tmp_path / "second", nodes[0], QUICK))
-            await until(lambda: len(nodes[0].model.terms.members) == 2, nodes)
+            await until(lambda: len(nodes[0].model.conditions.members) == 2, nodes)
             await until(lambda: all(map(is_done, nodes)), nodes)
             assert not nodes[0].node.status().validation.absent_members
             length = nodes[0].node.state.run_tokens()
@@ -192,11 +192,13 @@ def test_an_invitation_warns_of_offline_members_and_a_vote_keeps_the_adapters(
         return capsys.readouterr().err
 
     async def add_member(name, nodes):
-        first, before = nodes[0], nodes[0].model.terms.stage
+        first, before = nodes[0], nodes[0].model.conditions.stage
         await until(lambda: is_done(first), nodes)
         nodes.append(await joined(tmp_path / name, first, QUICK, flags={"train.base": str(base)}))
-        await until(lambda: first.model.terms.stage != before and all(map(is_done, nodes)), nodes)
-        return first.model.terms.stage
+        await until(
+            lambda: first.model.conditions.stage != before and all(map(is_done, nodes)), nodes
+        )
+        return first.model.conditions.stage
 
     async def story():
         async with running([home], rounds=0) as nodes:
@@ -227,7 +229,7 @@ def test_an_invitation_warns_that_shrinking_erases_a_member_that_left(
         async with running([home], rounds=0) as nodes:
             first = nodes[0]
             nodes.append(await joined(tmp_path / "second", first, QUICK))
-            await until(lambda: first.model.terms.stage and all(map(is_done, nodes)), nodes)
+            await until(lambda: first.model.conditions.stage and all(map(is_done, nodes)), nodes)
             leave(nodes[1])
             await until(lambda: first.node.status().consensus.members_left, [first])
             capsys.readouterr()
@@ -259,7 +261,7 @@ def test_a_late_member_shrinks_the_adapters_and_lowers_the_learning_rate(tmp_pat
             nodes.append(
                 await joined(tmp_path / "second", first, QUICK, flags={"train.base": str(base)})
             )
-            await until(lambda: first.model.terms.stage, nodes)
+            await until(lambda: first.model.conditions.stage, nodes)
             heights = height, first.model.height
             may_train.set()
             await until(lambda: all(map(is_done, nodes)), nodes)

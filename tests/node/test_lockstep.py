@@ -85,12 +85,12 @@ def test_members_wait_for_one_that_starts_late_and_is_slow(tmp_path):
             async with running(homes[3:], rounds=0) as late:
                 late[0].training.step_seconds = 0.5
                 reply = await finish(early + late)
-                return reply, early[0].headers, early[0].model.terms
+                return reply, early[0].headers, early[0].model.conditions
 
-    reply, headers, terms = asyncio.run(story())
+    reply, headers, conditions = asyncio.run(story())
     own = [at for at, each in enumerate(headers) if each.sender.hex() == reply.node_id]
     assert len(headers) == 4 * STEPS and all(at >= 4 * done for done, at in enumerate(own))
-    assert terms.alpha == 1 and {weight for _, weight in terms.weights} == {0.25}
+    assert conditions.alpha == 1 and {weight for _, weight in conditions.weights} == {0.25}
     assert not reply.training.continued_without
     assert "spent its privacy budget" in risk_of_forgetting(reply, homes[0])
     assert main(["audit", str(homes[0])]) == 0

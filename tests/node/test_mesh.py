@@ -169,7 +169,7 @@ def test_a_fifth_joins_by_address_and_its_deltas_count(tmp_path: Path) -> None:
             nodes.append(joiner)
             assert joiner.height >= 1, "it starts from a certified checkpoint"
             me = bytes.fromhex(joiner.node.status().node_id)
-            await until(lambda: me in nodes[0].model.terms.members, nodes)
+            await until(lambda: me in nodes[0].model.conditions.members, nodes)
             await until(lambda: joiner.node.status().training.round >= 3, nodes)
             await until_rebuilt(nodes, nodes[0].height + 2)
             assert joiner.node.status().role == "member"
@@ -324,7 +324,7 @@ def test_where_a_mesh_has_no_trust_the_same_attacker_counts_by_its_weight(tmp_pa
             for node, course in zip(nodes, (3e-3, 3e-3, 3e-3, -9e-3), strict=True):
                 node.training.course = course
             height = await until_rebuilt(nodes, 2)
-            assert all(set(node.model.terms.trust) == {1000} for node in nodes)
+            assert all(set(node.model.conditions.trust) == {1000} for node in nodes)
         for directory in directories:
             checkpoint = directory / "checkpoints" / str(height)
             assert audit_checkpoint(checkpoint).reproduced
@@ -343,10 +343,10 @@ def test_who_goes_the_other_way_counts_for_a_tenth_from_the_next_checkpoint_on(
                 node.training.course = course
             *honest, attacker = nodes
             expected = {node.id: 1000 for node in honest} | {attacker.id: 100}
-            await until(lambda: all(n.model.terms.trusted == expected for n in nodes), nodes)
+            await until(lambda: all(n.model.conditions.trusted == expected for n in nodes), nodes)
 
             def counts_for_little() -> bool:
-                weight_of = honest[0].model.terms.weight_of
+                weight_of = honest[0].model.conditions.weight_of
                 return all(weight_of(attacker.id) < weight_of(node.id) / 4 for node in honest)
 
             # A weight also depends on the member's speed, which a single cut measures poorly.

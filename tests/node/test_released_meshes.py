@@ -22,9 +22,9 @@ import pytest
 
 from shoal.aggregation.rules.rule import Roster
 from shoal.consensus.ledger.records import parse_operation
+from shoal.gossip.conditions import Conditions
 from shoal.gossip.relay.delta_index import DeltaIndex
 from shoal.gossip.relay.settled import SettledState
-from shoal.gossip.terms import DeltaTerms
 from shoal.node.daemon.daemon import worker_configuration
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.audit import audit_checkpoint
@@ -50,22 +50,24 @@ def mesh(name: str, tmp_path: Path) -> Path:
 
 def certified_state(node: Path, genesis: Genesis, height: int) -> SettledState:
     if not height:
-        return SettledState.genesis(genesis.first_terms(), staleness=genesis.parameters.staleness)
+        return SettledState.genesis(
+            genesis.first_conditions(), staleness=genesis.parameters.staleness
+        )
     return SettledState.from_bytes((node / f"checkpoints/{height}/settled.bin").read_bytes())
 
 
-def recomputed_terms(
+def recomputed_conditions(
     node: Path, genesis: Genesis, height: int, members: list[tuple[bytes, int, int]]
-) -> DeltaTerms:
-    """The terms as a validator computes them. An audit leaves out the weights and the stage."""
+) -> Conditions:
+    """As a validator computes them. An audit leaves out the weights and the stage."""
     directory, rule = node / "checkpoints" / str(height), genesis.rule
     record = parse_operation((directory / "operation.bin").read_bytes()).record
     base = DeltaIndex(genesis.mesh_id, certified_state(node, genesis, height - 1))
     cut = read_delta_log(record, directory / "deltas.bin", frame_bytes_max=rule.frame_bytes_max())
-    terms = rule.terms_after(base, list(cut), Roster(genesis.parameters, members))
+    conditions = rule.conditions_after(base, list(cut), Roster(genesis.parameters, members))
     sizes = [size for _, size, _ in members]
-    stage = genesis.run_plan.stage_after(genesis.parameters, sizes, base.terms(base.height))
-    return replace(terms, stage=stage)
+    stage = genesis.run_plan.stage_after(genesis.parameters, sizes, base.conditions(base.height))
+    return replace(conditions, stage=stage)
 
 
 @for_each_mesh
@@ -84,11 +86,11 @@ def test_every_checkpoint_has_the_weights_and_the_stage_that_are_computed_now(na
     node, expected = mesh / "node0", MESHES[name]
     genesis, *_ = load_genesis(node / "genesis")
     for height in range(1, len(expected["roots"]) + 1):
-        certified = DeltaIndex(genesis.mesh_id, certified_state(node, genesis, height)).terms(
+        certified = DeltaIndex(genesis.mesh_id, certified_state(node, genesis, height)).conditions(
             height
         )
         members = [(each, expected["sizes"][each.hex()], 1000) for each, _ in certified.weights]
-        assert recomputed_terms(node, genesis, height, members) == certified, height
+        assert recomputed_conditions(node, genesis, height, members) == certified, height
 
 
 def open_session(node: Path) -> tuple[TrainingSession, int]:
@@ -207,7 +209,7 @@ async def continue_mesh(nodes: list[StoredNode]) -> None:
     tokens = max(node.model.tokens for node in nodes)
 
     def is_further(node: StoredNode) -> bool:
-        return node.model.terms.tokens > tokens and node.height in node.rebuilt()
+        return node.model.conditions.tokens > tokens and node.height in node.rebuilt()
 
     await until(lambda: all(map(is_further, nodes)), nodes, seconds=60)
 

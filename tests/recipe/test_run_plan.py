@@ -5,8 +5,8 @@ from dataclasses import replace
 import pytest
 
 from shoal.aggregation.rules.mesh_parameters import MeshParameters
+from shoal.gossip.conditions import Conditions
 from shoal.gossip.delta import COUNTER_MAX
-from shoal.gossip.terms import DeltaTerms
 from shoal.recipe.run_plan import RunPlan, Span
 from tests.gossip.builders import member
 
@@ -20,26 +20,28 @@ class Run:
     def __init__(self, mesh, shards, *, counts_examples=False):
         self.mesh, self.shards = mesh, shards
         self.plan = RunPlan(sum(shards), counts_examples)
-        self.terms = self._next_terms(0, 0, None)
+        self.conditions = self._next_conditions(0, 0, None)
 
-    def _next_terms(self, height, tokens, stage):
+    def _next_conditions(self, height, tokens, stage):
         weights = tuple(sorted((member(n), 0.1) for n in range(len(self.shards))))
         trust = (1000,) * len(weights)
-        terms = DeltaTerms(height, 1.0, weights, (1.0,), 4096, tokens, trust, stage=stage)
-        return DeltaTerms.from_bytes(terms.to_bytes())
+        conditions = Conditions(height, 1.0, weights, (1.0,), 4096, tokens, trust, stage=stage)
+        return Conditions.from_bytes(conditions.to_bytes())
 
     @property
     def span(self):
-        return self.plan.span(self.mesh, self.shards, self.terms)
+        return self.plan.span(self.mesh, self.shards, self.conditions)
 
     def train(self, share=1.0):
         start, end = self.span
-        self.terms = replace(self.terms, tokens=round(start + share * (end - start)))
+        self.conditions = replace(self.conditions, tokens=round(start + share * (end - start)))
 
     def change(self, shards):
         self.shards = shards
-        expected, stage = self.span, self.plan.stage_after(self.mesh, shards, self.terms)
-        self.terms = self._next_terms(self.terms.height + 1, self.terms.tokens, stage)
+        expected, stage = self.span, self.plan.stage_after(self.mesh, shards, self.conditions)
+        self.conditions = self._next_conditions(
+            self.conditions.height + 1, self.conditions.tokens, stage
+        )
         assert self.span == expected, "the checkpoint must not move the run's end"
 
     def join(self, *shards):
@@ -63,7 +65,7 @@ def test_members_that_join_in_turn_each_get_a_whole_run(size, counts_examples):
         run.train()
         run.join(size)
         together = Run(AUTOMATIC, [size] * members, counts_examples=counts_examples).span.end
-        assert run.span == (run.terms.tokens, run.terms.tokens + together)
+        assert run.span == (run.conditions.tokens, run.conditions.tokens + together)
 
 
 def test_members_that_join_at_about_the_same_time_share_one_stage():
@@ -87,7 +89,7 @@ def test_a_member_that_replaces_another_starts_a_stage():
     run = Run(TWO_EPOCHS, [1000, 1000])
     run.train()
     run.change([1000])
-    assert run.span.end <= run.terms.tokens
+    assert run.span.end <= run.conditions.tokens
     run.join(1000)
     assert run.span == (4000, 8000)
 
@@ -97,19 +99,19 @@ def test_data_that_is_only_shared_out_does_not_resume_a_run():
     run.train()
     run.join(500)
     run.change([500, 500])
-    assert run.span.end == run.terms.tokens
+    assert run.span.end == run.conditions.tokens
 
 
 def test_only_a_change_of_an_existing_members_data_is_marked():
     run = Run(TWO_EPOCHS, [1000])
     run.join(1000)
     run.join(1000)
-    assert run.terms.stage.changed_after == 0
+    assert run.conditions.stage.changed_after == 0
     run.train()
     run.change([2000, 1000, 1000])
     assert run.span == (6000, 12_000)
     run.join(1000)
-    assert run.terms.stage.changed_after == 2
+    assert run.conditions.stage.changed_after == 2
 
 
 def test_more_epochs_extend_the_current_stage():
@@ -126,17 +128,17 @@ def test_the_epochs_of_a_task_follow_the_data_of_all_members():
 
 
 def test_a_mesh_without_shuffled_epochs_or_without_an_end_has_no_stages():
-    terms = replace(Run(TWO_EPOCHS, [1000]).terms, tokens=2000)
-    assert RunPlan().stage_after(TWO_EPOCHS, [1000, 1000], terms) is None
-    assert RunPlan().span(TWO_EPOCHS, [1000, 1000], terms) == (0, 4000)
-    assert RunPlan(1000).stage_after(MeshParameters(), [1000, 1000], terms) is None
-    assert RunPlan(1000).span(MeshParameters(), [1000, 1000], terms) == Span()
+    conditions = replace(Run(TWO_EPOCHS, [1000]).conditions, tokens=2000)
+    assert RunPlan().stage_after(TWO_EPOCHS, [1000, 1000], conditions) is None
+    assert RunPlan().span(TWO_EPOCHS, [1000, 1000], conditions) == (0, 4000)
+    assert RunPlan(1000).stage_after(MeshParameters(), [1000, 1000], conditions) is None
+    assert RunPlan(1000).span(MeshParameters(), [1000, 1000], conditions) == Span()
 
 
 def test_huge_declared_sizes_still_fit_a_checkpoint():
     run = Run(TWO_EPOCHS, [1000])
     run.join(2**64 - 1, 2**64 - 1)
-    assert run.terms.stage.size == COUNTER_MAX
+    assert run.conditions.stage.size == COUNTER_MAX
 
 
 @pytest.mark.parametrize(("late", "shrunk"), [(1000, 900), (3000, 900), (250, 360), (10, 17)])
@@ -144,7 +146,7 @@ def test_a_stage_shrinks_the_adapters_by_how_much_of_a_whole_run_it_repeats(late
     run = Run(SHRINKING, [1000])
     run.train()
     run.join(late)
-    assert run.terms.stage.shrunk == shrunk
+    assert run.conditions.stage.shrunk == shrunk
 
 
 def test_a_vote_against_shrinking_applies_to_later_stages():
@@ -152,7 +154,7 @@ def test_a_vote_against_shrinking_applies_to_later_stages():
     run.train()
     run.mesh = TWO_EPOCHS
     run.join(1000)
-    assert run.terms.stage.start and not run.terms.stage.shrunk
+    assert run.conditions.stage.start and not run.conditions.stage.shrunk
 
 
 def test_an_existing_member_cannot_shrink_the_adapters():
@@ -161,7 +163,7 @@ def test_an_existing_member_cannot_shrink_the_adapters():
     run.join(1000)
     run.train()
     run.change([1000, 10**6])
-    assert run.terms.stage.start == run.terms.tokens and not run.terms.stage.shrunk
+    assert run.conditions.stage.start == run.conditions.tokens and not run.conditions.stage.shrunk
 
 
 def test_shrunken_adapters_are_trained_again_although_the_new_member_leaves():

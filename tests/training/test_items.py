@@ -6,7 +6,7 @@ from itertools import compress
 import pytest
 import torch
 
-from shoal.jobs.kinds.evaluation.scoring.checkpoints import terms_of
+from shoal.jobs.kinds.evaluation.scoring.checkpoints import fractions_of
 from shoal.training.items import add_keys, keys_of, read_keys
 from shoal.training.lm.encoding import DocumentEncoder
 from shoal.training.models.inspection import evaluating
@@ -41,7 +41,7 @@ def test_what_is_not_recorded_is_the_validation_split(workload, tmp_path, count,
     assert [token for tokens, _ in encoded for token in tokens] == [*data.held_out]
 
 
-def test_the_terms_of_conversations_add_up_to_their_loss(workload, tmp_path):
+def test_the_fractions_of_conversations_add_up_to_their_loss(workload, tmp_path):
     source, module = chats(tmp_path / "chats.jsonl", 12), workload.build(0).module
     model = workload.scorer(module, torch.device("cpu"))
     with evaluating(module):
@@ -49,7 +49,9 @@ def test_the_terms_of_conversations_add_up_to_their_loss(workload, tmp_path):
             workload.score_items(model, [it.content]) for it in workload.test_items(source)[0]
         ]
         whole = workload.evaluate_source(module, source, torch.device("cpu")).score
-    losses, tokens = zip(*(terms_of(it, has_labels=False)["loss"] for it in scores), strict=True)
+    losses, tokens = zip(
+        *(fractions_of(it, has_labels=False)["loss"] for it in scores), strict=True
+    )
     assert (sum(losses) / sum(tokens), sum(tokens)) == (pytest.approx(whole["loss"]), whole.count)
 
 
@@ -70,9 +72,9 @@ def test_a_run_a_job_and_the_command_give_the_same_score_on_the_same_rows(worklo
     assert [job["loss"], command["loss"]] == pytest.approx([run["loss"]] * 2, rel=1e-5)
 
 
-def test_the_terms_of_other_tasks():
+def test_the_fractions_of_other_tasks():
     errors = Score(regression_score([5.0], [2.0], 0, 1).means, 1)
-    assert terms_of(errors, has_labels=False) == {"rmse": (9, 1), "mae": (3, 1)}
+    assert fractions_of(errors, has_labels=False) == {"rmse": (9, 1), "mae": (3, 1)}
     entities = Score({"loss": 2, "size/loss": 7}, 1, {"DRUG": LabelCounts(1, 2, 3)})
-    assert terms_of(entities, has_labels=True) == {"loss": (14, 7), "micro_f1": (2, 5)}
-    assert terms_of(Score({"bleu": 30}, 1), has_labels=False) == {"mean_bleu": (30, 1)}
+    assert fractions_of(entities, has_labels=True) == {"loss": (14, 7), "micro_f1": (2, 5)}
+    assert fractions_of(Score({"bleu": 30}, 1), has_labels=False) == {"mean_bleu": (30, 1)}

@@ -39,7 +39,7 @@ TIED_DISTANCE_MAX = 0.25
 Measure = Callable[[torch.nn.Module], float | Mapping[str, float]]
 
 
-class _Terms(NamedTuple):
+class _Contract(NamedTuple):
     """What rank 0 learns on connecting, as in ArrayTraining."""
 
     shapes: dict[str, tuple[int, ...]]
@@ -98,10 +98,10 @@ class ModuleTraining(AbstractContextManager["ModuleTraining"]):
             own = patterns_of(local)
             require_matches(own, [saved_name(module, name) for name, _ in named_tensors(module)])
             on_first = self._ranks.on_first
-            self._terms = on_first(partial(self._connect, measure, processor, own, dataset_size))
-            self._attach(shared_tensors(module, self._terms.shapes, self._terms.local))
+            self._contract = on_first(partial(self._connect, measure, processor, own, dataset_size))
+            self._attach(shared_tensors(module, self._contract.shapes, self._contract.local))
             constants = on_first(lambda: GenesisFiles(directory).constants())
-            load_constants(module, constants, self._terms.local, self._ranks)
+            load_constants(module, constants, self._contract.local, self._ranks)
             self._await_weights()
             on_first(lambda: _check_ties(self._tensors, self._shared))
             self._load_weights()
@@ -179,7 +179,7 @@ class ModuleTraining(AbstractContextManager["ModuleTraining"]):
 
     def _connect(
         self, measure: Measure | None, processor: Any, own: list[str], dataset_size: int | None
-    ) -> _Terms:
+    ) -> _Contract:
         local = [*GenesisFiles(self._directory).local, *own]
         check_compatible(Path(self._directory), self._module, processor, local)
         evaluate = measure and partial(self._evaluate, measure)
@@ -190,7 +190,9 @@ class ModuleTraining(AbstractContextManager["ModuleTraining"]):
             dataset_size=dataset_size,
         )
         shapes = {name: each.shape for name, each in client.shared.items()}
-        return _Terms(shapes, client.frozen, local, client.averages_statistics, client.proximal_mu)
+        return _Contract(
+            shapes, client.frozen, local, client.averages_statistics, client.proximal_mu
+        )
 
     def _attach(self, tensors: dict[str, torch.Tensor]) -> None:
         """Synchronise these tensors of the module from now on."""
@@ -201,15 +203,15 @@ class ModuleTraining(AbstractContextManager["ModuleTraining"]):
         hooks += [
             layer.register_forward_pre_hook(_keep_in_eval_mode)
             for layer in self._module.modules()
-            if not self._terms.averages_statistics
+            if not self._contract.averages_statistics
             and not statistics.isdisjoint(map(id, layer.buffers(recurse=False)))
         ]
-        for hook in (*hooks, *self._freeze(self._terms.frozen)):
+        for hook in (*hooks, *self._freeze(self._contract.frozen)):
             self._hooks.enter_context(hook)
         self._jumps = JumpDetector(self._module, tensors, self._ranks.any)
         self._hooks.callback(self._jumps.close)
-        if self._terms.proximal_mu:
-            self._proximal = ProximalTerm(self._terms.proximal_mu, tensors.values())
+        if self._contract.proximal_mu:
+            self._proximal = ProximalTerm(self._contract.proximal_mu, tensors.values())
             self._hooks.callback(self._proximal.close)
 
     def _has_jumped(self, *, after_step: bool) -> bool:
@@ -218,7 +220,7 @@ class ModuleTraining(AbstractContextManager["ModuleTraining"]):
         name = self._jumps.check(after_step=after_step)
         if was_loaded and not self._ranks.is_distributed:
             # `load_state_dict(assign=True)` puts other tensor objects into the module.
-            tensors = shared_tensors(self._module, self._terms.shapes, self._terms.local)
+            tensors = shared_tensors(self._module, self._contract.shapes, self._contract.local)
             if new := [key for key, each in tensors.items() if each is not self._tensors[key]]:
                 name = new[0]
                 self._attach(tensors)

@@ -18,7 +18,7 @@ from shoal.compression.layout import Layout
 from shoal.compression.residual import Residual
 from shoal.compression.select import NonFiniteError
 from shoal.compression.vectors import blocks
-from shoal.gossip.terms import DeltaTerms
+from shoal.gossip.conditions import Conditions
 from shoal.training.session import TrainingSession
 from shoal.training.worker.command_loop import CommandLoop, Inbox, Outbox
 from shoal.training.worker.shared_vectors import WEIGHTS_IN, SharedVectors
@@ -83,14 +83,20 @@ class ResidualLoop(CommandLoop):
         return self._thread.submit(run)
 
     def _absorb(
-        self, tag: str, round: int, steps: int, beta: float, start_share: float, terms: str | None
+        self,
+        tag: str,
+        round: int,
+        steps: int,
+        beta: float,
+        start_share: float,
+        conditions: str | None,
     ) -> Callable[[], None]:
-        """Add a round's delta to the residual and, if `terms` are given, extract what to send."""
+        """Add a round's delta to the residual and, given `conditions`, extract what to send."""
         self._residual.beta, self._start_share = beta, start_share
         self._residual.absorb(self._deltas[round])
         try:
-            if terms is not None:
-                parsed = DeltaTerms.from_bytes(bytes.fromhex(terms))
+            if conditions is not None:
+                parsed = Conditions.from_bytes(bytes.fromhex(conditions))
                 self._vectors.write_delta(sparsify(self._residual, parsed, self._layout, steps))
             norm = float(self._residual.error.norm())
         except NonFiniteError:

@@ -32,7 +32,7 @@ class JobExtension(Extension):
     def __init__(self, state: NodeState) -> None:
         super().__init__(state)
         self._state = state
-        self._sums = OpenedSums(state.settings.node.directory, lambda: state.model.terms)
+        self._sums = OpenedSums(state.settings.node.directory, lambda: state.model.conditions)
         self.observer = JobObserver(state, self._sums)
 
     async def run(self) -> None:
@@ -96,7 +96,9 @@ async def _until_needed(state: NodeState) -> None:
         await asyncio.sleep(CHECK_S)
         is_owed = state.trainer is not None and state.trainer.rounds_owed > 0
         is_exact, model = state.genesis.recipe.is_exact, state.model
-        is_complete = 0 < state.run_tokens() <= (model.terms.tokens if is_exact else model.tokens)
+        is_complete = (
+            0 < state.run_tokens() <= (model.conditions.tokens if is_exact else model.tokens)
+        )
         # With delta-log, a fast member may have done its share before the others.
         has_done_its_share = (
             not is_exact and state.facts.steps > 0 and state.has_training_neighbour()

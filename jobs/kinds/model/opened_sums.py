@@ -15,7 +15,7 @@ import structlog
 
 from shoal.aggregation.sums.groups import MEMBERS_MIN
 from shoal.aggregation.sums.messages import GROUP_MAX
-from shoal.gossip.terms import DeltaTerms
+from shoal.gossip.conditions import Conditions
 from shoal.jobs.core.places import owner
 from shoal.jobs.core.site import Site
 from shoal.jobs.kinds.model.differences import Summands
@@ -34,8 +34,8 @@ LOOK_S = 1.0
 class OpenedSums:
     """The sums of the job in a directory. Without a record there, every sum is allowed."""
 
-    def __init__(self, place: Path, terms: Callable[[], DeltaTerms]) -> None:
-        self._place, self._terms, self._sums = place, terms, read_opened_sums(place)
+    def __init__(self, place: Path, conditions: Callable[[], Conditions]) -> None:
+        self._place, self._conditions, self._sums = place, conditions, read_opened_sums(place)
         self._has_refused = False
 
     @property
@@ -48,8 +48,8 @@ class OpenedSums:
         if not self._sums:
             return self._sums is not None
         # An exact round is counted before it is unmasked, and may follow a sum of sizes only.
-        terms = self._terms()
-        return terms.rounds in (0, 1) and not terms.restored.number
+        conditions = self._conditions()
+        return conditions.rounds in (0, 1) and not conditions.restored.number
 
     def allows(self, senders: Collection[bytes], group: Collection[bytes]) -> bool:
         """Whether the sum of some of a group may be unmasked; if so, that is on disk. Blocks."""

@@ -66,7 +66,7 @@ class ExactRounds:
     def may_train(self, *, is_last: bool = False) -> bool:
         """Whether the next round may begin. is_last: whether the run ends with it."""
         self._sender.is_last_round = is_last
-        if self._sender.can_send(self._model.terms) and not self._sender.has_unsent:
+        if self._sender.can_send(self._model.conditions) and not self._sender.has_unsent:
             self._stalled_at, self._is_alone = None, False
             if self._has_file:
                 self._path.unlink(missing_ok=True)
@@ -75,7 +75,7 @@ class ExactRounds:
         if not is_lenient(self._model.mesh()):
             return False
         presence, now = self._presence(), asyncio.get_running_loop().time()
-        online = self._model.terms.members - presence.offline
+        online = self._model.conditions.members - presence.offline
         if presence.has_quorum and len(online) >= roll_call(self._model).minimum:
             self._stalled_at = None
             return False

@@ -167,9 +167,9 @@ class RoundLoop(ABC):
         facts, size = self.facts, self._model.schema.trainable.layout.total
         if self._weights.is_outdated:
             return 0
-        terms = None if self._is_held_back() else self._model.terms
+        conditions = None if self._is_held_back() else self._model.conditions
         try:
-            draft = await self._weights.residual.next_delta(result, terms, stages)
+            draft = await self._weights.residual.next_delta(result, conditions, stages)
             facts.residual_norm = self._weights.residual.norm
             if draft is None:
                 return 0
@@ -270,8 +270,8 @@ class RoundLoop(ABC):
 
     async def _wait_for_min_members(self) -> None:
         model = self._model
-        while len(model.terms.members) < self._min_members and not model.terms.tokens:
-            state = f"{AWAITING_MEMBERS} ({len(model.terms.members)} of {self._min_members})"
+        while len(model.conditions.members) < self._min_members and not model.conditions.tokens:
+            state = f"{AWAITING_MEMBERS} ({len(model.conditions.members)} of {self._min_members})"
             if state != self.facts.state:
                 self.facts.state = state
                 log.info("training.waiting", why=f"{state}; `shoal invite` prints an invitation")
@@ -314,18 +314,18 @@ class RoundLoop(ABC):
             return is_over
         model, steps = self._model, self._model.mesh_now.local_steps
         # A member that has missed a secure sum has steps left when the others finish.
-        is_left_over = model.terms.tokens > 0 and model.tally.lacks_senders()
+        is_left_over = model.conditions.tokens > 0 and model.tally.lacks_senders()
         if not budget.full_batch:
             return is_left_over and not self.facts.has_spent_budget(steps)
-        share = self._train.reserved_share if len(model.terms.members) == 1 else 0.0
+        share = self._train.reserved_share if len(model.conditions.members) == 1 else 0.0
         reserved = int(share * budget.steps / steps) * steps
         return is_left_over or self.facts.steps_left - reserved < steps
 
     async def _idle(self) -> None:
         """Idle until the run is extended, then resume from the mesh's current weights."""
-        restored = self._model.terms.restored
+        restored = self._model.conditions.restored
         await self._hooks.ending()
-        if restored != self._model.terms.restored or self._state.awaits_restore():
+        if restored != self._model.conditions.restored or self._state.awaits_restore():
             # The tests of the last rounds have led to a restore.
             return
         await self._finish()

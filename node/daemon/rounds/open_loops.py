@@ -121,11 +121,13 @@ class SummedLoop(OpenLoop):
             return super()._is_due(plan)
         # The trainer reports the end of the budget in place of a round, which needs no mask.
         is_spent = self.facts.has_spent_budget(self._model.mesh_now.local_steps)
-        return not self._orders.in_flight and (is_spent or self._sender.can_send(self._model.terms))
+        return not self._orders.in_flight and (
+            is_spent or self._sender.can_send(self._model.conditions)
+        )
 
     def _on_change(self, change: Change) -> None:
         if isinstance(change, Summed) and change.sign > 0:
-            missing = self._model.terms.members - change.step.members
+            missing = self._model.conditions.members - change.step.members
             self._loop.call_soon_threadsafe(self._on_sum, missing)
         super()._on_change(change)
 
@@ -140,7 +142,9 @@ class LockstepLoop(SummedLoop):
     def _is_due(self, plan: RoundPlan) -> bool:
         # A full-batch step is taken only if its delta can be sent at once.
         is_held = self._is_held_back(is_quiet=True)
-        return not (self._orders.in_flight or is_held) and self._sender.can_send(self._model.terms)
+        return not (self._orders.in_flight or is_held) and self._sender.can_send(
+            self._model.conditions
+        )
 
     def _order_rounds(self) -> None:
         """Queue nothing, since only `_take_turn` can tell whether a member is behind."""

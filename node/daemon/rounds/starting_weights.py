@@ -5,7 +5,7 @@ import time
 from collections.abc import Callable
 
 from shoal.aggregation.rules.rule import Change, Sender
-from shoal.gossip.terms import Restored
+from shoal.gossip.conditions import Restored
 from shoal.node.daemon.node_state import NodeState
 from shoal.node.daemon.residuals import InNode, InTrainer
 from shoal.node.daemon.rounds.local_weights import LocalWeights
@@ -46,19 +46,19 @@ class StartingWeights:
         # Set when the live anchor has updates from peers that the training process lacks.
         self.peer_updates = asyncio.Event()
         # The newest restore that the live anchor includes, and that the trainer's weights do.
-        self._restored = self._trains_from = model.terms.restored
+        self._restored = self._trains_from = model.conditions.restored
         self._is_first_start = True
         self._loop = asyncio.get_running_loop()
 
     @property
     def is_outdated(self) -> bool:
         """Whether a restore has dropped the weights from which the rounds in progress started."""
-        return self._trains_from != self._model.terms.restored
+        return self._trains_from != self._model.conditions.restored
 
     @property
     def lack_restore(self) -> bool:
         """Whether a restore cannot reach the training process yet."""
-        is_applied = self._restored == self._model.terms.restored
+        is_applied = self._restored == self._model.conditions.restored
         return self.is_outdated and bool(self._orders.in_flight or not is_applied)
 
     def on_change(self, change: Change) -> None:

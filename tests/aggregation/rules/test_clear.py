@@ -13,12 +13,12 @@ import pytest
 from shoal.aggregation.rules.clear import ClearRule
 from shoal.aggregation.rules.mesh_parameters import MeshParameters
 from shoal.aggregation.rules.rule import Outcome, Roster
-from shoal.aggregation.weighting.contributions import first_terms
+from shoal.aggregation.weighting.contributions import first_conditions
 from shoal.compression.codec import encode
+from shoal.gossip.conditions import Conditions
 from shoal.gossip.delta import Delta, DeltaReference, make_delta
 from shoal.gossip.relay.delta_index import DeltaIndex
 from shoal.gossip.relay.settled import SettledState
-from shoal.gossip.terms import DeltaTerms
 from shoal.node.daemon.shared_model import SharedModel
 from shoal.node.identity.identity import verify
 from shoal.node.storage.database import Database
@@ -30,7 +30,7 @@ MEMBERS = [(key.id, 1000, 1000) for key in FOUR]
 COMING = Roster(MeshParameters(), MEMBERS)
 RULE = ClearRule(SCHEMA, verify)
 SETTLED = SettledState.genesis(
-    first_terms(MEMBERS, SCHEMA, kept_per_chunk=256, alpha=1.0), staleness=2
+    first_conditions(MEMBERS, SCHEMA, kept_per_chunk=256, alpha=1.0), staleness=2
 )
 
 
@@ -63,11 +63,11 @@ OLD_PROCESSOR = {
 
 
 def worked_out() -> str:
-    """What a validator attests after a cut: the root and the terms of the next deltas."""
+    """What a validator attests after a cut: the root and the conditions of the next deltas."""
     base, cut = DeltaIndex(MESH, SETTLED), deltas()
-    terms = RULE.terms_after(base, cut, COMING)
-    outcome = RULE.apply_cut(base, hashed_anchor("start"), cut, terms, {})
-    return f"{outcome.root.hex()} {terms}"
+    conditions = RULE.conditions_after(base, cut, COMING)
+    outcome = RULE.apply_cut(base, hashed_anchor("start"), cut, conditions, {})
+    return f"{outcome.root.hex()} {conditions}"
 
 
 @pytest.mark.slow
@@ -86,15 +86,17 @@ def test_an_old_processor_attests_the_same() -> None:
 
 def test_a_cut_gives_the_same_whatever_the_anchor_contains_already() -> None:
     base, start, cut = DeltaIndex(MESH, SETTLED), hashed_anchor("start"), deltas()
-    terms = RULE.terms_after(base, cut, COMING)
-    assert terms.height == 1 and terms.alpha > 1.0
-    whole = RULE.apply_cut(base, start.copy(), cut, terms, {})
+    conditions = RULE.conditions_after(base, cut, COMING)
+    assert conditions.height == 1 and conditions.alpha > 1.0
+    whole = RULE.apply_cut(base, start.copy(), cut, conditions, {})
     assert whole.root != start.root()
     tally = RULE.tally(FOUR[0].id, base, start.copy())
     for delta in cut[:3]:
         base.admit(delta.header)
         tally.add(RULE.open(delta, base))
-    again = tally.shortcut([delta.header.reference for delta in cut]).finish(base, cut, terms, ())
+    again = tally.shortcut([delta.header.reference for delta in cut]).finish(
+        base, cut, conditions, ()
+    )
     assert (again.root, again.settled) == (whole.root, whole.settled)
 
 
@@ -146,13 +148,13 @@ def test_what_was_attested_is_not_worked_out_again_when_it_comes_back_certified(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     worked: list[Roster] = []
-    terms_after = RULE.terms_after
+    conditions_after = RULE.conditions_after
 
-    def counted(*given: Any) -> DeltaTerms:
+    def counted(*given: Any) -> Conditions:
         worked.append(given[2])
-        return terms_after(*given)
+        return conditions_after(*given)
 
-    monkeypatch.setattr(RULE, "terms_after", counted)
+    monkeypatch.setattr(RULE, "conditions_after", counted)
 
     async def story() -> None:
         database = Database(tmp_path / "node.db")
@@ -162,12 +164,12 @@ def test_what_was_attested_is_not_worked_out_again_when_it_comes_back_certified(
         cut = [DeltaReference(d.header.sender, d.header.sequence, d.header.id) for d in deltas()]
         attested = await model.outcome(cut, COMING)
         assert await model.outcome(cut, COMING) is attested
-        assert await model.outcome(cut, attested.terms) is attested
+        assert await model.outcome(cut, attested.conditions) is attested
         assert worked == [COMING]
         # Half of it, or under other parameters, is another thing.
         assert (await model.outcome(cut[:4], COMING)).root != attested.root
         other = COMING._replace(mesh=MeshParameters(clip_factor=3.0))
-        assert (await model.outcome(cut, other)).terms != attested.terms
+        assert (await model.outcome(cut, other)).conditions != attested.conditions
         assert worked == [COMING, COMING, other]
         # The live anchor goes on as if the cut had been added delta by delta.
         live = model.live.root()
@@ -178,25 +180,25 @@ def test_what_was_attested_is_not_worked_out_again_when_it_comes_back_certified(
 
     async def half_of_it() -> Outcome:
         base = DeltaIndex(MESH, SETTLED)
-        terms = RULE.terms_after(base, deltas()[:4], COMING)
-        return RULE.apply_cut(base, hashed_anchor("start"), deltas()[:4], terms, {})
+        conditions = RULE.conditions_after(base, deltas()[:4], COMING)
+        return RULE.apply_cut(base, hashed_anchor("start"), deltas()[:4], conditions, {})
 
     asyncio.run(story())
 
 
 @pytest.mark.parametrize("is_cancelled", [False, True])
 def test_a_commit_uses_the_result_of_a_check_in_progress(tmp_path, monkeypatch, is_cancelled):
-    began, release, terms_after = threading.Event(), threading.Event(), RULE.terms_after
+    began, release, conditions_after = threading.Event(), threading.Event(), RULE.conditions_after
     base = DeltaIndex(MESH, SETTLED)
-    terms = terms_after(base, deltas(), COMING)
-    expected = RULE.apply_cut(base, hashed_anchor("start"), deltas(), terms, {})
+    conditions = conditions_after(base, deltas(), COMING)
+    expected = RULE.apply_cut(base, hashed_anchor("start"), deltas(), conditions, {})
 
     def slow(*given):
         began.set()
         release.wait(60)
-        return terms_after(*given)
+        return conditions_after(*given)
 
-    monkeypatch.setattr(RULE, "terms_after", slow)
+    monkeypatch.setattr(RULE, "conditions_after", slow)
 
     async def story():
         database = Database(tmp_path / "node.db")
@@ -206,7 +208,7 @@ def test_a_commit_uses_the_result_of_a_check_in_progress(tmp_path, monkeypatch, 
         cut = [delta.header.reference for delta in deltas()]
         checking = asyncio.create_task(model.outcome(cut, COMING))
         await asyncio.to_thread(began.wait, 60)
-        committing = asyncio.create_task(model.outcome(cut, terms))
+        committing = asyncio.create_task(model.outcome(cut, conditions))
         await asyncio.sleep(0)
         if is_cancelled:
             checking.cancel()

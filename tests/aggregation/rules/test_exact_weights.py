@@ -37,7 +37,7 @@ def play(mesh, updates):
         mesh.commit()
     for me, update in zip(mesh.ids, updates, strict=True):
         mesh.senders[me].absorb(-np.float32(update), 1, 10)
-        mesh.publish(me, mesh.senders[me].next_delta(mesh.settled.terms(mesh.settled.height)))
+        mesh.publish(me, mesh.senders[me].next_delta(mesh.settled.conditions(mesh.settled.height)))
     outcome = mesh.commit()
     if isinstance(mesh.rule, ExactMaskedRule):
         mesh.keys()
@@ -59,7 +59,7 @@ def test_a_round_equals_numpy_for_any_sizes_and_magnitudes(name, secure):
         found, outcome = play(mesh_of(start, weights, name, secure), updates)
         change = FORMULAS[name]()(np.float64(updates[:active]), sizes[:active] / sizes.sum())
         np.testing.assert_allclose(found, start + change, rtol=2e-7, atol=1e-44)
-        assert not outcome.problems and outcome.terms.rounds == 1
+        assert not outcome.problems and outcome.conditions.rounds == 1
 
 
 def test_a_secure_mean_of_a_large_tensor_is_right_or_refused():
@@ -84,7 +84,7 @@ def test_a_secure_mean_of_a_large_tensor_is_right_or_refused():
 @BOTH
 def test_a_round_without_examples_leaves_the_model_and_its_momentum(secure):
     found, outcome = play(mesh_of([1], [0, 0, 0], "diloco", secure), [[5]] * 3)
-    assert (found, outcome.problems, outcome.terms.rounds) == (1, (TOO_FEW,), 1)
+    assert (found, outcome.problems, outcome.conditions.rounds) == (1, (TOO_FEW,), 1)
     assert not outcome.anchor.array[1:].any()
 
 
@@ -93,7 +93,7 @@ def test_a_round_without_examples_leaves_the_model_and_its_momentum(secure):
 def test_a_first_round_with_incomparable_weights_does_not_count(secure, highest):
     mesh = mesh_of([0], [(9000, highest), (9000, highest), (40, highest - 1)], secure=secure)
     found, outcome = play(mesh, [[1], [2], [100]])
-    assert (found, outcome.problems, outcome.terms.rounds) == (0, (MIXED[highest],), 0)
+    assert (found, outcome.problems, outcome.conditions.rounds) == (0, (MIXED[highest],), 0)
     assert not any(each.has_unsent for each in mesh.senders.values())
 
 
@@ -102,7 +102,7 @@ def test_a_later_round_goes_on_without_an_incomparable_update():
     play(mesh, [[0]] * 3)
     mesh.senders[mesh.ids[2]]._round_weight = lambda: Weight(10**6, Basis.STEPS)
     found, outcome = play(mesh, [[1], [2], [100]])
-    assert (found, outcome.problems, outcome.terms.rounds) == (1.5, (MIXED[Basis.DATASET],), 2)
+    assert (found, outcome.problems, outcome.conditions.rounds) == (1.5, (MIXED[Basis.DATASET],), 2)
 
 
 def test_a_strategy_without_weights_takes_any_basis():

@@ -40,7 +40,7 @@ class Mesh:
         self.targets = dict(zip(IDS, targets, strict=True))
         self.committed, self.cuts, self.deltas = first or Anchor.zeros(SCHEMA), {}, {}
         self.rule = kind(self.committed.schema.trainable, lambda *signed: True)
-        self.settled = SettledState.genesis(self.rule.first_terms(self.roster), staleness=2)
+        self.settled = SettledState.genesis(self.rule.first_conditions(self.roster), staleness=2)
         self.tallies, self.senders = {}, {}
         for me, size in zip(self.ids, sizes, strict=True):
             tally = self.rule.tally(me, DeltaIndex(MESH, self.settled), self.committed.copy())
@@ -70,7 +70,7 @@ class Mesh:
         for me, sender in self.senders.items():
             sender.start(0.3, (start := torch.empty_like(TARGET)).numpy())
             sender.absorb(0.2 * (start - self.targets[me]).numpy(), 5, 100)
-            self.publish(me, sender.next_delta(self.settled.terms(self.settled.height)))
+            self.publish(me, sender.next_delta(self.settled.conditions(self.settled.height)))
 
     def earlier(self):
         return {h: self.cuts[h] for h in self.rule.looks_back_to(self.settled.height)}
@@ -79,15 +79,19 @@ class Mesh:
         base = DeltaIndex(MESH, self.settled)
         cut = () if empty else self.tallies[self.ids[0]].cut(100)
         self.cuts[base.height + 1] = deltas = [self.deltas[each] for each in cut]
-        terms = self.rule.terms_after(base, deltas, self.roster)
-        outcome = self.rule.apply_cut(base, self.committed.copy(), deltas, terms, self.earlier())
+        conditions = self.rule.conditions_after(base, deltas, self.roster)
+        outcome = self.rule.apply_cut(
+            base, self.committed.copy(), deltas, conditions, self.earlier()
+        )
         self.committed, self.settled = outcome.anchor, outcome.settled
         for me, tally in self.tallies.items():
             if shortcut := tally.shortcut(cut):
                 surplus = [self.deltas[each] for each in shortcut.surplus]
-                assert shortcut.finish(base, deltas, terms, surplus).root == outcome.root
+                assert shortcut.finish(base, deltas, conditions, surplus).root == outcome.root
             assert empty or tally.is_fair(outcome)
-            expired = [self.deltas[h.reference] for h in tally.index.commit(cut, terms).expired]
+            expired = [
+                self.deltas[h.reference] for h in tally.index.commit(cut, conditions).expired
+            ]
             for change in tally.commit(base, outcome, (), expired, self.earlier()):
                 self.senders[me].on_change(change)
         return outcome

@@ -11,11 +11,11 @@ from shoal.aggregation.rules.mesh_parameters import MeshParameters
 from shoal.aggregation.rules.rule import Roster
 from shoal.aggregation.rules.shrinkage import Initial, is_relearning, shrink
 from shoal.gossip.anchor import Anchor
+from shoal.gossip.conditions import Stage
 from shoal.gossip.errors import GossipError
 from shoal.gossip.relay.delta_index import DeltaIndex
 from shoal.gossip.relay.settled import SettledState
 from shoal.gossip.schema import ModelSchema, TensorSchema
-from shoal.gossip.terms import Stage
 from tests.gossip.builders import MESH, brimful_anchor, member, members
 
 NAMES = ("q.lora_A.weight", "q.lora_B.weight", "head.weight")
@@ -27,14 +27,14 @@ STAGE = Stage(start=2000, old_size=1000, size=2000, shrunk=360)
 
 def values_after(rule, before, after):
     """Commit an empty cut between two stages, and return the values of each tensor."""
-    first = replace(rule.first_terms(ROSTER), stage=before)
+    first = replace(rule.first_conditions(ROSTER), stage=before)
     base, index = (DeltaIndex(MESH, SettledState.genesis(first, staleness=2)) for _ in range(2))
-    terms = replace(rule.terms_after(base, [], ROSTER), stage=after)
-    outcome = rule.apply_cut(base, START.copy(), [], terms, {})
+    conditions = replace(rule.conditions_after(base, [], ROSTER), stage=after)
+    outcome = rule.apply_cut(base, START.copy(), [], conditions, {})
     tally = rule.tally(member(0), index, START.copy())
     if shortcut := tally.shortcut([]):
-        assert shortcut.finish(base, [], terms, []).root == outcome.root
-    index.commit([], terms)
+        assert shortcut.finish(base, [], conditions, []).root == outcome.root
+    index.commit([], conditions)
     tally.commit(base, outcome, [], [], {})
     assert tally.live.root() == outcome.root
     return by_tensor(outcome.anchor)
@@ -80,9 +80,9 @@ def test_only_a_checkpoint_that_shrinks_needs_the_initial_weights():
 
 
 def test_a_stage_cannot_remove_more_than_all_training():
-    terms = ClearRule(SCHEMA, lambda *signed: True).first_terms(ROSTER)
+    conditions = ClearRule(SCHEMA, lambda *signed: True).first_conditions(ROSTER)
     with pytest.raises(GossipError, match="over 100%"):
-        replace(terms, stage=STAGE._replace(shrunk=1001))
+        replace(conditions, stage=STAGE._replace(shrunk=1001))
 
 
 @pytest.mark.parametrize(
@@ -90,6 +90,6 @@ def test_a_stage_cannot_remove_more_than_all_training():
     [(STAGE, 3999, True), (STAGE, 4000, False), (STAGE._replace(shrunk=0), 2000, False)],
 )
 def test_a_model_relearns_in_the_first_half_of_a_stage_that_shrank_it(stage, tokens, expected):
-    terms = ClearRule(SCHEMA, lambda *signed: True).first_terms(ROSTER)
-    assert is_relearning(replace(terms, stage=stage, tokens=tokens), end=6000) == expected
-    assert not is_relearning(terms, end=6000)
+    conditions = ClearRule(SCHEMA, lambda *signed: True).first_conditions(ROSTER)
+    assert is_relearning(replace(conditions, stage=stage, tokens=tokens), end=6000) == expected
+    assert not is_relearning(conditions, end=6000)

@@ -15,11 +15,11 @@ ClearMesh = partial(Mesh, kind=ClearSlicedRule)
 def require_repeated(mesh, change, before):
     """The updates that have been trained count once, in one round of whole updates."""
     assert (mesh.values == before).all()
-    rounds = mesh.settled.recent_terms[-1].rounds
+    rounds = mesh.settled.recent_conditions[-1].rounds
     mesh.send()
     outcome = mesh.commit()
     assert all(is_dense(each.frame) for each in mesh.cuts[mesh.settled.height])
-    assert outcome.terms.rounds == rounds + 1
+    assert outcome.conditions.rounds == rounds + 1
     assert all(each.has_readable_updates for each in mesh.tallies.values())
     mesh.require_right(change, before)
 
@@ -39,7 +39,7 @@ def test_traffic_does_not_grow_with_the_members(count):
     mesh.sent_bytes.clear()
     outcome = mesh.right_round()
     assert max(mesh.sent_bytes.values()) <= 2.5 * 4 * size
-    assert outcome.terms.rounds == 2 and outcome.sketches.pair_blur == 0
+    assert outcome.conditions.rounds == 2 and outcome.sketches.pair_blur == 0
     assert not mesh.tallies[mesh.ids[0]].has_readable_updates
 
 
@@ -53,7 +53,7 @@ def test_a_lie_changes_nothing_and_loses_no_update(lie):
     if lie == "slice":
         mesh.require_right(change, before)
     else:
-        assert outcome.terms.rounds == outcome.terms.tokens == 0
+        assert outcome.conditions.rounds == outcome.conditions.tokens == 0
         require_repeated(mesh, change, before)
 
 
@@ -65,7 +65,7 @@ def test_a_wrong_slice_does_not_pass_beside_a_missing_statement():
     mesh.add_slices()
     mesh.commit()
     mesh.kill(mesh.ids[1])
-    assert mesh.begin().settled.recent_terms[-1].rounds == 0 and (mesh.values == before).all()
+    assert mesh.begin().settled.recent_conditions[-1].rounds == 0 and (mesh.values == before).all()
     mesh.send()
     assert mesh.commit().shares.keys() == mesh.senders.keys()
 

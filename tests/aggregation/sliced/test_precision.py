@@ -112,7 +112,7 @@ def test_with_few_bits_the_errors_of_the_rounds_do_not_add_up(bits, seed):
         change, _ = run.round(restarts=False)
         expected = expected + change
         # The units that this round had.
-        size = run.mesh.settled.terms(run.mesh.settled.height - 1).clip
+        size = run.mesh.settled.conditions(run.mesh.settled.height - 1).clip
     limit = (2 ** (word_bits(bits, run.count) - 1) - 1) // run.count
     step = np.array(size) * min(max(1, limit / 256), 16) / limit / run.weights.sum()
     error = run.largest(run.mesh.values - expected)

@@ -55,10 +55,10 @@ class Mesh:
         self.ids = [me for me, *_ in self.roster.members]
         self.weights = dict(zip(self.ids, weights or range(1, count + 1), strict=True))
         self.rule = kind(schema, lambda *signed: True, FedAvg())
-        terms = self.rule.first_terms(self.roster)
+        conditions = self.rule.first_conditions(self.roster)
         if first is None:
-            terms = replace(terms, clip=(0.05 * math.hypot(*self.weights.values()),) * 2)
-        self.settled = SettledState.genesis(terms, staleness=2)
+            conditions = replace(conditions, clip=(0.05 * math.hypot(*self.weights.values()),) * 2)
+        self.settled = SettledState.genesis(conditions, staleness=2)
         self.cuts, self.deltas, self.sent_bytes = {}, {}, Counter()
         self.start(kind)
 
@@ -87,7 +87,7 @@ class Mesh:
 
     @property
     def rounds(self):
-        return self.settled.recent_terms[-1].rounds
+        return self.settled.recent_conditions[-1].rounds
 
     @property
     def collecting(self):
@@ -126,7 +126,7 @@ class Mesh:
 
     def send(self):
         for me, sender in self.senders.items():
-            self.publish(me, sender.next_delta(self.tallies[me].terms))
+            self.publish(me, sender.next_delta(self.tallies[me].conditions))
 
     def add_slices(self):
         """Go through the steps of a round, with all deadlines passing at once."""
@@ -144,8 +144,8 @@ class Mesh:
 
     def outcome(self, deltas, rule=None):
         rule, base = rule or self.rule, DeltaIndex(MESH, self.settled)
-        terms = rule.terms_after(base, deltas, self.roster)
-        return rule.apply_cut(base, self.anchor.copy(), deltas, terms, self.earlier())
+        conditions = rule.conditions_after(base, deltas, self.roster)
+        return rule.apply_cut(base, self.anchor.copy(), deltas, conditions, self.earlier())
 
     def cut(self):
         return [self.deltas[each] for each in next(iter(self.tallies.values())).cut(0)]
@@ -156,7 +156,7 @@ class Mesh:
         self.cuts[base.height + 1] = deltas
         self.anchor, self.settled = outcome.anchor, outcome.settled
         for me, tally in self.tallies.items():
-            tally.index.commit([each.header.reference for each in deltas], outcome.terms)
+            tally.index.commit([each.header.reference for each in deltas], outcome.conditions)
             for change in tally.commit(base, outcome, (), (), self.earlier()):
                 self.senders[me].on_change(change)
         return outcome
@@ -204,7 +204,7 @@ def test_the_result_is_the_weighted_mean(weights):
         assert (mesh.tags(1), mesh.tags(0)) == ({b"H", b"S"}, {b"K", b"C"})
         assert not (outcome.problems or outcome.blamed or outcome.silent)
         assert outcome.shares.keys() == {*mesh.ids}
-    assert mesh.settled.recent_terms[-1].rounds == 3
+    assert mesh.settled.recent_conditions[-1].rounds == 3
 
 
 @pytest.mark.parametrize("count", [4, 18])
@@ -222,7 +222,7 @@ def test_an_update_that_does_not_fit_is_measured_and_sent_again():
     mesh.right_round(1e-4)
     before, change = mesh.values, mesh.train(1.0)
     mesh.add_slices()
-    assert mesh.commit().terms.rounds == 1 and mesh.collecting.measures
+    assert mesh.commit().conditions.rounds == 1 and mesh.collecting.measures
     mesh.send()
     assert not mesh.finish().shares and mesh.rounds == 1 and mesh.collecting.scale.bits == 32
     mesh.send()
@@ -344,7 +344,7 @@ def test_a_stored_round_that_was_not_sliced_is_opened_and_the_next_is_sliced():
     mesh.commit()
     mesh.start(SlicedRule)
     mesh.begin().require_right(change, before)
-    assert mesh.settled.recent_terms[-1].rounds == 1
+    assert mesh.settled.recent_conditions[-1].rounds == 1
     mesh.right_round()
     assert mesh.tags(1) == {b"H", b"S"}
 

@@ -7,7 +7,7 @@ from shoal.aggregation.sliced.blur import amplitude, level_of
 from shoal.aggregation.sliced.sketch import CELLS
 from shoal.aggregation.weighting.response import Path, Round, by_response, suspects
 from shoal.aggregation.weighting.screening import by_size
-from shoal.gossip.terms import Restored
+from shoal.gossip.conditions import Restored
 from tests.aggregation.sliced.liars import make_liar
 from tests.aggregation.sliced.test_rounds import Mesh
 

@@ -6,11 +6,11 @@ import pytest
 
 from shoal.aggregation.rules.clear import ClearRule
 from shoal.aggregation.rules.mesh_parameters import MeshParameters
-from shoal.aggregation.rules.next_terms import next_terms
+from shoal.aggregation.rules.next_conditions import next_conditions
 from shoal.aggregation.rules.rule import Roster
 from shoal.aggregation.weighting.batch_sizes import applied_factors, batch_factors
 from shoal.gossip.delta import COUNTER_MAX, TOKENS_MAX
-from tests.aggregation.weighting.test_terms import contributions
+from tests.aggregation.weighting.test_conditions import contributions
 from tests.gossip.builders import SCHEMA, epoch, member
 
 MESH = MeshParameters(proportional_batches=True, trust=False)
@@ -34,7 +34,7 @@ def cut(batches, deltas=(2, 2, 2, 2), steps=(5, 5, 5, 5)):
 
 
 def weights(parts, **options):
-    return [*map(next_terms(epoch(0, 4), parts, roster(**options), SCHEMA).weight_of, IDS)]
+    return [*map(next_conditions(epoch(0, 4), parts, roster(**options), SCHEMA).weight_of, IDS)]
 
 
 @pytest.mark.parametrize(
@@ -69,7 +69,7 @@ def test_a_fixed_batch_size_does_not_count_as_scaled(sizes, batches, applied):
 
 
 def test_proportional_batches_are_weighted_by_the_root_of_the_size_from_the_start():
-    first = ClearRule(SCHEMA, lambda *signed: True).first_terms(roster())
+    first = ClearRule(SCHEMA, lambda *signed: True).first_conditions(roster())
     assert [*map(first.weight_of, IDS)] == BY_ROOT
     assert weights(cut((36, 16, 4, 4))) == BY_ROOT
 
@@ -88,13 +88,13 @@ def test_a_stored_mesh_still_divides_by_the_whole_batch_size():
     assert weights(cut((36, 16, 4, 4)), mesh=MeshParameters(trust=False)) == [0.25] * 4
 
 
-def test_an_audit_reproduces_the_terms_in_any_order_and_without_the_sizes():
+def test_an_audit_reproduces_the_conditions_in_any_order_and_without_the_sizes():
     parts = cut((36, 16, 4, 4), deltas=(2, 3, 3, 3))
     parts[0] = replace(parts[0], tokens=50, usual_tokens=50)
-    terms = next_terms(epoch(0, 4), parts, roster(), SCHEMA)
-    assert next_terms(epoch(0, 4), parts[::-1], roster(), SCHEMA) == terms
-    audited = roster([1] * 4)._replace(weights=terms.weights)
-    assert next_terms(epoch(0, 4), parts, audited, SCHEMA) == terms
+    conditions = next_conditions(epoch(0, 4), parts, roster(), SCHEMA)
+    assert next_conditions(epoch(0, 4), parts[::-1], roster(), SCHEMA) == conditions
+    audited = roster([1] * 4)._replace(weights=conditions.weights)
+    assert next_conditions(epoch(0, 4), parts, audited, SCHEMA) == conditions
 
 
 @pytest.mark.parametrize("size", [0, COUNTER_MAX])

@@ -17,7 +17,7 @@ from shoal.aggregation.weighting.contribution_trust import (
 from shoal.aggregation.weighting.contributions import contribution_of
 from shoal.aggregation.weighting.gain import Contribution
 from shoal.compression.codec import SparseDelta
-from shoal.gossip.terms import FULL_PERMILLE
+from shoal.gossip.conditions import FULL_PERMILLE
 from tests.gossip.builders import SCHEMA, epoch, hashed_delta, header, member
 from tests.support.deltas import table_ids
 
@@ -29,7 +29,7 @@ def contribution(who: int, sequence: int, delta: SparseDelta) -> Contribution:
     return contribution_of(
         header(member(who), sequence),
         delta,
-        terms=EPOCH,
+        conditions=EPOCH,
         schema=SCHEMA,
         load=lambda: delta,
     )

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from shoal.aggregation.weighting.contributions import contribution_of
 from shoal.aggregation.weighting.gain import Contribution, measure_gain, squares_per_tensor
 from shoal.compression.codec import SparseDelta
-from shoal.gossip.terms import message_norms
+from shoal.gossip.conditions import message_norms
 from tests.gossip.builders import SCHEMA, epoch, hashed_delta, header, member
 from tests.support.deltas import table_ids
 
@@ -20,7 +20,7 @@ def contribution(who: int, sequence: int, delta: SparseDelta) -> Contribution:
     return contribution_of(
         header(member(who), sequence),
         delta,
-        terms=epoch(0, 4),
+        conditions=epoch(0, 4),
         schema=SCHEMA,
         load=lambda: delta,
     )

@@ -6,14 +6,14 @@ import torch
 
 from shoal.aggregation.weighting import sample as sampling
 from shoal.aggregation.weighting.contribution_trust import FLOOR_PERMILLE, next_trust
-from shoal.aggregation.weighting.contributions import contribution_of, first_terms
+from shoal.aggregation.weighting.contributions import contribution_of, first_conditions
 from shoal.aggregation.weighting.gain import Contribution, measure_gain
 from shoal.aggregation.weighting.sample import Sample
 from shoal.compression.codec import SparseDelta
 from shoal.compression.layout import CHUNK
 from shoal.compression.select import select
+from shoal.gossip.conditions import FULL_PERMILLE
 from shoal.gossip.schema import ModelSchema, TensorSchema
-from shoal.gossip.terms import FULL_PERMILLE
 from tests.gossip.builders import header, member
 
 SIZES = (40 * CHUNK + 7, 5, 3 * CHUNK, 90 * CHUNK, 100)
@@ -22,7 +22,7 @@ SCHEMA = ModelSchema(
 )
 LAYOUT = SCHEMA.layout
 IDS = [bytes([number]) * 32 for number in range(8)]
-EPOCH = first_terms(
+EPOCH = first_conditions(
     [(member(who), 1, 1000) for who in range(1, 9)], SCHEMA, kept_per_chunk=64, alpha=1.0
 )
 
@@ -83,7 +83,7 @@ def test_members_are_judged_as_by_the_whole_model(monkeypatch: pytest.MonkeyPatc
             contribution_of(
                 header(member(who), 1),
                 delta,
-                terms=EPOCH,
+                conditions=EPOCH,
                 schema=SCHEMA,
                 load=lambda delta=delta: sample.of(delta) if sampled else delta,
             )

@@ -12,10 +12,11 @@ from shoal.aggregation.rules.senders import sparsify
 from shoal.aggregation.weighting.contributions import contribution_of
 from shoal.aggregation.weighting.gain import Contribution
 from shoal.compression.residual import Residual
+from shoal.gossip.conditions import Conditions, clip_scales, message_norms
 from shoal.gossip.delta import DeltaHeader
-from shoal.gossip.terms import DeltaTerms, clip_scales, message_norms
 from tests.gossip.builders import (
     SCHEMA,
+    conditions_after,
     epoch,
     hashed_anchor,
     hashed_delta,
@@ -23,7 +24,6 @@ from tests.gossip.builders import (
     header,
     member,
     members,
-    terms_after,
 )
 from tests.support.deltas import table_ids
 
@@ -36,14 +36,14 @@ def made(who: int, sequence: int, steps: int, tokens: int = 100) -> DeltaHeader:
 
 
 def contribution(
-    head: DeltaHeader, parameters: DeltaTerms = NORMALISED, size: float = 2.0**-10
+    head: DeltaHeader, parameters: Conditions = NORMALISED, size: float = 2.0**-10
 ) -> Contribution:
     delta = hashed_delta(f"{head.sender.hex()} {head.sequence}", size=size)
-    return contribution_of(head, delta, terms=parameters, schema=SCHEMA, load=lambda: delta)
+    return contribution_of(head, delta, conditions=parameters, schema=SCHEMA, load=lambda: delta)
 
 
-def after(parts: list[Contribution], *, normalise_steps: bool = True) -> DeltaTerms:
-    return terms_after(NORMALISED, parts, members(4), SCHEMA, normalise_steps=normalise_steps)
+def after(parts: list[Contribution], *, normalise_steps: bool = True) -> Conditions:
+    return conditions_after(NORMALISED, parts, members(4), SCHEMA, normalise_steps=normalise_steps)
 
 
 @given(
@@ -63,7 +63,7 @@ def test_no_order_matters_whatever_the_steps_are(steps: list[int], seed: int) ->
             anchor.apply(part.load(), part.increments)
         ends.append((anchor.root(), after(order).to_bytes()))
     assert ends[0] == ends[1]
-    assert DeltaTerms.from_bytes(ends[0][1]).steps == after(parts).steps > 0
+    assert Conditions.from_bytes(ends[0][1]).steps == after(parts).steps > 0
 
 
 @pytest.mark.parametrize(("steps", "factor"), [(8, 1.0), (32, 0.25), (4, 2.0), (2**31, 0.25)])
@@ -119,11 +119,11 @@ def test_more_rounds_of_the_usual_steps_are_still_divided_out() -> None:
 
 def test_the_rule_begins_and_ends_with_an_epoch() -> None:
     parts = [contribution(made(who, 1, 5 * who), epoch(0, 4)) for who in (1, 2, 3)]
-    began = terms_after(epoch(0, 4), parts, members(4), SCHEMA, normalise_steps=True)
+    began = conditions_after(epoch(0, 4), parts, members(4), SCHEMA, normalise_steps=True)
     assert began.steps == 8
-    nobody = terms_after(began, [], members(4), SCHEMA, normalise_steps=True)
+    nobody = conditions_after(began, [], members(4), SCHEMA, normalise_steps=True)
     assert nobody.steps == 8, "who said nothing changed nothing"
-    assert terms_after(began, [], members(4), SCHEMA).steps == 0
+    assert conditions_after(began, [], members(4), SCHEMA).steps == 0
 
 
 @pytest.mark.parametrize("steps", [2, 8, 32])

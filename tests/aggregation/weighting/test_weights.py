@@ -14,7 +14,7 @@ from shoal.aggregation.weighting.weights import (
     pace_gain,
     usual_steps,
 )
-from shoal.gossip.terms import step_factor
+from shoal.gossip.conditions import step_factor
 from tests.gossip.builders import member
 
 

@@ -113,7 +113,7 @@ def test_a_mesh_is_made_for_a_budget_and_says_what_it_comes_to(
     assert "budget: 512 of every 4096 values are sent every 5 steps; each of 3 members" in said
     genesis, _, _ = load_genesis(tmp_path / "mesh" / "node2" / "genesis")
     assert genesis.parameters.budget == 0.2
-    assert genesis.first_terms().kept_per_chunk == 512
+    assert genesis.first_conditions().kept_per_chunk == 512
 
 
 def test_the_verifier_has_the_same_table() -> None:

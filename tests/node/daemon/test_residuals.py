@@ -10,7 +10,7 @@ from shoal.aggregation.rules.clear import ClearRule
 from shoal.aggregation.rules.masked import MaskedRule
 from shoal.aggregation.rules.mesh_parameters import MeshParameters
 from shoal.aggregation.rules.rule import Expired
-from shoal.aggregation.weighting.contributions import first_terms
+from shoal.aggregation.weighting.contributions import first_conditions
 from shoal.compression.codec import decode
 from shoal.compression.select import select
 from shoal.gossip.anchor import Anchor
@@ -32,7 +32,7 @@ SCHEMA = ModelSchema((TensorSchema("one", (5000,), 10), TensorSchema("two", (3,)
 ERROR = torch.randn(SCHEMA.layout.total, generator=torch.Generator().manual_seed(0))
 
 
-TERMS = first_terms([(bytes(32), 1, 1)], SCHEMA, kept_per_chunk=KEPT, alpha=1.0)
+CONDITIONS = first_conditions([(bytes(32), 1, 1)], SCHEMA, kept_per_chunk=KEPT, alpha=1.0)
 
 
 class Trainer(test_round.Trainer):
@@ -50,8 +50,8 @@ class Trainer(test_round.Trainer):
     async def weights_slot(self, used=None):
         return self.slot.numpy()
 
-    async def sparsify(self, result, mesh, terms):
-        self.told.append(("say", terms))
+    async def sparsify(self, result, mesh, conditions):
+        self.told.append(("say", conditions))
         return 0.5
 
     def sparse_delta(self, layout, kept_per_chunk):
@@ -76,7 +76,7 @@ async def one_round(place, pending=0, changes=()):
         run_plan=RunPlan(),
         mesh_now=MeshParameters().worked_out(2),
         index=fake(DeltaIndex, pending_of=lambda member: pending),
-        terms=TERMS,
+        conditions=CONDITIONS,
         tokens=0,
         height=0,
         mesh_id=bytes(32),
@@ -102,7 +102,7 @@ def test_it_sends_what_was_chosen_and_puts_back_what_expired(tmp_path) -> None:
     expected = torch.zeros(SCHEMA.layout.total)
     expected[torch.from_numpy(chosen.indices).long()] = torch.from_numpy(2 * chosen.values(scales))
     torch.testing.assert_close(restored, expected)
-    assert said == ("say", TERMS)
+    assert said == ("say", CONDITIONS)
 
 
 def test_a_mesh_that_cannot_commit_is_sent_nothing_more(tmp_path) -> None:

@@ -11,8 +11,8 @@ import pytest
 from shoal.aggregation.rules.mesh_parameters import MeshParameters
 from shoal.aggregation.rules.senders import ClearSender
 from shoal.gossip.anchor import Anchor
+from shoal.gossip.conditions import Conditions, Restored
 from shoal.gossip.schema import ModelSchema, TensorSchema
-from shoal.gossip.terms import DeltaTerms, Restored
 from shoal.node.daemon.node_state import NodeState
 from shoal.node.daemon.publisher import Publisher
 from shoal.node.daemon.round_facts import RoundFacts
@@ -120,7 +120,9 @@ def make_model() -> Any:
         is_warming_up=False,
         run_plan=RunPlan(),
         mesh_now=MeshParameters().worked_out(2),
-        terms=fake(DeltaTerms, members=(), tokens=0, alpha=1.0, rounds=None, restored=Restored()),
+        conditions=fake(
+            Conditions, members=(), tokens=0, alpha=1.0, rounds=None, restored=Restored()
+        ),
         tokens=0,
         on_pending=[],
         on_anchor_change=[],
@@ -211,7 +213,7 @@ def test_a_finite_run_waits_for_a_slower_member(tmp_path, monkeypatch, has_end):
 )
 def test_the_last_round_ends_with_the_run(tmp_path, length, is_program, expected):
     model, trainer, steps = make_model(), Trainer(in_last_step=False), []
-    model.terms.members, trainer.ready["is_program"] = (member(1), member(2)), is_program
+    model.conditions.members, trainer.ready["is_program"] = (member(1), member(2)), is_program
     trainer.order_round = lambda number, **order: steps.append(order["steps"])
     trainer.ended.set()
 

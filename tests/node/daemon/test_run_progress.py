@@ -10,7 +10,7 @@ from shoal.aggregation.rules.mesh_parameters import MeshParameters
 from shoal.aggregation.rules.rule import Rule
 from shoal.consensus.ledger.ledger import Ledger
 from shoal.consensus.replica import Replica
-from shoal.gossip.terms import DeltaTerms
+from shoal.gossip.conditions import Conditions
 from shoal.node.common.free_ports import free_ports
 from shoal.node.daemon import run_status
 from shoal.node.daemon.node_state import NodeState
@@ -50,7 +50,7 @@ def run_in_first_round(
         )
         state.model.is_warming_up = warms_up
         state.model.mesh = lambda: MeshParameters(local_steps=10)
-        state.model.terms = mock(DeltaTerms, tokens=15, members=[b"me"], rounds=closed)
+        state.model.conditions = mock(Conditions, tokens=15, members=[b"me"], rounds=closed)
         state.model.mesh_now = mock(MeshParameters, local_steps=5, epochs=10, rounds=3)
         state.model.rule = mock(Rule, is_open=not is_secure)
         state.genesis = mock(Genesis, is_secure=is_secure)

@@ -128,7 +128,9 @@ def test_a_member_that_negates_its_deltas_is_expelled(tmp_path, members, screeni
             assert isinstance(liar.cause(), DamagedError)
             assert "measured that its updates harm the model" in str(liar.cause())
             await until_rebuilt(honest, honest[0].height + 2)
-            assert honest[0].model.terms.restored.number == screening, "a suspension comes first"
+            assert honest[0].model.conditions.restored.number == screening, (
+                "a suspension comes first"
+            )
         finally:
             await asyncio.gather(*(node.stop() for node in nodes))
 

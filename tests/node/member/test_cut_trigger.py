@@ -11,9 +11,9 @@ from shoal.consensus.ledger.ledger import Ledger
 from shoal.consensus.ledger.oversight import Restore
 from shoal.consensus.ledger.validators import Validators
 from shoal.consensus.replica import Replica
+from shoal.gossip.conditions import Conditions, Restored
 from shoal.gossip.delta import DeltaHeader
 from shoal.gossip.relay.delta_index import DeltaIndex
-from shoal.gossip.terms import DeltaTerms, Restored
 from shoal.node.member import cut_trigger
 from shoal.node.member.cut_history import CutHistory
 from shoal.node.member.liveness import Liveness
@@ -56,7 +56,7 @@ def first_due(monkeypatch):
             tokens=committed,
             index=index,
             tally=tally,
-            terms=mock(DeltaTerms, tokens=committed, members=members, restored=Restored()),
+            conditions=mock(Conditions, tokens=committed, members=members, restored=Restored()),
             mesh_now=mock(MeshParameters, round_wait_s=wait_s, ends=bool(length)),
             rule=mock(Rule, is_open=not awaited),
         )

@@ -262,7 +262,7 @@ def test_a_joiner_gets_in_though_its_contact_and_all_founders_are_gone(tmp_path:
 
 def counts(node: RunningNode, seen_by: RunningNode) -> bool:
     """Whether what the node learns is counted in the mesh."""
-    return node.node.state.node_id in seen_by.model.terms.members
+    return node.node.state.node_id in seen_by.model.conditions.members
 
 
 async def joined(

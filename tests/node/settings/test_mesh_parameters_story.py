@@ -11,8 +11,8 @@ import pytest
 from shoal.aggregation.rules.mesh_parameters import MeshParameters
 from shoal.cli import main
 from shoal.consensus.ledger.changes import Change, ChangeKind
+from shoal.gossip.conditions import Conditions
 from shoal.gossip.delta import DeltaReference
-from shoal.gossip.terms import DeltaTerms
 from shoal.node.common.errors import DAMAGED, OK, UserError
 from shoal.node.identity.identity import Identity
 from shoal.node.membership.governance import approve_parameters, mesh_parameters
@@ -88,7 +88,7 @@ async def a_quorum_decides(nodes: list[RunningNode]) -> None:
     assert answer.in_force == in_force(nodes[2]) and answer.decided is None
     await two_more(nodes)
     for node in nodes:
-        assert node.model.terms.kept_per_chunk == 16
+        assert node.model.conditions.kept_per_chunk == 16
         assert node.model.mesh_now.local_steps == 10
     # A slow node may still be in a round that began before the change.
     await until(lambda: all(n.training.schedule["learning_rate"] == 0.002 for n in nodes), nodes)
@@ -105,7 +105,7 @@ async def old_deltas_can_still_be_read(nodes: list[RunningNode]) -> None:
         if header.height == 0
     ]
     await until(
-        lambda: all(e.kept_per_chunk == 16 for e in model.index.settled.recent_terms), nodes
+        lambda: all(e.kept_per_chunk == 16 for e in model.index.settled.recent_conditions), nodes
     )
     read = [*filter(None, await model.deltas.load(old))]
     assert max(len(delta.frame) for delta in read) > model.frame_bytes_max
@@ -147,7 +147,7 @@ def test_parameters_change_at_an_epoch_for_everybody_for_good(
             nodes.append(await joined(tmp_path / "fifth", nodes[0], KEPT))
             await until(lambda: in_force(nodes[4]) == wish, nodes)
             me = bytes.fromhex(nodes[4].node.status().node_id)
-            await until(lambda: me in nodes[0].model.terms.members, nodes)
+            await until(lambda: me in nodes[0].model.conditions.members, nodes)
             await a_quorum_decides_on_nonsense(nodes)
         finally:
             await asyncio.gather(*(node.stop() for node in nodes))
@@ -170,7 +170,7 @@ def _a_stranger_checks(directory: Path, capsys: pytest.CaptureFixture[str]) -> N
         assert density(proof.in_force, proof.record.members) == proof.record.kept_per_chunk
         assert proof.record.kept_per_chunk == expected
         assert proof.in_force["clip_factor"] == (1.25 if proof.epoch.number else 2.0)
-        settled = DeltaTerms.from_bytes(proof.record.parameters[:-32])
+        settled = Conditions.from_bytes(proof.record.parameters[:-32])
         assert settled.height == height
         # What it is was recomputed, here by the verifier and above by the audit.
         assert (settled.steps > 0) == (proof.epoch.number > 0)

@@ -23,9 +23,9 @@ from shoal.consensus.ledger.records import (
 )
 from shoal.consensus.ledger.votes import VoteKind, vote_bytes
 from shoal.gossip.anchor import Anchor
+from shoal.gossip.conditions import Conditions, Stage
 from shoal.gossip.delta import Delta, make_delta
 from shoal.gossip.manifest import Manifest
-from shoal.gossip.terms import DeltaTerms, Stage
 from shoal.node.common.errors import BAD_INPUT, DAMAGED, OK, DamagedError, UserError
 from shoal.node.identity.identity import Identity
 from shoal.node.storage.audit import Audit, audit_all, audit_checkpoint
@@ -284,7 +284,7 @@ def lie(mesh: list[Path], node: Path, *, moved: int = 0, alpha: float = 1.0, sta
     files, record, deltas = read_checkpoint(honest, 2, schema), record_of(honest), deltas_of(honest)
     anchor = anchor_from_bytes(genesis.schema, files.anchor)
     anchor.values[0] += moved
-    parameters = DeltaTerms.from_bytes(record.parameters[:-32])
+    parameters = Conditions.from_bytes(record.parameters[:-32])
     parameters = replace(parameters, alpha=parameters.alpha * alpha, stage=stage)
     record = replace(
         record,

@@ -39,7 +39,7 @@ def test_what_was_written_is_what_is_read(founded: Path) -> None:
         initial_member.node_id for initial_member in genesis.initial_members
     )
     assert set(tokenizer) == set(genesis.tokenizer_hashes)
-    weights = dict(genesis.first_terms().weights)
+    weights = dict(genesis.first_conditions().weights)
     assert sum(weights.values()) == pytest.approx(1.0)
 
 

@@ -44,7 +44,7 @@ class Auditor:
 
     @property
     def restored(self):
-        return self.outcomes[self.height].terms.restored
+        return self.outcomes[self.height].conditions.restored
 
     def require(self, condition, what):
         """Not an assertion, which the member's own handlers could swallow."""
@@ -75,11 +75,11 @@ class Auditor:
                 and row
                 and (found := self._candidates.get(row[:32]))
             ):
-                members, listed = set(process.replica.ledger.contributors), found.terms.members
-                before = self.outcomes[max(0, found.height - 3)].terms.members
+                members, listed = set(process.replica.ledger.contributors), found.conditions.members
+                before = self.outcomes[max(0, found.height - 3)].conditions.members
                 self.require(
                     members & before <= listed <= members,
-                    "it attests terms for other members than its ledger has",
+                    "it attests conditions for other members than its ledger has",
                 )
 
     def sent(self, process, message):
@@ -140,32 +140,37 @@ class Auditor:
         self.included |= keys
         self._cuts[height] = cut = [self._deltas[each.delta_id] for each in found.cut]
         before = self.outcomes[height - 1]
-        is_new = all(each.header.height >= found.terms.restored.height for each in cut)
+        is_new = all(each.header.height >= found.conditions.restored.height for each in cut)
         self.require(is_new, "a delta from before a restore counts")
-        if found.terms.restored != before.terms.restored:
+        if found.conditions.restored != before.conditions.restored:
             self._restore(found)
             return
         earlier = {each: self._cuts[each] for each in self._rule.looks_back_to(height - 1)}
         base = DeltaIndex(self._mesh.id, before.settled)
-        outcome = self._rule.apply_cut(base, before.anchor.copy(), cut, found.terms, earlier)
+        outcome = self._rule.apply_cut(base, before.anchor.copy(), cut, found.conditions, earlier)
         self.outcomes[height] = outcome
         self.require(outcome.root == found.record.anchor_root, "a wrong root is certified")
         self._applied(height, base)
 
     def _restore(self, found):
         self._mesh.counts["restores"] += 1
-        terms, before = found.terms, self.outcomes[found.height - 1]
-        number, height, own_height = terms.restored
+        conditions, before = found.conditions, self.outcomes[found.height - 1]
+        number, height, own_height = conditions.restored
         is_decided = self.decided_restores.get(number) == height and own_height == found.height
         self.require(is_decided, "a restore that was not decided")
-        self.require(number > before.terms.restored.number, "a restore is undone")
+        self.require(number > before.conditions.restored.number, "a restore is undone")
         source = self.outcomes[height]
         self._mesh.counts["restores of trained weights"] += source.root != self.outcomes[0].root
         self.require(found.record.anchor_root == source.root, "a restore has another root")
-        is_rewound = (terms.tokens, terms.rounds) == (source.terms.tokens, source.terms.rounds)
+        is_rewound = (conditions.tokens, conditions.rounds) == (
+            source.conditions.tokens,
+            source.conditions.rounds,
+        )
         self.require(is_rewound, "a restore does not rewind the run")
-        settled = before.settled.after((), terms)
-        self.outcomes[found.height] = Outcome(source.anchor, source.manifest, terms, settled, False)
+        settled = before.settled.after((), conditions)
+        self.outcomes[found.height] = Outcome(
+            source.anchor, source.manifest, conditions, settled, False
+        )
 
     def account_for_suspensions(self):
         for member, heights in self.suspended_at.items():
@@ -173,18 +178,18 @@ class Auditor:
             # The very next checkpoint may have been attested before the suspension.
             barred = range(min(heights) + 2, max(heights) + 1)
             for height, cut in self._cuts.items():
-                is_listed = member in self.outcomes[height].terms.members
+                is_listed = member in self.outcomes[height].conditions.members
                 assert not (is_listed and height in barred), "a suspended member is listed"
                 own = (each.header.height for each in cut if each.header.sender == member)
                 assert not any(each in barred for each in own), "a suspended member's delta counts"
 
     def _applied(self, height, base):
         if step := self.outcomes[height].step:
-            self._summed(step, height - 2, base.terms(height - 1).clip)
+            self._summed(step, height - 2, base.conditions(height - 1).clip)
 
     def _summed(self, step, height, limits):
         self._mesh.counts["sums"] += 1
-        size = len(self.outcomes[height - 1].settled.recent_terms[-1].members)
+        size = len(self.outcomes[height - 1].settled.recent_conditions[-1].members)
         enough = max(3, size - (size - 1) // 3)
         self.require(len(step.members) >= enough, "a sum of too few members is opened")
         said = [self._said[each, height][:2] for each in step.members]

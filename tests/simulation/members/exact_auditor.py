@@ -42,7 +42,7 @@ class ExactAuditor(Auditor):
 
     def stepped(self, process, event, effects):
         if process.is_up:
-            key = process, process.model.tally.terms.height
+            key = process, process.model.tally.conditions.height
             held = self._held(process)
             self._carried.setdefault(key, held)
             if held:
@@ -78,12 +78,12 @@ class ExactAuditor(Auditor):
 
     def _vouches(self, process, found):
         """Any two quorums share an honest validator, so it is enough to check each of those."""
-        if process.machine.odd in PROPOSERS or found.terms.restored.height == found.height:
+        if process.machine.odd in PROPOSERS or found.conditions.restored.height == found.height:
             return
         key, included = (process, found.height - 1), {each.member for each in found.cut}
-        members = self.outcomes[found.height - 1].terms.members
+        members = self.outcomes[found.height - 1].conditions.members
         if not included:
-            self.require(found.terms.members != members, "it attests an idle checkpoint")
+            self.require(found.conditions.members != members, "it attests an idle checkpoint")
             return
         missed = self._missed(found.height - 1)
         # The exception in closing.py: nobody has waited for these.
@@ -116,7 +116,7 @@ class ExactAuditor(Auditor):
         return {
             member
             for at in rounds[-back:]
-            for member in self.outcomes[at - 1].terms.members
+            for member in self.outcomes[at - 1].conditions.members
             - {it.header.sender for it in self._cuts[at] if plan.masked or it.frame[:1] != b"S"}
         }
 
@@ -134,7 +134,7 @@ class ExactAuditor(Auditor):
     def _applied(self, height, base):
         plan, cut = self._mesh.plan, self._cuts[height]
         before, after = self.outcomes[height - 1], self.outcomes[height]
-        members, may_differ = len(before.terms.members), False
+        members, may_differ = len(before.conditions.members), False
         if is_summed := self._is_summed(cut):
             updates = {each: self._said[each, height - 2] for each in after.shares}
             self._require_no_honest_blame(after)
@@ -144,7 +144,9 @@ class ExactAuditor(Auditor):
             if updates and not any(after.shares.values()):
                 self._rejected(updates)
                 updates = {}
-            least = max(3, (size := len(base.terms(max(0, height - 3)).members)) - (size - 1) // 3)
+            least = max(
+                3, (size := len(base.conditions(max(0, height - 3)).members)) - (size - 1) // 3
+            )
             least = least if plan.masked else 1
             self._mesh.counts["repeated rounds"] += after.is_void
             sent = [each for each in self._cuts.get(height - 1, ()) if is_update(each.frame)]

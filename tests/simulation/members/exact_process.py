@@ -58,8 +58,8 @@ class ExactProcess(Process):
         sender, auditor = self.publisher.sender, self.mesh.auditor
         next_delta = sender.next_delta
 
-        def audited(terms):
-            if draft := next_delta(terms):
+        def audited(conditions):
+            if draft := next_delta(conditions):
                 auditor.said(self.me, draft.height, sender._sent.values)
                 auditor.is_readable[self.me] = is_dense(draft.frame)
             return draft
@@ -104,10 +104,10 @@ class ExactProcess(Process):
 
     def _wants_to_train(self):
         has_rounds = self.machine.trainings < min(self.machine.rounds, MARKS)
-        return self.mesh.trains and has_rounds and self.me in self.model.terms.members
+        return self.mesh.trains and has_rounds and self.me in self.model.conditions.members
 
     async def _publish(self, mark, start):
-        sender, terms = self.publisher.sender, self.model.terms
+        sender, conditions = self.publisher.sender, self.model.conditions
         may_sign = self.publisher.certain.is_set()
         trained = np.zeros(SCHEMA.layout.total, np.float32)
         trained[mark] = 1
@@ -118,7 +118,7 @@ class ExactProcess(Process):
             if start != self._restored:
                 return None
             sender.absorb(trained, 1, 10)
-            return sender.next_delta(terms) if may_sign else None
+            return sender.next_delta(conditions) if may_sign else None
 
         if draft := await self.model.compute(work):
             with suppress(DeltaError):

@@ -106,13 +106,15 @@ class Mesh:
             for each in self.machines.values():
                 each.processor = shared or Processor(1)
         members = sorted((each.id, 1000, 1000) for each in self.initial_members)
-        terms = self.rule().first_terms(Roster(self.parameters, members))
+        conditions = self.rule().first_conditions(Roster(self.parameters, members))
         anchor, auditor, self._process = Anchor.zeros(SCHEMA), Auditor, Process
         if plan.strategy:
             anchor = Anchor.zeros(exact_process.SCHEMA).with_state(self.rule().strategy.state)
             auditor, self._process = ExactAuditor, exact_process.ExactProcess
-        settled = SettledState.genesis(terms, staleness=plan.staleness)
-        self.auditor = auditor(self, Outcome(anchor, Manifest.of(anchor), terms, settled, False))
+        settled = SettledState.genesis(conditions, staleness=plan.staleness)
+        self.auditor = auditor(
+            self, Outcome(anchor, Manifest.of(anchor), conditions, settled, False)
+        )
         self.network, self.loop, self._started = Network(self), VirtualLoop(self.time), []
 
     def __enter__(self):

@@ -84,7 +84,7 @@ OF_EXACT_ROUNDS = (
     Mutant(
         "exact: attests empty checkpoints",
         CLOSING,
-        "listed != self._model.terms.members",
+        "listed != self._model.conditions.members",
         "True",
         EXACT | {"odd": "empties"},
     ),
@@ -111,7 +111,11 @@ OF_EXACT_ROUNDS = (
         test="test_a_dead_member_costs_one_deadline_and_no_attempt_timeout",
     ),
     Mutant(
-        "exact: has no minimum", RULE, "or len(trainers(terms)) // 2 + 1", "or 1", EXACT | RESTARTS
+        "exact: has no minimum",
+        RULE,
+        "or len(trainers(conditions)) // 2 + 1",
+        "or 1",
+        EXACT | RESTARTS,
     ),
     Mutant("exact: ignores weights", RULE, "weights[member] / total", "1 / len(weights)", EXACT),
     Mutant(
@@ -294,7 +298,7 @@ MUTANTS = (
     Mutant(
         "restore: earlier deltas stay valid",
         "gossip/relay/settled",
-        "self.recent_terms[-1].restored.height)",
+        "self.recent_conditions[-1].restored.height)",
         "0)",
         RESTORES,
     ),

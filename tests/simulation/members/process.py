@@ -16,12 +16,12 @@ from shoal.aggregation.rules.rule import Expired
 from shoal.aggregation.sums import member as masking
 from shoal.aggregation.weighting.basis import Weight
 from shoal.consensus.pbft.effects import Decided, TimerFired
+from shoal.gossip.conditions import Restored
 from shoal.gossip.delta import BLOB_OVERHEAD_BYTES, DeltaReference, make_delta
 from shoal.gossip.errors import DeltaError
 from shoal.gossip.liveness.messages import Alive, Kind, Message, ProbeReceived, Suspicion
 from shoal.gossip.liveness.timeouts import TICK_S
 from shoal.gossip.relay.relay_events import Held, Tick
-from shoal.gossip.terms import Restored
 from shoal.node.common.counters import Meters
 from shoal.node.common.errors import DamagedError
 from shoal.node.daemon.driver import Driver
@@ -101,7 +101,7 @@ class Process:
             read_settled=lambda height: self._on_disk(height).settled,
         )
         # The newest restore that the sender knows of, and that under which its residual last grew.
-        self._restored = self._residual_of = self.model.terms.restored
+        self._restored = self._residual_of = self.model.conditions.restored
         self.member = Member(
             mesh.settings,
             identity,
@@ -183,11 +183,11 @@ class Process:
         while True:
             start = self._restored
             await asyncio.sleep(self.round_s * self.mesh.chance.uniform(0.7, 1.3))
-            terms = self.model.terms
+            conditions = self.model.conditions
             trains = self.mesh.trains and self.sequence < self.machine.rounds
-            if not trains or self.me not in terms.members:
+            if not trains or self.me not in conditions.members:
                 continue
-            if draft := await self.model.compute(partial(self._speak, terms, start)):
+            if draft := await self.model.compute(partial(self._speak, conditions, start)):
                 key = (self.me, self.sequence + 1)
                 with suppress(DeltaError):
                     await self.publisher.publish(draft, Stages())
@@ -195,14 +195,14 @@ class Process:
                     if self.machine.odd == "equivocates" and self.mesh.happens(0.5):
                         await self._equivocate(draft)
 
-    def _speak(self, terms, start):
+    def _speak(self, conditions, start):
         # As in daemon/rounds/loop.py, a round that began before a restore is dropped.
-        if not start == self._restored == terms.restored:
+        if not start == self._restored == conditions.restored:
             return None
         self._residual_grows(start)
         sender, size = self.publisher.sender, self.model.schema.layout.total
         sender.absorb(np.float32([self.mesh.chance.gauss(0, 1e-3) for _ in range(size)]), 1, 10)
-        if draft := sender.next_delta(terms):
+        if draft := sender.next_delta(conditions):
             self.mesh.auditor.said(self.me, draft.height, sender.residual.error)
         return draft
 

@@ -314,10 +314,10 @@ class Schedule(Mesh):
         )
 
     def _is_carried_out(self, process):
-        terms, ledger = process.model.terms, process.replica.ledger
+        conditions, ledger = process.model.conditions, process.replica.ledger
         return (
-            terms.restored.number == self.plan.restores
-            and terms.members == ledger.contributors.keys()
+            conditions.restored.number == self.plan.restores
+            and conditions.members == ledger.contributors.keys()
             and self._has_changed(process)
         )
 

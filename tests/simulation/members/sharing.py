@@ -9,8 +9,8 @@ from functools import cache, lru_cache
 from unittest.mock import patch
 
 from shoal.aggregation.rules import clear
+from shoal.gossip.conditions import Conditions
 from shoal.gossip.delta import Delta
-from shoal.gossip.terms import DeltaTerms
 from shoal.node.identity import identity
 from tests.simulation.decoded import shared_decoding
 
@@ -19,10 +19,10 @@ def _weigh_once(weigh):
     known = {}
 
     def remembered(delta, base, schema, sparse=None):
-        terms, header = base.terms(delta.header.height), delta.header
+        conditions, header = base.conditions(delta.header.height), delta.header
         found = known.get(header.id)
-        if found is None or (found[0] is not terms and found[0] != terms):
-            found = known[header.id] = terms, weigh(delta, base, schema, sparse)
+        if found is None or (found[0] is not conditions and found[0] != conditions):
+            found = known[header.id] = conditions, weigh(delta, base, schema, sparse)
         return found[1]
 
     return remembered
@@ -36,7 +36,7 @@ def shared_results():
         (clear, "weigh", _weigh_once),
         (clear, "max_frame_bytes", cache),
         (Delta, "from_bytes", cache),
-        (DeltaTerms, "from_bytes", cache),
+        (Conditions, "from_bytes", cache),
     )
     with shared_decoding(), ExitStack() as stack:
         for owner, name, remember in remembering:

@@ -36,7 +36,7 @@ def signed_joins(mesh, count):
 
 
 def admit(mesh, joins):
-    """Add one request at each step until all are in the terms; returns the times of checkpoints."""
+    """Add one request at each step until all are members; returns the times of checkpoints."""
     contact, auditor, times = mesh.initial_members[0].process, mesh.auditor, [mesh.time.now]
     first = auditor.height
     for step in range(1, 300):
@@ -45,7 +45,7 @@ def admit(mesh, joins):
                 contact.loop.call_soon(contact.driver.submit, operation)
         mesh.run(STEP_S)
         times += [mesh.time.now] * (auditor.height - first + 1 - len(times))
-        if joins.keys() <= auditor.outcomes[auditor.height].terms.members:
+        if joins.keys() <= auditor.outcomes[auditor.height].conditions.members:
             return times
     raise AssertionError("some newcomers never became members")
 
@@ -98,4 +98,4 @@ def test_a_proposer_cannot_keep_a_member_out(monkeypatch, is_newcomer):
         mesh.run(30)
     later = [outcome for at, outcome in mesh.auditor.outcomes.items() if at > height]
     assert len(later) > 4 and count(mesh, "candidate.wrong")
-    assert all(victim in outcome.terms.members for outcome in later)
+    assert all(victim in outcome.conditions.members for outcome in later)

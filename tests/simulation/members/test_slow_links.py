@@ -65,7 +65,7 @@ def test_a_step_waits_for_a_member_whose_slices_keep_arriving(monkeypatch):
 def test_a_member_that_only_claims_progress_cannot_hold_a_round(monkeypatch):
     with exact_mesh(masked=True, sliced=True, rounds=1) as mesh:
         slow_down(monkeypatch, mesh.initial_members[0], calls.DownloadSlice, 10_000)
-        round_bytes = mesh.rule().cut_bytes(mesh.auditor.outcomes[0].terms, 4)
+        round_bytes = mesh.rule().cut_bytes(mesh.auditor.outcomes[0].conditions, 4)
         monkeypatch.setattr(closing, "SLOW_BYTES_PER_S", round_bytes / 20)
         run_until(mesh, lambda: rounds_of(mesh), closing.WAIT_S + 20 + 15)
         assert has_whole_updates(mesh)

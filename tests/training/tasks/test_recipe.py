@@ -224,7 +224,7 @@ def test_a_mesh_of_format_6_keeps_every_tensor_in_its_deltas(tmp_path):
     tiny.examples(tmp_path / "data", SORT)
     assert tiny.init(tmp_path, "bert") == 0
     old = stored(load_genesis(tmp_path / "mesh/node0/genesis")[0], 6)
-    assert len(old.first_terms().clip) == len(old.schema.tensors) and not old.rule.sampled
+    assert len(old.first_conditions().clip) == len(old.schema.tensors) and not old.rule.sampled
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ from shoal.compression.codec import encode
 from shoal.compression.layout import Layout
 from shoal.compression.residual import Residual
 from shoal.compression.select import select
-from shoal.gossip.terms import DeltaTerms, clip_scales
+from shoal.gossip.conditions import Conditions, clip_scales
 from shoal.training.device import keeps_residual
 from shoal.training.lm.build import build_model
 from shoal.training.lm.model import LanguageModel
@@ -32,14 +32,22 @@ LAYOUT = Layout(
 )
 # Some tensors are clipped, and others are not.
 CLIP = tuple(np.geomspace(1e-6, 10.0, len(LAYOUT.sizes)))
-TERMS = DeltaTerms(0, 1.0, ((bytes(32), 1.0),), CLIP, KEPT, tokens=0, trust=(1000,))
+CONDITIONS = Conditions(0, 1.0, ((bytes(32), 1.0),), CLIP, KEPT, tokens=0, trust=(1000,))
 
 
-def sparsify(worker: WorkerProcess, number: int, terms: DeltaTerms | None = TERMS) -> float | None:
+def sparsify(
+    worker: WorkerProcess, number: int, conditions: Conditions | None = CONDITIONS
+) -> float | None:
     """The norm of what is left; None if it is not finite."""
-    given = terms and terms.to_bytes().hex()
+    given = conditions and conditions.to_bytes().hex()
     worker.send(
-        "sparsify", tag="a", round=number, steps=3, beta=BETA, start_share=START_SHARE, terms=given
+        "sparsify",
+        tag="a",
+        round=number,
+        steps=3,
+        beta=BETA,
+        start_share=START_SHARE,
+        conditions=given,
     )
     return worker.event()["norm"]
 
@@ -63,7 +71,7 @@ def test_it_says_and_learns_the_same_bit_for_bit() -> None:
             expected = select(residual.error, LAYOUT, KEPT)
             norm = sparsify(worker, number)
             assert encode(vectors.read_delta(LAYOUT, KEPT)) == encode(expected)
-            residual.subtract(expected, clip_scales(TERMS, expected, 3))
+            residual.subtract(expected, clip_scales(CONDITIONS, expected, 3))
             assert norm == float(residual.error.norm())
             weights = weights + np.float32(0.01)
 
@@ -104,7 +112,7 @@ def test_a_gpu_keeps_it_while_it_trains() -> None:
             losses.append(worker.event()["loss"])
             assert sparsify(worker, number) is not None
             said = vectors.read_delta(LAYOUT, KEPT)
-            said.add_to(weights, -said.scaled(clip_scales(TERMS, said, 3)))
+            said.add_to(weights, -said.scaled(clip_scales(CONDITIONS, said, 3)))
     assert losses[-1] < losses[0] - 0.1
 
 

@@ -31,7 +31,7 @@ from shoal.training.workloads import workload_of
 # Any other metric is not a ratio of sums, so its mean over the records gets another name.
 _RATIOS = {"loss", "accuracy", "exact_match", "rmse", "mae", "wer", "cer"}
 # A numerator and a denominator for each metric.
-Terms = dict[str, tuple[float, float]]
+Fractions = dict[str, tuple[float, float]]
 
 
 def score_checkpoints(
@@ -68,13 +68,13 @@ def score_checkpoints(
     # In a private evaluation, a record must have a value of its own.
     groups = batched(chosen, 1 if job.proposal.epsilon else readers[0].scored_together)
     units = [[it.whole for own in group for it in own] for group in groups]
-    found = [_terms(solo.workload, solo.model, read[0][0], units)] if solo else []
+    found = [_fractions(solo.workload, solo.model, read[0][0], units)] if solo else []
     del solo
     device = pick_device(checked.settings.get("train.device", site.settings.train.device))
     for number, (folder, (items, _)) in enumerate(zip(folders, read, strict=True)):
         base = checked.settings.get(f"base.{number}")
         workload, module = open_checkpoint(folder, Path(base) if base else None, compact=True)
-        found.append(_terms(workload, workload.scorer(module, device), items, units))
+        found.append(_fractions(workload, workload.scorer(module, device), items, units))
         del workload, module
     rows = [*zip(*found, strict=True)]
     names = set.intersection(*({*each} for row in rows for each in row)) if rows else set()
@@ -119,24 +119,24 @@ def _trained(
     return keys
 
 
-def _terms(
+def _fractions(
     workload: Workload, model: FlatModel, items: Iterable[Item], units: Iterable[Sequence[int]]
-) -> list[Terms]:
+) -> list[Fractions]:
     contents = {each.whole: each.content for each in items}
     with evaluating(model.module):
         scores = (workload.score_items(model, [contents[it] for it in unit]) for unit in units)
-        return [terms_of(each, has_labels=workload.counts_labels) for each in scores]
+        return [fractions_of(each, has_labels=workload.counts_labels) for each in scores]
 
 
-def terms_of(score: Score, *, has_labels: bool) -> Terms:
-    """Return the terms of one record's score."""
+def fractions_of(score: Score, *, has_labels: bool) -> Fractions:
+    """Return the fractions of one record's score."""
     totals = totals_of(score)
-    terms = {
+    fractions = {
         name if name in _RATIOS else f"mean_{name}": (totals[f"sum/{name}"], weight)
         for name in score.means
         if name not in (*MOMENTS, "spearman") and not name.startswith(SIZE)
         for weight in [totals[f"weight/{name}"]]
     }
-    if has_labels and "accuracy" not in terms:
-        terms["micro_f1"] = 2 * totals["correct"], totals["predicted"] + totals["references"]
-    return terms
+    if has_labels and "accuracy" not in fractions:
+        fractions["micro_f1"] = 2 * totals["correct"], totals["predicted"] + totals["references"]
+    return fractions

@@ -114,8 +114,8 @@ def _measured(
         from shoal.jobs.kinds.evaluation.scoring.programs import score_programs
 
         alone = site.place(sources[0]) if request.alone else None
-        terms, weight = score_programs(folders, dataset, place, alone)
-        totals = totals_of(terms, 0)
+        fractions, weight = score_programs(folders, dataset, place, alone)
+        totals = totals_of(fractions, 0)
         found = Findings(ONLY_EXACT, names, scores_of(totals), totals, weight=weight, records=whole)
         return found, NO_RECORDS
     if forms == {ModelForm.FIT}:
@@ -144,7 +144,7 @@ def _findings(scored: Scored, names: Sequence[str]) -> Findings:
         notes.append(f"{scored.unusable:,} rows cannot be scored by every model")
     if not scored.records:
         raise UserError("; ".join(["the dataset has no held-out rows", *notes]))
-    totals = totals_of(scored.terms, len(scored.records))
+    totals = totals_of(scored.fractions, len(scored.records))
     rest = {"notes": tuple(notes), "records": tuple(scored.records)}
     return Findings(0, (*names,), scores_of(totals), totals, is_partial=scored.unusable > 0, **rest)  # type: ignore[arg-type]
 

@@ -30,7 +30,7 @@ _NEEDS_MEASURE = "the dataset needs a command with {node} whose program passes `
 def score_programs(
     folders: Sequence[Path], dataset: Dataset, place: Path, alone: Path | None
 ) -> tuple[dict[str, Floats], int]:
-    """Return the terms of the metrics, and the size of the program's data; raises UserError.
+    """Return the fractions of the metrics, and the size of the program's data; raises UserError.
 
     `alone` is the directory of a job whose recipe the program first trains by itself.
     """
@@ -50,8 +50,8 @@ def score_programs(
             scores.append(_measured(session, alive))
     shutil.rmtree(node)
     names = set.intersection(*({*each.means} for each in scores))
-    terms = {name: np.array([[(each.means[name], 1.0) for each in scores]]) for name in names}
-    return terms, scores[0].weight.size
+    fractions = {name: np.array([[(each.means[name], 1.0) for each in scores]]) for name in names}
+    return fractions, scores[0].weight.size
 
 
 def _as_genesis(checkpoint: Path, node: Path) -> None:

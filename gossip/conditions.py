@@ -1,6 +1,6 @@
-"""Aggregation parameters ("terms") of a height: outer learning rate, weights, clipping, density.
+"""Conditions ("conditions") of a height: outer learning rate, weights, clipping, density.
 
-The outer learning rate is called the gain. One DeltaTerms is committed with every checkpoint and
+The outer learning rate is called the gain. One Conditions is committed with every checkpoint and
 applies to the deltas made under that height. Members compute the next one from the deltas of the
 cut and must get the same bytes, so every step is deterministic: integers where sums are taken,
 element-wise fp64 where not (IEEE 754 fixes the bits of one product, one sum of two, one square
@@ -11,7 +11,8 @@ root; it does not fix a long sum).
     weights = |D_i| / (S_i C_i) * trust_i, normalised, at most 3/n     weighting/weights.py
     steps   = mean of the members' steps of a delta, or 0              weighting/weights.py
 
-Some stored meshes warm up to a constant instead of 1.6 kappa (aggregation/rules/next_terms.py).
+Some stored meshes warm up to a constant instead of 1.6 kappa
+(aggregation/rules/next_conditions.py).
 
 The clip radius comes from the last cut, not from the round itself, so that each delta can be
 clipped on its own and the order of deltas does not matter.
@@ -45,7 +46,7 @@ RESTORED = Struct(">QQQ")
 # These three are optional. Their total size tells which of them are present.
 _OPTIONAL_BYTES = STAGE.size + ROUNDS.size + RESTORED.size
 # 59,492 bytes, below the limit of 64 KiB in a checkpoint record.
-TERMS_BYTES_MAX = FIXED.size + MEMBERS_MAX * MEMBER.size + TENSORS_MAX * 8 + _OPTIONAL_BYTES
+CONDITIONS_BYTES_MAX = FIXED.size + MEMBERS_MAX * MEMBER.size + TENSORS_MAX * 8 + _OPTIONAL_BYTES
 # The unit of trust.
 FULL_PERMILLE = 1000
 # The limit for scaling by steps: a delta is multiplied by at least 1/4 and at most 4.
@@ -81,8 +82,8 @@ class Restored(NamedTuple):
 
 
 @dataclass(frozen=True)
-class DeltaTerms:
-    """The terms of deltas whose header names `height`.
+class Conditions:
+    """The conditions of deltas whose header names `height`.
 
     weights: (member, weight) in ascending order of ids; trust: each member's trust in permille,
     already included in its weight; clip: the largest norm of each tensor of a message, infinity if
@@ -109,7 +110,7 @@ class DeltaTerms:
         if not 1 <= len(ids) <= MEMBERS_MAX or not ascending or {len(i) for i in ids} != {32}:
             raise GossipError(
                 "bad-parameters",
-                "the member ids in the aggregation parameters are invalid, repeated or unsorted",
+                "the member ids in the conditions are invalid, repeated or unsorted",
             )
         if len(self.trust) != len(ids) or not all(1 <= t <= FULL_PERMILLE for t in self.trust):
             raise GossipError(
@@ -122,34 +123,26 @@ class DeltaTerms:
             0.0 < c <= math.inf for c in self.clip
         ):
             raise GossipError(
-                "bad-parameters", "a clipping radius in the aggregation parameters is not positive"
+                "bad-parameters", "a clipping radius in the conditions is not positive"
             )
         if not 0.0 < self.alpha < math.inf or not 1 <= self.kept_per_chunk <= CHUNK:
             raise GossipError(
                 "bad-parameters",
-                "the outer learning rate or the top-k density in the aggregation parameters is "
-                "out of range",
+                "the outer learning rate or the top-k density in the conditions is out of range",
             )
         counters = (self.height, self.tokens, self.rounds or 0, *(self.stage or ()))
         if not all(0 <= each <= COUNTER_MAX for each in counters):
             raise GossipError(
                 "bad-parameters",
-                "the checkpoint height or token count in the aggregation parameters is out of "
-                "range",
+                "the checkpoint height or token count in the conditions is out of range",
             )
         number, source, height = self.restored
         if any(self.restored) and not (number > 0 and 0 <= source < height <= self.height):
-            raise GossipError(
-                "bad-parameters", "the aggregation parameters name an invalid restore"
-            )
+            raise GossipError("bad-parameters", "the conditions name an invalid restore")
         if self.stage and self.stage.shrunk > WHOLE_SHARE:
-            raise GossipError(
-                "bad-parameters", "the aggregation parameters shrink the weights by over 100%"
-            )
+            raise GossipError("bad-parameters", "the conditions shrink the weights by over 100%")
         if not 0 <= self.steps < 1 << 32:
-            raise GossipError(
-                "bad-parameters", "the step count in the aggregation parameters is out of range"
-            )
+            raise GossipError("bad-parameters", "the step count in the conditions is out of range")
 
     @cached_property
     def members(self) -> frozenset[bytes]:
@@ -211,12 +204,10 @@ class DeltaTerms:
         )
 
     @classmethod
-    def from_bytes(cls, data: bytes) -> DeltaTerms:
-        """Decode terms in their canonical encoding; raises GossipError("bad-parameters")."""
-        if len(data) > TERMS_BYTES_MAX:
-            raise GossipError(
-                "bad-parameters", f"the aggregation parameters are too large ({len(data)} bytes)"
-            )
+    def from_bytes(cls, data: bytes) -> Conditions:
+        """Decode conditions in their canonical encoding; raises GossipError("bad-parameters")."""
+        if len(data) > CONDITIONS_BYTES_MAX:
+            raise GossipError("bad-parameters", f"the conditions are too large ({len(data)} bytes)")
         try:
             height, tokens, alpha, kept, members, tensors, steps = FIXED.unpack_from(data)
             clip_start = FIXED.size + members * MEMBER.size
@@ -232,15 +223,13 @@ class DeltaTerms:
             raise GossipError("bad-parameters", str(problem)) from None
         weights = tuple((member, weight) for member, weight, _ in listed)
         trust = tuple(each for _, _, each in listed)
-        terms = cls(
+        conditions = cls(
             height, alpha, weights, clip, kept, tokens, trust, steps, stage, rounds, restored
         )
         # Catches trailing bytes, a short member list, and -0.0 instead of 0.0.
-        if terms.to_bytes() != data:
-            raise GossipError(
-                "bad-parameters", "the aggregation parameters are not canonically encoded"
-            )
-        return terms
+        if conditions.to_bytes() != data:
+            raise GossipError("bad-parameters", "the conditions are not canonically encoded")
+        return conditions
 
 
 def step_factor(usual_steps: int, steps: int) -> float:
@@ -265,7 +254,9 @@ def message_norms(message: SparseDelta | Frame) -> NDArray[np.float64]:
     return norms
 
 
-def clip_scales(terms: DeltaTerms, message: SparseDelta | Frame, steps: int) -> NDArray[np.float64]:
+def clip_scales(
+    conditions: Conditions, message: SparseDelta | Frame, steps: int
+) -> NDArray[np.float64]:
     """s_t = min(1, clip_t / norm_t): the factor by which receivers clip each tensor, float64 [T].
     The norm is normalised to the usual number of steps; `steps` are those of the header.
 
@@ -273,9 +264,9 @@ def clip_scales(terms: DeltaTerms, message: SparseDelta | Frame, steps: int) -> 
     and the factor of its steps are not included: if a delta counts for less because of them, the
     difference must not be sent again.
     """
-    norms = message_norms(message) * step_factor(terms.steps, steps)
-    clip = np.array(terms.clip)
-    assert clip.shape == norms.shape, "the terms belong to another model"
+    norms = message_norms(message) * step_factor(conditions.steps, steps)
+    clip = np.array(conditions.clip)
+    assert clip.shape == norms.shape, "the conditions belong to another model"
     scales = np.ones_like(norms)
     above = norms > clip
     scales[above] = clip[above] / norms[above]

@@ -1,6 +1,6 @@
-"""Compute the terms of the next height from the unmasked deltas of a cut.
+"""Compute the conditions of the next height from the unmasked deltas of a cut.
 
-gossip/terms.py has the formulas.
+gossip/conditions.py has the formulas.
 """
 
 import math
@@ -24,16 +24,16 @@ from shoal.aggregation.weighting.weights import (
     without_timing_noise,
 )
 from shoal.compression.layout import CHUNK
+from shoal.gossip.conditions import FULL_PERMILLE, Conditions
 from shoal.gossip.delta import COUNTER_MAX
 from shoal.gossip.schema import ModelSchema
-from shoal.gossip.terms import FULL_PERMILLE, DeltaTerms
 
 # A mesh's own outer learning rate warms up from 1 over this many checkpoints after the first.
 WARMUP_HEIGHTS = 3
 
 
-def next_terms(
-    previous: DeltaTerms,
+def next_conditions(
+    previous: Conditions,
     contributions: Sequence[Contribution],
     roster: Roster,
     schema: ModelSchema,
@@ -42,7 +42,7 @@ def next_terms(
     ignores_timing: bool = False,
     ignores_speed: bool = False,
     sample_rounds: bool = False,
-) -> DeltaTerms:
+) -> Conditions:
     """Gives identical bits on every machine, for any order of members and contributions.
 
     While deltas are dense, `own_gain` replaces GAIN and kappa, after a warm-up. With
@@ -66,7 +66,7 @@ def next_terms(
     trusted = [MemberShare(*member, trust.get(member[0], FULL_PERMILLE)) for member in members]
     weights = weights or objective_weights(trusted, speeds)
     kappa = partial(measure_gain, contributions, schema, sample_rounds=sample_rounds)
-    return DeltaTerms(
+    return Conditions(
         height=previous.height + 1,
         alpha=_next_alpha(previous, kappa, weights, speeds, own_gain),
         weights=weights,
@@ -97,7 +97,7 @@ def _scaled_steps(part: Contribution) -> int:
 
 
 def _next_alpha(
-    previous: DeltaTerms,
+    previous: Conditions,
     measure: Callable[[], Fraction | None],
     weights: Sequence[tuple[bytes, float]],
     speeds: Mapping[bytes, int],

@@ -1,4 +1,4 @@
-"""All members compute the same terms for an epoch, byte for byte."""
+"""All members compute the same conditions for an epoch, byte for byte."""
 
 import hashlib
 import math
@@ -13,28 +13,36 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from shoal.aggregation.rules.mesh_parameters import MeshParameters
-from shoal.aggregation.rules.next_terms import next_terms
+from shoal.aggregation.rules.next_conditions import next_conditions
 from shoal.aggregation.rules.rule import Roster
-from shoal.aggregation.weighting.contributions import GAIN, contribution_of, first_terms
+from shoal.aggregation.weighting.contributions import GAIN, contribution_of, first_conditions
 from shoal.aggregation.weighting.gain import Contribution
 from shoal.compression.codec import encode
 from shoal.compression.frame import parse_frame
 from shoal.compression.layout import CHUNK
-from shoal.gossip.errors import DeltaError, GossipError
-from shoal.gossip.schema import TENSORS_MAX
-from shoal.gossip.terms import (
+from shoal.gossip.conditions import (
+    CONDITIONS_BYTES_MAX,
     MEMBERS_MAX,
-    TERMS_BYTES_MAX,
-    DeltaTerms,
+    Conditions,
     Restored,
     Stage,
     clip_scales,
     message_norms,
 )
-from tests.gossip.builders import SCHEMA, epoch, hashed_delta, header, member, members, terms_after
+from shoal.gossip.errors import DeltaError, GossipError
+from shoal.gossip.schema import TENSORS_MAX
+from tests.gossip.builders import (
+    SCHEMA,
+    conditions_after,
+    epoch,
+    hashed_delta,
+    header,
+    member,
+    members,
+)
 
 
-def contributions(count: int, rounds: int, previous: DeltaTerms) -> list[Contribution]:
+def contributions(count: int, rounds: int, previous: Conditions) -> list[Contribution]:
     found = []
     for who in range(1, count + 1):
         for sequence in range(1, rounds + 1):
@@ -44,7 +52,7 @@ def contributions(count: int, rounds: int, previous: DeltaTerms) -> list[Contrib
                 contribution_of(
                     head,
                     delta,
-                    terms=previous,
+                    conditions=previous,
                     schema=SCHEMA,
                     load=lambda delta=delta: delta,  # type: ignore[misc]
                 )
@@ -58,8 +66,8 @@ MEMBERS = [(member(1), 5000, 1000), (member(2), 7000, 500), (member(3), 900, 750
 
 def test_the_next_epoch_is_the_one_it_always_was() -> None:
     """Any platform on which this fails would break every mesh that it joins."""
-    first = terms_after(epoch(0, 4), contributions(4, 3, epoch(0, 4)), MEMBERS, SCHEMA)
-    second = terms_after(first, contributions(4, 5, first), MEMBERS, SCHEMA, clip_factor=1.5)
+    first = conditions_after(epoch(0, 4), contributions(4, 3, epoch(0, 4)), MEMBERS, SCHEMA)
+    second = conditions_after(first, contributions(4, 5, first), MEMBERS, SCHEMA, clip_factor=1.5)
     assert hashlib.sha256(first.to_bytes()).hexdigest() == GOLDEN_FIRST
     assert hashlib.sha256(second.to_bytes()).hexdigest() == GOLDEN_SECOND
 
@@ -73,8 +81,8 @@ GOLDEN_SECOND = "6aca520572af6fdc793df83224d6c1eb9e3f8c50199c2836673dd1ce5713f8c
 def test_no_order_matters(seed: int) -> None:
     rng = random.Random(seed)
     parts = contributions(4, 2, epoch(0, 4))
-    straight = terms_after(epoch(0, 4), parts, MEMBERS, SCHEMA)
-    shuffled = terms_after(
+    straight = conditions_after(epoch(0, 4), parts, MEMBERS, SCHEMA)
+    shuffled = conditions_after(
         epoch(0, 4), rng.sample(parts, len(parts)), rng.sample(MEMBERS, 4), SCHEMA
     )
     assert shuffled.to_bytes() == straight.to_bytes()
@@ -86,14 +94,14 @@ def test_deltas_that_say_the_same_and_ones_that_contradict_have_the_least_gain()
     table, same = parts[0].increments, parts[0].load()
     for other in (table, -table):
         second = Contribution(member(2), 1, 8, 100, 100, parts[0].norms, other, lambda: same)
-        after = terms_after(previous, [parts[0], second], members(2), SCHEMA)
+        after = conditions_after(previous, [parts[0], second], members(2), SCHEMA)
         assert after.alpha == pytest.approx(GAIN, rel=1e-9)
 
 
 def test_sparse_deltas_have_more_and_never_more_than_the_root_of_n() -> None:
     previous = epoch(0, 4)
     for n in (2, 3, 4):
-        after = terms_after(previous, contributions(n, 3, previous), members(n), SCHEMA)
+        after = conditions_after(previous, contributions(n, 3, previous), members(n), SCHEMA)
         assert GAIN < after.alpha <= GAIN * math.sqrt(n)
 
 
@@ -101,11 +109,11 @@ def test_sparse_deltas_have_more_and_never_more_than_the_root_of_n() -> None:
 def test_an_own_gain_warms_up_and_applies_only_to_dense_deltas(height, gain) -> None:
     sparse = epoch(height, 4)
     parts, roster = contributions(4, 3, sparse), Roster(MeshParameters(), members(4))
-    usual = next_terms(sparse, parts, roster, SCHEMA).alpha
-    assert next_terms(sparse, parts, roster, SCHEMA, 2.5).alpha == usual
+    usual = next_conditions(sparse, parts, roster, SCHEMA).alpha
+    assert next_conditions(sparse, parts, roster, SCHEMA, 2.5).alpha == usual
     dense = replace(sparse, kept_per_chunk=CHUNK)
-    assert next_terms(dense, parts, roster, SCHEMA, 2.5).alpha == pytest.approx(gain, rel=0.02)
-    assert next_terms(dense, parts, roster, SCHEMA).alpha == usual
+    assert next_conditions(dense, parts, roster, SCHEMA, 2.5).alpha == pytest.approx(gain, rel=0.02)
+    assert next_conditions(dense, parts, roster, SCHEMA).alpha == usual
 
 
 def weights_after(counts, tokens=(10, 10, 10, 10), **options):
@@ -116,10 +124,10 @@ def weights_after(counts, tokens=(10, 10, 10, 10), **options):
         for part in contributions(4, max(counts), previous)
         if part.sequence <= counts[own[part.member]]
     ]
-    terms = next_terms(
+    conditions = next_conditions(
         previous, parts, Roster(MeshParameters(trust=False), members(4)), SCHEMA, **options
     )
-    return [terms.weight_of(each) for each in own]
+    return [conditions.weight_of(each) for each in own]
 
 
 def test_one_delta_more_or_less_does_not_change_the_weights_if_timing_is_ignored():
@@ -137,29 +145,29 @@ def test_the_last_member_of_a_mesh_counts_once_whatever_the_gain_was() -> None:
     previous = epoch(4, 4, alpha=3.0)
     for deltas in (0, 3):
         one = contributions(1, deltas, previous)
-        assert terms_after(previous, one, members(1), SCHEMA).alpha == 1.0
+        assert conditions_after(previous, one, members(1), SCHEMA).alpha == 1.0
 
 
 def test_without_trust_everybody_counts_by_weight_alone_and_once_it_is_back_begins_anew() -> None:
     previous = replace(epoch(0, 4), trust=(100, 1000, 1000, 700))
-    off = terms_after(previous, [], members(4), SCHEMA, trust=False)
+    off = conditions_after(previous, [], members(4), SCHEMA, trust=False)
     assert off.trust == (1000,) * 4
     assert {weight for _, weight in off.weights} == {0.25}
-    on = terms_after(previous, [], members(4), SCHEMA)
+    on = conditions_after(previous, [], members(4), SCHEMA)
     assert on.trust == previous.trust and on.weights[0][1] < 0.05
-    assert terms_after(off, [], members(4), SCHEMA).trust == (1000,) * 4
+    assert conditions_after(off, [], members(4), SCHEMA).trust == (1000,) * 4
 
 
 def test_without_a_pair_the_gain_stays() -> None:
     previous = epoch(4, 4, alpha=1.7)
-    assert terms_after(previous, [], members(4), SCHEMA).alpha == 1.7
+    assert conditions_after(previous, [], members(4), SCHEMA).alpha == 1.7
     one = contributions(1, 3, previous)
-    assert terms_after(previous, one, members(4), SCHEMA).alpha == 1.7
+    assert conditions_after(previous, one, members(4), SCHEMA).alpha == 1.7
 
 
 def test_height_tokens_and_density_go_on() -> None:
     previous = epoch(4, 4)
-    after = terms_after(previous, contributions(4, 2, previous), members(4), SCHEMA)
+    after = conditions_after(previous, contributions(4, 2, previous), members(4), SCHEMA)
     assert after.height == 5
     assert after.tokens == previous.tokens + 2 * sum(1000 + 37 * who for who in (1, 2, 3, 4))
     assert after.kept_per_chunk == previous.kept_per_chunk
@@ -168,20 +176,20 @@ def test_height_tokens_and_density_go_on() -> None:
 @pytest.mark.parametrize("count", [1, 2, 3, 4, 7])
 def test_the_clip_is_twice_the_median_norm(count: int) -> None:
     parts = contributions(count, 1, epoch(0, 8))
-    after = terms_after(epoch(0, 8), parts, members(8), SCHEMA)
+    after = conditions_after(epoch(0, 8), parts, members(8), SCHEMA)
     for tensor in range(len(SCHEMA.tensors)):
         norms = [float(part.norms[tensor]) for part in parts]
         assert after.clip[tensor] == 2.0 * median(norms)
 
 
 def test_messages_that_leave_a_tensor_alone_do_not_shut_it() -> None:
-    previous = terms_after(epoch(0, 8), contributions(3, 1, epoch(0, 8)), members(8), SCHEMA)
+    previous = conditions_after(epoch(0, 8), contributions(3, 1, epoch(0, 8)), members(8), SCHEMA)
     parts = contributions(4, 1, previous)
     for part in parts:
         part.norms[0] = 0.0
     for part in parts[:3]:
         part.norms[1] = 0.0
-    after = terms_after(previous, parts, members(8), SCHEMA)
+    after = conditions_after(previous, parts, members(8), SCHEMA)
     assert after.clip[0] == previous.clip[0]
     assert after.clip[1] == 2.0 * parts[3].norms[1]
 
@@ -201,7 +209,7 @@ def test_a_message_within_the_radius_is_left_alone_and_a_longer_one_is_shortened
     norms = message_norms(delta)
     clip = (math.inf, float(norms[1]), float(norms[2]) / 4, float(norms[3]) * 2)
     start = epoch(0, 2)
-    parameters = DeltaTerms(0, 1.0, start.weights, clip, 256, 0, start.trust)
+    parameters = Conditions(0, 1.0, start.weights, clip, 256, 0, start.trust)
     scales = clip_scales(parameters, delta, 8)
     assert scales.tolist() == [1.0, 1.0, 0.25, 1.0]
     zero = hashed_delta("clip")
@@ -212,7 +220,7 @@ def test_a_message_within_the_radius_is_left_alone_and_a_longer_one_is_shortened
 def test_before_there_is_a_median_an_attacker_counts_for_no_more_than_an_honest_round_can_be() -> (
     None
 ):
-    first = first_terms(members(4), SCHEMA, kept_per_chunk=256, alpha=1.0, largest_value=1e-3)
+    first = first_conditions(members(4), SCHEMA, kept_per_chunk=256, alpha=1.0, largest_value=1e-3)
     honest, attacker = (hashed_delta("first", size=size) for size in (4e-4, 1.0))
     assert clip_scales(first, honest, 8).tolist() == [1.0] * len(SCHEMA.tensors)
     for norm, scale in zip(message_norms(attacker), clip_scales(first, attacker, 8), strict=True):
@@ -223,7 +231,7 @@ def test_increments_carry_gain_weight_and_clip_of_the_epoch() -> None:
     delta = hashed_delta("all of it")
     start = epoch(0, 4, alpha=1.5)
     half = tuple((message_norms(delta) / 2).tolist())
-    parameters = DeltaTerms(0, 1.5, start.weights, half, 256, 0, start.trust)
+    parameters = Conditions(0, 1.5, start.weights, half, 256, 0, start.trust)
     table = parameters.increments(delta, sender=member(2), steps=8, schema=SCHEMA)
     scale = 2.0 ** np.array([[t.fraction_bits] for t in SCHEMA.tensors])
     expected = 1.5 * 0.25 * 0.5 * delta.centroids.astype(np.float64) * scale
@@ -235,22 +243,22 @@ def test_increments_carry_gain_weight_and_clip_of_the_epoch() -> None:
 
 def test_bytes_round_trip() -> None:
     for parameters in (epoch(0, 4), epoch(7, 16, alpha=3.3)):
-        assert DeltaTerms.from_bytes(parameters.to_bytes()) == parameters
+        assert Conditions.from_bytes(parameters.to_bytes()) == parameters
 
 
 @pytest.mark.parametrize("stage", [None, Stage(1, 2, 3, 4)])
 @pytest.mark.parametrize("rounds", [0, 7])
 def test_rounds_are_appended_to_the_earlier_encoding(stage: Stage | None, rounds: int) -> None:
     without = replace(epoch(3, 4), stage=stage)
-    terms = replace(without, rounds=rounds)
-    assert terms.to_bytes() == without.to_bytes() + rounds.to_bytes(8, "big")
-    assert DeltaTerms.from_bytes(terms.to_bytes()) == terms
-    assert DeltaTerms.from_bytes(without.to_bytes()).rounds is None
-    for wrong in (terms.to_bytes()[:-1], terms.to_bytes() + b"\0"):
+    conditions = replace(without, rounds=rounds)
+    assert conditions.to_bytes() == without.to_bytes() + rounds.to_bytes(8, "big")
+    assert Conditions.from_bytes(conditions.to_bytes()) == conditions
+    assert Conditions.from_bytes(without.to_bytes()).rounds is None
+    for wrong in (conditions.to_bytes()[:-1], conditions.to_bytes() + b"\0"):
         with pytest.raises(GossipError):
-            DeltaTerms.from_bytes(wrong)
+            Conditions.from_bytes(wrong)
     with pytest.raises(GossipError):
-        replace(terms, rounds=-1)
+        replace(conditions, rounds=-1)
 
 
 def test_the_largest_parameters_fit_a_checkpoint_record() -> None:
@@ -258,14 +266,14 @@ def test_the_largest_parameters_fit_a_checkpoint_record() -> None:
     ids = sorted(hashlib.sha256(bytes([n % 256, n // 256])).digest() for n in range(MEMBERS_MAX))
     weights = tuple((who, 1 / MEMBERS_MAX) for who in ids)
     trust = (1000,) * MEMBERS_MAX
-    largest = DeltaTerms(
+    largest = Conditions(
         1, 1.0, weights, (1.0,) * TENSORS_MAX, 4096, 0, trust, 0, Stage(1, 2, 3, 4), rounds=5
     )
     largest = replace(largest, restored=Restored(1, 0, 1))
-    assert len(largest.to_bytes()) == TERMS_BYTES_MAX <= 64 * 1024
-    assert DeltaTerms.from_bytes(largest.to_bytes()) == largest
+    assert len(largest.to_bytes()) == CONDITIONS_BYTES_MAX <= 64 * 1024
+    assert Conditions.from_bytes(largest.to_bytes()) == largest
     with pytest.raises(GossipError):
-        DeltaTerms(1, 1.0, start.weights, (1.0,) * (TENSORS_MAX + 1), 4096, 0, (1000,))
+        Conditions(1, 1.0, start.weights, (1.0,) * (TENSORS_MAX + 1), 4096, 0, (1000,))
 
 
 GOOD = epoch(3, 4).to_bytes()
@@ -297,7 +305,7 @@ NAN, INFINITY = pack(">d", math.nan), pack(">d", math.inf)
 )
 def test_damaged_parameters_are_refused(data: bytes) -> None:
     with pytest.raises(GossipError) as caught:
-        DeltaTerms.from_bytes(data)
+        Conditions.from_bytes(data)
     assert caught.value.reason == "bad-parameters"
 
 
@@ -306,7 +314,7 @@ def test_damaged_parameters_are_refused(data: bytes) -> None:
 def test_whatever_is_accepted_has_one_encoding(position: int, value: int) -> None:
     data = GOOD[:position] + bytes([value]) + GOOD[position + 1 :]
     try:
-        parameters = DeltaTerms.from_bytes(data)
+        parameters = Conditions.from_bytes(data)
     except GossipError:
         return
     assert parameters.to_bytes() == data
@@ -316,16 +324,16 @@ def test_whatever_is_accepted_has_one_encoding(position: int, value: int) -> Non
 @pytest.mark.parametrize("rounds", [None, 0, 7])
 @pytest.mark.parametrize("restored", [Restored(), Restored(1, 0, 1), Restored(2, 3, 9)])
 def test_each_combination_of_optional_parts_is_decoded(stage, rounds, restored) -> None:
-    terms = replace(epoch(9, 4), stage=stage, rounds=rounds, restored=restored)
-    data = terms.to_bytes()
-    assert DeltaTerms.from_bytes(data) == terms
+    conditions = replace(epoch(9, 4), stage=stage, rounds=rounds, restored=restored)
+    data = conditions.to_bytes()
+    assert Conditions.from_bytes(data) == conditions
     for damaged in (data[:-1], data + b"\0"):
         with pytest.raises(GossipError):
-            DeltaTerms.from_bytes(damaged)
+            Conditions.from_bytes(damaged)
 
 
 @pytest.mark.parametrize("restored", [(0, 1, 2), (1, 2, 2), (1, 2, 10), (1, 0, 0), (0, 0, 0)])
 def test_an_impossible_or_needlessly_encoded_restore_is_refused(restored) -> None:
     with pytest.raises(GossipError) as refusal:
-        DeltaTerms.from_bytes(epoch(9, 4).to_bytes() + pack(">QQQ", *restored))
+        Conditions.from_bytes(epoch(9, 4).to_bytes() + pack(">QQQ", *restored))
     assert refusal.value.reason == "bad-parameters"
