@@ -7,6 +7,7 @@ from typing import Annotated
 
 import typer
 
+from shoal.cli.option_groups import grouped
 from shoal.cli.options import AsJson, Device, MergedBase, Trust, answer, trusted
 from shoal.node.common.errors import UserError
 from shoal.node.common.progress import progress_bar
@@ -14,6 +15,14 @@ from shoal.node.common.terminal import size
 
 UNITS = {"kB": 10**3, "MB": 10**6, "GB": 10**9}
 _SIZE = re.compile(rf"(\d+(?:\.\d+)?)\s*(x|{'|'.join(UNITS)})")
+
+HELP = grouped(
+    {
+        "Model": ("--job", "--release", "--base", "--trust"),
+        "Compression": ("--to", "--quantize", "--prune", "--low-rank", "--zeros"),
+        "Measuring and retraining": ("--data", "--steps", "--seed", "--device"),
+    }
+)
 
 
 def compress(

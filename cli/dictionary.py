@@ -112,7 +112,7 @@ def check(
     mapping: Annotated[Path | None, typer.Option(help="This site's mapping.")] = None,
     as_json: AsJson = False,
 ) -> None:
-    """Show what a job would read from a table, what it would drop, and why.
+    """Show what a job would read from a table, and what it would drop.
 
     Nothing leaves this machine. The command fails if a column cannot be read.
 

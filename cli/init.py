@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from shoal.cli.option_groups import grouped
 from shoal.cli.options import AsJson, Overrides, PresetFile, answer, parse_overrides
 from shoal.node.common.errors import UserError
 from shoal.node.common.progress import progress_bar
@@ -98,6 +99,16 @@ Budget = Annotated[
 DryRun = Annotated[
     bool, typer.Option("--dry-run", help="Print the plan without creating the mesh.")
 ]
+
+HELP = grouped(
+    {
+        "Nodes": ("--nodes", "--host", "--port", "--no-model"),
+        "Data": ("--data", "--partition", "--dataset", "--labels", "--language"),
+        "Model": ("--model", "--task", "--layers", "--lora"),
+        "Training": ("--epochs", "--recipe", "--strategy", "--rounds", "--seed", "--budget"),
+        "Settings": ("--preset", "--set"),
+    }
+)
 
 
 def init(

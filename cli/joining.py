@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from shoal.cli.consent import Consent, consent_in, with_consent
+from shoal.cli.option_groups import grouped
 from shoal.cli.options import (
     AsJson,
     Device,
@@ -37,6 +38,15 @@ from shoal.training.process import loading, return_large_blocks
 if TYPE_CHECKING:
     from shoal.node.membership.join import MissingOptionsError
     from shoal.node.settings.node_settings import Settings
+
+JOIN_HELP = grouped(
+    {
+        "The mesh to join": ("--token", "--trust-id", "--insecure-first-use", "--mesh"),
+        "This node": ("--dir", "--listen", "--advertise", "--proxy", "--start", "--until-done"),
+        "Training": ("--data", "--base", "--task", "--strategy", "--device"),
+        "Settings": ("--preset", "--set"),
+    }
+)
 
 
 class Role(StrEnum):

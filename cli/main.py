@@ -254,13 +254,17 @@ def version(as_json: AsJson = False) -> None:
 
 
 for command in (
-    *(demo.demo, data.data, init.init, run.run, follow.follow, strategies.strategies),
-    *(joining.invite, joining.join, *membership.COMMANDS),
+    *(demo.demo, data.data, run.run, follow.follow, strategies.strategies),
+    *(joining.invite, *membership.COMMANDS),
     *(dashboard.dashboard, doctor.doctor, peers.peers, peers.explain),
-    *(evaluate.evaluate, chat.chat, serve.serve, export.export, compress.compress),
+    *(evaluate.evaluate, chat.chat, export.export),
     *(proofs.verify, proofs.audit, proofs.average, proofs.own),
 ):
     app.command()(command)
+app.command(cls=init.HELP)(init.init)
+app.command(cls=joining.JOIN_HELP)(joining.join)
+app.command(cls=serve.HELP)(serve.serve)
+app.command(cls=compress.HELP)(compress.compress)
 for analysis in (analyses.stats, analyses.fit, analyses.survival):
     app.command(cls=analyses.HELP)(analysis)
 jobs.job_commands.command(cls=job_evaluation.HELP)(job_evaluation.evaluate)

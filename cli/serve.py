@@ -11,6 +11,7 @@ import typer
 
 from shoal.analysis.result_file import is_result
 from shoal.cli.export import Precision
+from shoal.cli.option_groups import grouped
 from shoal.cli.options import AdaptersBase, Device, Trust, trusted
 from shoal.node.common.addresses import DEFAULT_SERVE, is_loopback
 from shoal.node.common.errors import OK, UserError
@@ -30,6 +31,14 @@ Requests = Annotated[
         min=1, max=1024, help="Maximum number of concurrent requests. Further requests are queued."
     ),
 ]
+
+HELP = grouped(
+    {
+        "Model": ("--job", "--release", "--base", "--also", "--average", "--newest", "--trust"),
+        "Access": ("--listen", "--grpc", "--api-key-file"),
+        "Speed and memory": ("--device", "--engine", "--quantize", "--threads", "--requests"),
+    }
+)
 
 
 class Engine(StrEnum):

@@ -56,8 +56,8 @@ class DeltaHeader:
     """The signed part of a delta.
 
     `sequence` numbers the sender's deltas from 1; `height` is the checkpoint whose conditions
-    were in force; `steps` and `tokens` measure the round's training; `spent` is the privacy budget that the
-    sender has used so far, in thousandths of epsilon, or 0 without differential privacy.
+    were in force; `steps` and `tokens` measure the round's training; `spent` is the privacy budget
+    that the sender has used so far, in thousandths of epsilon, or 0 without differential privacy.
     """
 
     mesh_id: bytes

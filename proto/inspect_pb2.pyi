@@ -1782,7 +1782,7 @@ class Job(_message.Message):
     def sites(self) -> _containers.RepeatedCompositeFieldContainer[Global___JobSite]: ...
     @_builtins.property
     def description(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """the lines of `shoal job show`"""
+        """the lines of `shoal job show --full`"""
 
     @_builtins.property
     def waiting_for(self) -> _containers.RepeatedCompositeFieldContainer[Global___AwaitedSite]: ...

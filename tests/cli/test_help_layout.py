@@ -1,10 +1,12 @@
-"""The help of the commands for jobs."""
+"""The help of the commands is easy to read."""
 
 import pytest
+import typer
 
-from shoal.cli.main import main
+from shoal.cli.main import app, main
 
-OWN = ("dataset", "job", "release", "stats", "fit", "survival", "dashboard")
+COMMANDS = typer.main.get_command(app).commands
+GROUPS = [name for name, each in COMMANDS.items() if hasattr(each, "commands")]
 
 
 @pytest.fixture(autouse=True)
@@ -12,12 +14,18 @@ def _narrow_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COLUMNS", "80")
 
 
-@pytest.mark.parametrize("group", ["", "job", "dataset", "release"])
+@pytest.mark.parametrize("group", ["", *GROUPS])
 def test_no_summary_is_cut_off(group: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main([*group.split(), "--help"]) == 0
     rows = [each for each in capsys.readouterr().out.splitlines() if each.startswith("  ")]
-    own = [each for each in rows if group or each.split()[0] in OWN]
-    assert own and not [each for each in own if each.endswith("...")]
+    assert rows and not [each for each in rows if each.endswith("...")]
+
+
+def test_no_command_lists_more_than_a_dozen_options_under_one_heading(capsys):
+    for name in (name for name, each in COMMANDS.items() if len(each.params) > 12):
+        assert main([name, "--help"]) == 0
+        sections = capsys.readouterr().out.split("\n\n")
+        assert max(each.count("\n  -") for each in sections) <= 12, name
 
 
 @pytest.mark.parametrize("command", ["job propose", "job evaluate", "stats", "fit", "survival"])
