@@ -318,7 +318,7 @@ def propose(
     ] = False,
     as_json: AsJson = False,
 ) -> None:
-    """Ask the members to train a model.
+    """Ask the members to train a model, or to run another kind of job.
 
     This also accepts the job for this site. The model and its recipe are chosen as by `shoal init`,
     from this site's data.

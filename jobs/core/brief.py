@@ -8,7 +8,8 @@ from collections.abc import Collection, Iterator
 
 from shoal.jobs.core.full_description import budget_lines, data_lines
 from shoal.jobs.core.job import DECLINED, Job
-from shoal.jobs.core.kind import Description, Line
+from shoal.jobs.core.kind import Description, Line, kind_of
+from shoal.jobs.core.safeguards import Safeguards
 from shoal.jobs.core.site import Site
 
 NAMES_SHOWN = 5
@@ -19,6 +20,8 @@ def brief_lines(site: Site, job: Job, own: Description) -> Iterator[Line]:
     yield "work", own.work
     yield from itertools.islice(data_lines(site, job), 1)
     yield from (("sends", each) for each in own.sends)
+    if type(kind_of(job).safeguards) is Safeguards:
+        yield "sends", "nothing is masked, and no noise is added"
     yield from _receivers(site, job)
     yield from (("can reveal", each) for each in own.reveals)
     yield from budget_lines(site, job)

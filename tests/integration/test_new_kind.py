@@ -65,13 +65,16 @@ def test_a_new_kind_is_proposed_shown_accepted_run_listed_and_read(tmp_path: Pat
         readable = ("--set", "policy.allow_readable_updates=true")
         propose = ("propose", north, "fevers", "--dataset", "notes", "--kind", "count", *readable)
         assert "needs a word" in command(*propose, code=2)
+        masked = command(*propose, "--option", "word=fever", "--secure-aggregation", code=2)
+        assert "does not fit this kind" in masked
         assert "contain 'fever'" in command(*propose, "--option", "word=fever")
 
         sites.reach("fevers", "proposed")
         shown = command("show", south, "fevers")
         assert "this site's exact count" in shown and "allow_exact_results" in shown
+        sends = ["this site's exact count", "nothing is masked, and no noise is added"]
         page = job_page(sites.facts(1, "fevers"), "examples")
-        assert ("sends", ["this site's exact count"]) in page["parts"]["brief"] and page["risk"]
+        assert ("sends", sends) in page["parts"]["brief"] and page["risk"]
         assert "Nothing was sent" in command("accept", south, "fevers", code=2)
         command("accept", south, "fevers", *readable, "--set", "policy.allow_exact_results=true")
 

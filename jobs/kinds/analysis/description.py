@@ -42,6 +42,7 @@ def _sends(study: Study) -> Iterator[str]:
         yield "exact counts and sums over the table, and the names of its columns and categories"
     else:
         yield "exact counts and sums over the table, and the names of frequent categories"
+    yield "no rows of the table"
     if study.is_pooled:
         yield "they are masked, so that only the totals over all sites can be read"
     elif study.is_secure:
@@ -62,8 +63,8 @@ def _reveals(study: Study) -> Iterator[str]:
         return
     if least > 1:
         yield (
-            f"the exact result, but no figure about 1 to {least - 1} people; it can show that all "
-            "people of a group have the same value"
+            f"the result, without noise. Figures about fewer than {least} people are withheld, but "
+            "it can show that all people of a group have the same value"
         )
     else:
         yield "the exact result, in which a figure may be one person's"
@@ -73,7 +74,7 @@ def _reveals(study: Study) -> Iterator[str]:
         yield "this site's number of rows and its adjusted outcome"
     if least == 1 and (request.kind == SURVIVAL or request.common_baseline):
         yield "the time of every event"
-    yield "single people's values, if someone compares it with a result on nearly the same people"
+    yield "one person's values, but only together with another result on nearly the same people"
 
 
 def _details(site: Site, job: Job, study: Study) -> Iterator[Line]:
