@@ -15,6 +15,7 @@ from shoal.jobs.core.job import ACCEPTED, Job
 from shoal.jobs.core.site import Site
 from shoal.jobs.kinds.model.publishing import propose_again
 from shoal.jobs.models.draft import DRAFT, TOKENIZER, read_draft
+from shoal.jobs.models.lineage import JobsById, lineage
 from shoal.node.common.errors import UserError
 from shoal.node.storage.genesis import document_bytes
 
@@ -63,7 +64,19 @@ def retrain_job(site: Site, job: Job, without: str) -> str:
     return (
         f"{done} job {again.name}, which repeats {job.name} without {job.site_name(left_out)}. It "
         "starts once the other sites have run this command too; see `shoal job wait "
-        f"{site.directory} {again.name}`"
+        f"{site.directory} {again.name}`{what_remains(site.jobs_by_id(), job, left_out)}"
+    )
+
+
+def what_remains(jobs: JobsById, job: Job, left_out: str) -> str:
+    """Return a sentence on what a site has contributed to a job's initial weights, or ""."""
+    earlier = [it for it in lineage(jobs, job.proposal.parent) if left_out in it.participants]
+    if not earlier:
+        return ""
+    return (
+        f". The new model will still hold what {job.site_name(left_out)} contributed to the "
+        f"earlier job {earlier[0].name}, whose model it continues. To remove that too, retrain job "
+        f"{earlier[-1].name} without that site, and propose the later jobs again with --from"
     )
 
 
