@@ -26,7 +26,6 @@ from shoal.cli.jobs import (
 )
 from shoal.cli.option_groups import grouped
 from shoal.cli.options import AsJson, Directory, answer
-from shoal.jobs.view import state_line
 from shoal.node.common.errors import UserError
 from shoal.node.common.progress import progress_bar, report_progress
 
@@ -106,6 +105,8 @@ def _analyse(
     **options: Any,
 ) -> None:
     """Run an analysis with a command's arguments, which `Jobs` takes under the same names."""
+    from shoal.jobs.view import state_line
+
     # Checked first, since other operators may take days to accept.
     needs_scipy = analysis != "stats"
     for library, is_needed in (("scipy", needs_scipy), ("matplotlib", report)):

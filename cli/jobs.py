@@ -21,7 +21,6 @@ from shoal.cli.options import (
     answer,
     parse_overrides,
 )
-from shoal.jobs.view import brief_text, state_line
 from shoal.node.common.errors import UserError
 from shoal.node.common.progress import progress_bar, report_progress
 from shoal.node.common.terminal import printable
@@ -152,6 +151,8 @@ def split_names(text: str) -> list[str]:
 
 def print_job(facts: Mapping[str, Any], *, as_json: bool, full: bool = False) -> None:
     """Print a job's description."""
+    from shoal.jobs.view import brief_text
+
     answer(facts, facts["description"] if full else brief_text(facts), as_json=as_json)
 
 
@@ -513,6 +514,8 @@ def start(directory: Directory, job: JobName, as_json: AsJson = False) -> None:
 
     Example: shoal job start runs/mesh/node0 first
     """
+    from shoal.jobs.view import state_line
+
     facts = jobs_of(directory).start(job)
     answer(facts, [state_line(facts)], as_json=as_json)
 
@@ -532,6 +535,8 @@ def wait(
 
     Example: shoal job wait runs/mesh/node0 first
     """
+    from shoal.jobs.view import state_line
+
     jobs = jobs_of(directory)
     if report and not jobs.show(job)["has_report"]:
         raise UserError("--report applies only to an analysis; see `shoal dashboard` for a model")
@@ -551,6 +556,8 @@ def stop(directory: Directory, job: JobName, reason: Reason = "", as_json: AsJso
 
     Example: shoal job stop runs/mesh/node0 first
     """
+    from shoal.jobs.view import state_line
+
     facts = jobs_of(directory).stop(job, reason)
     answer(facts, [state_line(facts)], as_json=as_json)
 

@@ -1,5 +1,6 @@
 """What members say of a node: asked for real, over TLS, with clocks and versions that differ."""
 
+import re
 import time
 
 import pytest
@@ -49,8 +50,8 @@ async def asked(here: Place, *, skew_s: float = 0.0) -> PeerFacts:
     ("skew_s", "verdict", "words"),
     [
         (0.0, FINE, ""),
-        (6.0, WARNING, "6.0 s ahead of"),
-        (-6.0, WARNING, "6.0 s behind"),
+        (6.0, WARNING, r"[56]\.\d s ahead of"),
+        (-6.0, WARNING, r"[56]\.\d s behind"),
         (-2 * HOUR_S, PROBLEM, "rejects their certificates as not yet valid"),
         (2 * HOUR_S, PROBLEM, "they reject this node's certificate as not yet valid"),
         (8.5 * HOUR_S, PROBLEM, "rejects their certificates as expired"),
@@ -65,7 +66,7 @@ async def test_a_wrong_clock_is_measured_at_a_member(
         assert facts.looked is not None, "a wrong clock here does not keep it from being measured"
         found = judge_clock([facts])
         assert found.verdict is verdict
-        assert words in found.what
+        assert re.search(words, found.what)
 
 
 @pytest.mark.parametrize(

@@ -348,7 +348,7 @@ def test_the_command_loads_none_of_the_code_that_it_checks(written: dict[int, Pa
 
 def test_every_reason_is_explained_and_none_is_invented() -> None:
     root = Path(__file__).parents[3]
-    sources = [*(root / "node" / "verify").glob("*.py"), root / "node" / "jobs" / "analyses.py"]
+    sources = [*(root / "node" / "verify").glob("*.py"), root / "jobs" / "verify.py"]
     code = "".join(path.read_text() for path in sources)
     raised = set(re.findall(r'Refused\(\s*"([a-z-]+)"', code))
     kinds = re.findall(r'Refused\(\s*f"\{reason\}-([a-z]+)"', code)
