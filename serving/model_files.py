@@ -16,8 +16,8 @@ from shoal.node.common.errors import DamagedError, UserError
 from shoal.node.storage.base_model import no_checkpoint
 from shoal.training.lm.document_tokens import DocumentTokens
 from shoal.training.lm.generation_settings import GenerationSettings, read_generation_settings
-from shoal.training.lora import INDEX
 from shoal.training.models.config import ADAPTER_CONFIG, ADAPTER_WEIGHTS, MODEL_WEIGHTS
+from shoal.training.weight_names import INDEX
 
 NORM: Mapping[str, Any] = {"rms_norm_eps": 1e-6}
 # The defaults that transformers' classes use for settings missing from a configuration.

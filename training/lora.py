@@ -12,18 +12,26 @@ from typing import Annotated, Any, Self
 from pydantic import ConfigDict, Field, StrictInt
 
 from shoal.training.errors import TrainingError, validated
+from shoal.training.weight_names import (
+    CONFIG,
+    FILE_NAME,
+    INDEX,
+    NAME_MAX,
+    SHARDS,
+    WHOLE,
+    entry_file,
+    published_quantisation,
+    weight_paths,
+)
 
 RANK_MAX, ALPHA_MAX = 4096, 65536
-TARGETS_MAX, LAYERS_MAX, BASE_FILES_MAX = 1024, 1024, 256
+TARGETS_MAX, LAYERS_MAX, BASE_FILES_MAX = 1024, 1024, 1024
 USUAL_ADAPTERS = {"rank": 8, "alpha": 16}
-WHOLE = "model.safetensors"
-INDEX = "model.safetensors.index.json"
-SHARDS = "model-*-of-*.safetensors"
-_FILE = r"^(model(-\d{5}-of-\d{5})?\.safetensors|model\.safetensors\.index\.json)$"
 _Module = Annotated[str, Field(pattern=r"^[A-Za-z0-9_.]{1,200}$")]
 _Layer = Annotated[StrictInt, Field(ge=0, lt=LAYERS_MAX)]
 _Hashes = dict[
-    Annotated[str, Field(pattern=_FILE)], Annotated[str, Field(pattern="^[0-9a-f]{64}$")]
+    Annotated[str, Field(pattern=FILE_NAME, max_length=NAME_MAX)],
+    Annotated[str, Field(pattern="^[0-9a-f]{64}$")],
 ]
 
 
@@ -77,21 +85,32 @@ def last_layers(count: int, share: float) -> list[int]:
 
 
 def base_files(directory: Path) -> dict[str, str]:
-    """Return the SHA-256 in hex of a model's weight files, by name.
+    """Return the SHA-256 in hex of the files that determine a model's weights, by name.
 
     Raises TrainingError if there are none or they cannot be read.
     """
-    whole = [directory / WHOLE]
-    paths = whole if whole[0].is_file() else [*directory.glob(INDEX), *directory.glob(SHARDS)]
-    if not paths:
-        raise TrainingError(
-            f"{directory}: {WHOLE} is missing; specify the directory of a pretrained model"
-        )
+    return _digests(directory, _usual_files(directory) | _loaded_files(directory))
+
+
+def _loaded_files(directory: Path) -> set[str]:
+    names = {path.relative_to(directory).as_posix() for path in weight_paths(directory)}
+    # The configuration says what quantised values mean.
+    return {entry_file(directory), *names, *([CONFIG] if published_quantisation(directory) else [])}
+
+
+def _usual_files(directory: Path) -> set[str]:
+    """Return the files that have the names of `save_pretrained`, whether or not they are loaded."""
+    if (directory / WHOLE).is_file():
+        return {WHOLE}
+    return {path.name for path in (*directory.glob(INDEX), *directory.glob(SHARDS))}
+
+
+def _digests(directory: Path, names: set[str]) -> dict[str, str]:
     digests = {}
     try:
-        for path in sorted(paths):
-            with path.open("rb") as file:
-                digests[path.name] = hashlib.file_digest(file, "sha256").hexdigest()
+        for name in sorted(names):
+            with (directory / name).open("rb") as file:
+                digests[name] = hashlib.file_digest(file, "sha256").hexdigest()
     except OSError as error:
         raise TrainingError(f"{error.filename}: {error.strerror}") from None
     return digests
@@ -106,7 +125,13 @@ def require_base(lora: Lora, directory: str | Path | None, *, named: str = "with
         raise TrainingError(
             f"these adapters need their base model {lora.base}; specify its directory {named}"
         )
-    found = base_files(Path(directory))
+    place = Path(directory)
+    names = _usual_files(place)
+    # A stored mesh may lack the hashes of files with other names. Its index still names them.
+    is_as_stored = names == lora.base_files.keys() and entry_file(place) in names
+    if not is_as_stored or published_quantisation(place):
+        names |= _loaded_files(place)
+    found = _digests(place, names)
     for name in sorted(found.keys() | lora.base_files.keys()):
         here, agreed = (files.get(name, "none") for files in (found, lora.base_files))
         if here != agreed:
@@ -114,4 +139,4 @@ def require_base(lora: Lora, directory: str | Path | None, *, named: str = "with
                 f"{directory} is not this mesh's base model, {lora.base}: SHA-256 of {name} is "
                 f"{here}, but the mesh expects {agreed}; use the same files as the other members"
             )
-    return Path(directory)
+    return place

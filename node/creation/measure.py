@@ -51,6 +51,18 @@ def measure(request: MeshRequest) -> tuple[Measurements, Anchor]:
     data = [by_source[source] for source in chosen.sources]
     if request.privacy is not None and any(each.is_shared for each in data):
         raise TrainingError(SHARED_DATA_CONFLICT)
+    sizes = [
+        workload.size(it) // (sum(it is other for other in data) if it.is_shared else 1)
+        for it in data
+    ]
+    if request.privacy is not None:
+        public = announced_sizes(sizes, Disclosed(request.privacy), parameters)[0]
+        workload.settings = workload.settings.model_copy(update={"public_size": public})
+    train = node_defaults(workload, [*by_source.values()], request.nodes, ends=parameters.ends)
+    if "base_bits" in train.savings:
+        # The model may not fit into the memory otherwise.
+        bits = {"base_bits": train.savings["base_bits"]}
+        workload.settings = workload.settings.model_copy(update=bits)
     report_progress("creating the initial weights")
     model: Any = workload.build(request.seed)
     require_memory(model.size)
@@ -63,14 +75,6 @@ def measure(request: MeshRequest) -> tuple[Measurements, Anchor]:
     workload.check(model, data)
     if chosen.base is not None and describe(config).generates_text:
         _require_servable(chosen.base, config, model.vocabulary_size)
-    sizes = [
-        workload.size(it) // (sum(it is other for other in data) if it.is_shared else 1)
-        for it in data
-    ]
-    if request.privacy is not None:
-        public = announced_sizes(sizes, Disclosed(request.privacy), parameters)[0]
-        workload.settings = workload.settings.model_copy(update={"public_size": public})
-    train = node_defaults(workload, [*by_source.values()], request.nodes, ends=parameters.ends)
     workload.settings = workload.settings.model_copy(update=train.settings)
     choices = workload.fit_choices(choices, model, [*by_source.values()])
     measured = Measurements(

@@ -18,6 +18,7 @@ from shoal.training.lm.tokenizer_files import has_tokenizer
 from shoal.training.lora import require_base
 from shoal.training.models.config import ADAPTER_WEIGHTS
 from shoal.training.privacy.plan import is_planned
+from shoal.training.weight_names import INDEX
 from shoal.training.workload import ModelRequest
 from shoal.training.workloads import require_compatible
 
@@ -76,7 +77,7 @@ def model_request(request: MeshRequest) -> tuple[ModelRequest, Origin]:
 
 def _model_parts(path: Path) -> tuple[dict[str, Any], Path | None, Path | None]:
     """Return the configuration, and the directory of the weights or of a new model's tokenizer."""
-    if path.is_dir() and any(path.glob("*.safetensors")):
+    if path.is_dir() and (any(path.glob("*.safetensors")) or (path / INDEX).is_file()):
         return read_model_config(path / "config.json"), path, None
     if path.is_dir() and any(path.glob("*.bin")):
         raise UserError(

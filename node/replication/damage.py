@@ -21,7 +21,7 @@ from shoal.node.storage.checkpoints import has_content, mesh_files, read_integer
 from shoal.node.storage.genesis import Genesis
 from shoal.node.storage.weight_files import FROZEN, StoredAnchor, weight_files, weights_name
 from shoal.node.stored.older_archive import is_in_chunks
-from shoal.training.lora import INDEX
+from shoal.training.weight_names import INDEX
 
 _FOLDERS = ("checkpoints", "archive")
 

@@ -6,7 +6,6 @@ because other formats can run code. Without a file pattern, a dataset's training
 (hub_splits.py).
 """
 
-import json
 import re
 import sys
 from collections.abc import Iterator, Sequence
@@ -23,11 +22,12 @@ from shoal.node.settings.hub_splits import as_patterns, training_files
 from shoal.tables.source import FILES, OPTION_NAMES
 from shoal.training.data.documents import FileDocuments
 from shoal.training.errors import TrainingError
-from shoal.training.lora import INDEX, SHARDS, WHOLE
+from shoal.training.weight_names import SHARDS, WHOLE, weight_names, weight_paths
 
 PREFIX = "hub:"
 # Weights, configuration and tokenizer, but no pickles or code. Some repositories also have copies
-# of the weights for other libraries or precisions, which these patterns leave out.
+# of the weights for other libraries or precisions, which these patterns leave out. Weights with
+# other names are downloaded once the index has named them.
 MODEL_FILES = (WHOLE, SHARDS, "*.json", "*.txt", "*.model", "*.spm", "*.jinja", f"*_Dense/{WHOLE}")
 # The dataset card, which is never used as training data.
 PAGE = "README.md"
@@ -61,6 +61,9 @@ def local_model(model: Path | None, *, cache: Path | None = None) -> Path | None
     cached = None if found[2] else _cached_model(found[1], cache)
     try:
         directory = _download("model", found[1], found[2], MODEL_FILES, cache)
+        if (missing := _missing_weights(directory)) and missing != [WHOLE]:
+            # The name of the directory is its revision, which a branch may have left meanwhile.
+            _download("model", found[1], directory.name, missing, cache)
     except UnreachableError:
         if cached is None:
             raise
@@ -68,7 +71,7 @@ def local_model(model: Path | None, *, cache: Path | None = None) -> Path | None
     if not _is_complete(directory):
         # The newest revision was only partly downloaded before the Hub stopped responding.
         directory = cached or directory
-    if not any(directory.glob("*.safetensors")):
+    if not any(directory.rglob("*.safetensors")):
         raise UserError(
             f"{model} has no safetensors weights, the only format that Shoal reads; convert it or "
             "choose another model"
@@ -85,13 +88,20 @@ def _cached_model(name: str, cache: Path | None) -> Path | None:
     return max(cached, key=lambda each: each.stat().st_mtime, default=None)
 
 
+def _missing_weights(model: Path) -> list[str]:
+    """Return the weight files that a model names but lacks; raises UserError."""
+    try:
+        return [name for name in weight_names(model) if not (model / name).is_file()]
+    except TrainingError as error:
+        raise UserError(str(error)) from None
+
+
 def _is_complete(model: Path) -> bool:
     """Whether a directory has all weights of a model."""
     try:
-        shards = set(json.loads((model / INDEX).read_bytes())["weight_map"].values())
-    except OSError, ValueError, KeyError:
-        shards = {WHOLE}
-    return all((model / each).is_file() for each in shards)
+        return bool(weight_paths(model))
+    except TrainingError:
+        return False
 
 
 def base_setting(base: Path | None) -> str | None:

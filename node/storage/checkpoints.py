@@ -59,8 +59,8 @@ from shoal.node.storage.weight_files import (
     StoredAnchor,
     weight_files,
 )
-from shoal.training.lora import INDEX
 from shoal.training.models.config import ADAPTER_CONFIG, ADAPTER_WEIGHTS, MODEL_WEIGHTS
+from shoal.training.weight_names import INDEX
 
 # The files of a checkpoint directory besides those of the tokenizer, which may not use these names.
 OWN_NAMES = frozenset(

@@ -20,8 +20,8 @@ from numpy.typing import NDArray
 from shoal.gossip.anchor import Anchor
 from shoal.gossip.errors import GossipError
 from shoal.gossip.schema import FLOAT32, ModelSchema, TensorSchema
-from shoal.training.lora import INDEX
 from shoal.training.models.config import ADAPTER_WEIGHTS, MODEL_WEIGHTS
+from shoal.training.weight_names import INDEX
 
 TRAINED, FROZEN = (f"model-0000{number}-of-00002.safetensors" for number in (1, 2))
 REMAINDER = "remainder.bin"

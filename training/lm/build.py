@@ -2,6 +2,7 @@
 
 import difflib
 from collections.abc import Mapping
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +13,8 @@ from shoal.training.lora import Lora
 from shoal.training.models.adapters import add_adapters
 from shoal.training.models.build import ModelFactory, count, seeded
 from shoal.training.models.config import ADAPTER_CONFIG, MASKED_SUFFIX, is_masked_lm
-from shoal.training.models.frozen import STORAGE_DTYPE, freeze
+from shoal.training.models.frozen import STORAGE_DTYPE, freeze, packing_on_arrival
+from shoal.training.weight_names import published_quantisation, weight_bytes
 
 
 def outline(config: Mapping[str, Any]) -> torch.nn.Module:
@@ -37,7 +39,11 @@ def build_model(
 
 
 def load_model(
-    config: Mapping[str, Any], directory: Path, dtype: torch.dtype = torch.float32
+    config: Mapping[str, Any],
+    directory: Path,
+    dtype: torch.dtype = torch.float32,
+    *,
+    is_mapped: bool = True,
 ) -> torch.nn.Module:
     """Load a model from a directory, whose safetensors files must match the configuration."""
     factory = _factory(config)
@@ -45,14 +51,15 @@ def load_model(
         raise TrainingError(
             f"{directory} holds only an adapter; specify the directory of a full model"
         )
-    # A value takes at least one byte, so this limits the memory that a configuration can allocate.
+    # A value takes at least a byte, or a bit if it is quantised. This limits the memory that a
+    # configuration can allocate.
     size = count(factory.outline())
-    if size > sum(path.stat().st_size for path in directory.glob("*.safetensors")):
+    if size > weight_bytes(directory) * (8 if published_quantisation(directory) else 1):
         raise TrainingError(
             f"{directory}: its safetensors files hold fewer than the model's {size} parameters"
         )
     with torch.random.fork_rng(devices=[]):
-        module, report = factory.load(directory, dtype)
+        module, report = factory.load(directory, dtype, is_mapped=is_mapped)
     assert isinstance(module, torch.nn.Module)
     # Tensors that are not trained are computed from the configuration.
     trained = {name for name, each in module.named_parameters() if each.requires_grad}
@@ -64,6 +71,17 @@ def load_model(
             f"{directory}: its files contain the tensor {more[0]}, which a {name} does not have; "
             f"the saved model is a {', '.join(map(str, saved)) or 'model of another kind'}"
         )
+    return module
+
+
+def load_frozen(
+    config: Mapping[str, Any], directory: Path, bits: int = 16, device: torch.device | None = None
+) -> torch.nn.Module:
+    """Load a model as `freeze` stores it. No more than one tensor is ever held in a wider form."""
+    device = device or torch.device("cpu")
+    with packing_on_arrival(outline(config), bits, device) if bits < 16 else nullcontext():
+        module = load_model(config, directory, STORAGE_DTYPE, is_mapped=bits == 16)
+    freeze(module, bits=bits, device=device)
     return module
 
 
@@ -81,9 +99,10 @@ def adapted_model(
 
     If `to_train` is set, the base model is stored as by `freeze`, on `device` and in `bits`.
     """
-    module = load_model(config, directory, STORAGE_DTYPE if to_train else torch.float32)
     if to_train:
-        freeze(module, bits=bits, device=device)
+        module = load_frozen(config, directory, bits, device)
+    else:
+        module = load_model(config, directory)
     with seeded(seed):
         add_adapters(module, lora)
     return module

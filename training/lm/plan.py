@@ -6,6 +6,7 @@ from typing import Any
 
 import torch
 
+from shoal.training.base_size import BaseSize
 from shoal.training.errors import TrainingError
 from shoal.training.lm.document_tokens import KEY as DOCUMENT_TOKENS
 from shoal.training.lm.document_tokens import DocumentTokens
@@ -19,8 +20,10 @@ from shoal.training.lm.tokenizer import (
 from shoal.training.lm.tokenizer_files import model_files
 from shoal.training.lora import USUAL_ADAPTERS, Lora, last_layers
 from shoal.training.models.config import BY_PROGRAMS, as_trained, default_config, is_masked_lm
+from shoal.training.models.frozen import BITS, frozen_bytes, loading_bytes
 from shoal.training.models.inspection import bypassed_layers, layers_of, output_layer
 from shoal.training.privacy.plan import ADAPTERS, LAST_SHARE
+from shoal.training.weight_names import weight_bytes
 from shoal.training.workload import ModelRequest
 
 
@@ -52,6 +55,15 @@ def with_tokenizer(
             "the tokenizer has no [MASK] or <mask>; set mask_token_id in the model configuration"
         )
     return model, tokenizer, files
+
+
+def base_size(outline: torch.nn.Module, directory: Path) -> BaseSize:
+    """Return what other members should know before they download a base; raises TrainingError."""
+    memory = {
+        f"in_{bits}_bits": frozen_bytes(outline, bits) + loading_bytes(outline, bits)
+        for bits in BITS
+    }
+    return BaseSize(files=weight_bytes(directory), **memory)
 
 
 def plan_adapters(request: ModelRequest, module: torch.nn.Module, *, masked: bool) -> Lora | None:

@@ -6,11 +6,12 @@ from typing import cast
 
 from shoal.training.device import free_memory, pick_device
 from shoal.training.errors import TrainingError
-from shoal.training.lm.build import count_parameters
+from shoal.training.lm.build import count_parameters, outline
 from shoal.training.lm.repeated_prompts import NO_REPETITION, Repetition
 from shoal.training.lm.shuffled_epochs import default_step_tokens
 from shoal.training.lm.step_memory import is_float32_cpu, prefers_float32_base, step_bytes
 from shoal.training.lm.summary import Summary
+from shoal.training.models.frozen import BITS, frozen_bytes, loading_bytes
 from shoal.training.optional import seam
 from shoal.training.settings import Defaults, Machine, TrainingOptions, WorkloadSettings
 
@@ -31,6 +32,8 @@ SAVINGS: tuple[dict[str, object], ...] = (
 )
 # The fraction left free for what torch caches between steps.
 SPARE = 0.1
+# The share of the memory that a base model may take if the rest of a step is unknown.
+BASE_SHARE = 0.75
 # The sizes of models that get 8-bit products by default. Smaller ones gain little, and the
 # gradients of a model of 1.7 billion parameters are noticeably less accurate.
 INT8_PARAMETERS = range(50_000_000, 500_000_000)
@@ -93,18 +96,15 @@ def fit_memory(
             repetition=repetition,
         )
         step["batch"] = math.ceil(tokens / sequence)
-    gpu_bytes = _gpu_bytes(settings.device)
-    available = _available(gpu_bytes or machine.memory_bytes, machine)
-    # Quantising a large model takes minutes on a CPU.
-    quantises = settings.lora and gpu_bytes and importlib.util.find_spec("bitsandbytes")
+    available = _available(_gpu_bytes(settings.device) or machine.memory_bytes, machine)
     savings: dict[str, object] = {}
-    for saving in (each for each in SAVINGS if quantises or "base_bits" not in each):
+    for saving in (each for each in SAVINGS if _may_quantise(settings) or "base_bits" not in each):
         savings |= {name: value for name, value in saving.items() if name not in chosen}
         try:
             needed = step_bytes(settings.model_copy(update=step | savings))
         except RuntimeError, TrainingError:
             # The model's code needs real tensor values, or does not support this saving.
-            return Defaults({"sequence": sequence})
+            return fit_base(settings, machine, sequence=sequence)
         if needed <= available:
             return Defaults({"sequence": sequence}, savings, needed)
     if not is_shortest:
@@ -112,10 +112,44 @@ def fit_memory(
         return fit_memory(
             settings, machine, sequence=shorter, corpus_tokens=corpus_tokens, repetition=repetition
         )
-    raise TrainingError(
+    raise _too_little(settings, needed, available)
+
+
+def fit_base(settings: WorkloadSettings, machine: Machine, *, sequence: int) -> Defaults:
+    """Choose `base_bits` by the base model alone, if a step's activations cannot be counted.
+
+    Raises TrainingError if it does not fit.
+    """
+    if settings.lora is None or settings.shard_base:
+        return Defaults({"sequence": sequence})
+    module = outline(settings.model)
+    available = _available(_gpu_bytes(settings.device) or machine.memory_bytes, machine)
+    choices = BITS if _may_quantise(settings) else (settings.base_bits,)
+    for bits in choices:
+        needed = frozen_bytes(module, bits) + loading_bytes(module, bits)
+        # Fewer bits are better than a base that leaves no room for the rest.
+        if needed <= available * (1 if bits == choices[-1] else BASE_SHARE):
+            savings = {} if bits == settings.base_bits else {"base_bits": bits}
+            return Defaults({"sequence": sequence}, savings, needed)
+    raise _too_little(settings, needed, available)
+
+
+def _may_quantise(settings: WorkloadSettings) -> bool:
+    return _is_bits_open(settings) and importlib.util.find_spec("bitsandbytes") is not None
+
+
+def _is_bits_open(settings: WorkloadSettings) -> bool:
+    is_chosen = "base_bits" in settings.model_fields_set or settings.shard_base
+    return settings.lora is not None and not is_chosen
+
+
+def _too_little(settings: WorkloadSettings, needed: int, available: int) -> TrainingError:
+    advice = "use a machine with more memory, a smaller model or a shorter train.sequence"
+    if _is_bits_open(settings) and not _may_quantise(settings):
+        advice = f"install Shoal's extra bitsandbytes to quantise the base model, or {advice}"
+    return TrainingError(
         f"a training step needs {needed / 2**30:.1f} GiB of memory, but only "
-        f"{available / 2**30:.1f} GiB is available; use a machine with more memory, a smaller "
-        "model or a shorter train.sequence"
+        f"{available / 2**30:.1f} GiB is available; {advice}"
     )
 
 

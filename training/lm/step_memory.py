@@ -18,7 +18,7 @@ from shoal.training.errors import TrainingError
 from shoal.training.lm.build import outline
 from shoal.training.lm.model import LanguageModel
 from shoal.training.models.adapters import add_adapters
-from shoal.training.models.frozen import STORAGE_DTYPE, convert_to_float32, freeze
+from shoal.training.models.frozen import STORAGE_DTYPE, convert_to_float32, freeze, loading_bytes
 from shoal.training.models.inspection import layers_of
 from shoal.training.settings import WorkloadSettings
 
@@ -66,8 +66,9 @@ def step_bytes(settings: WorkloadSettings) -> int:
     lora, holders = settings.lora, settings.processes if settings.shard_base else 1
     shape = (min(settings.batch, settings.micro_batch or settings.batch), settings.sequence + 1)
     with Tensors() as tensors:
-        module = outline(settings.model)
+        module, loading = outline(settings.model), 0
         if lora is not None:
+            loading = loading_bytes(module, settings.base_bits) if is_cpu(settings.device) else 0
             module = module.to(STORAGE_DTYPE)
             freeze(module, bits=settings.base_bits, device=META)
             with META:
@@ -78,8 +79,8 @@ def step_bytes(settings: WorkloadSettings) -> int:
         if settings.activation_checkpointing:
             model.checkpoint_activations()
         model.chunks_loss = holders == 1
-        # Real loading needs less than this, since each layer is quantised as soon as it is read.
-        tensors.peak = tensors.held
+        # Real loading converts one tensor at a time.
+        tensors.peak = tensors.held + loading
         loss = model.loss(torch.zeros(shape, dtype=torch.long), np.random.default_rng(0))
         loss.backward()  # type: ignore[no-untyped-call]
     needed: int = tensors.peak + MOMENTS_BYTES * model.size
@@ -95,14 +96,18 @@ def prefers_float32_base(settings: WorkloadSettings) -> bool:
     return settings.lora is not None and settings.base_bits == 16 and not saves_memory
 
 
-def is_float32_cpu(name: str) -> bool:
-    """Whether the named device is a CPU without bfloat16 instructions."""
+def is_cpu(name: str) -> bool:
+    """Whether the named device is this machine's CPU."""
     try:
-        device = pick_device(name)
+        return pick_device(name).type == "cpu"
     except TrainingError:
         # The node may be meant for another machine.
         return False
-    return device.type == "cpu" and not multiplies_bfloat16(device)
+
+
+def is_float32_cpu(name: str) -> bool:
+    """Whether the named device is a CPU without bfloat16 instructions."""
+    return is_cpu(name) and not multiplies_bfloat16(torch.device("cpu"))
 
 
 def _held_by_others(module: torch.nn.Module, holders: int) -> int:

@@ -12,6 +12,7 @@ import numpy as np
 import torch
 
 from shoal.recipe.choose import Choices, LanguageFacts, for_language_model, for_own_code
+from shoal.training.base_size import KEY as BASE_SIZE
 from shoal.training.data.conversations import Document, Question, record_of
 from shoal.training.data.documents import FileDocuments, ReadProgress
 from shoal.training.errors import TrainingError, fall_back
@@ -42,7 +43,7 @@ from shoal.training.lm.tokenizer import Tokenizer, load_tokenizer
 from shoal.training.lm.trial import require_learning
 from shoal.training.models.activation_cache import ActivationCache
 from shoal.training.models.adapters import adapted_scale
-from shoal.training.models.build import count
+from shoal.training.models.build import count, require_size
 from shoal.training.models.config import KEPT_TENSORS, is_masked_lm
 from shoal.training.models.flat_model import shared_tensors, tensors_to_keep
 from shoal.training.models.frozen import convert_to_float32
@@ -92,7 +93,10 @@ class LanguageWorkload(Workload):
         )
         module, masked = outline(config), is_masked_lm(config)
         lora = plan.plan_adapters(request, module, masked=masked)
-        if lora is None:
+        if lora is not None and request.base is not None:
+            config[BASE_SIZE] = plan.base_size(module, request.base).model_dump()
+        else:
+            require_size(count(module))
             config.pop(KEPT_TENSORS, None)
             config |= {KEPT_TENSORS: kept} if (kept := tensors_to_keep(module)) else {}
         facts = LanguageFacts(
@@ -148,6 +152,8 @@ class LanguageWorkload(Workload):
             )
             fit = sizing.grow_batch(settings, machine, fit, corpus_tokens=tokens)
             fit = sizing.with_int8(settings, machine, fit)
+        else:
+            fit = sizing.fit_base(settings, machine, sequence=sequence)
         threads = machine.threads if count(module) >= LARGE_PARAMETERS else 1
         return fit._replace(settings={**fit.settings, "threads": threads})
 

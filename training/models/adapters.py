@@ -17,6 +17,7 @@ import torch
 from shoal.training.errors import TrainingError, one_line
 from shoal.training.lora import Lora
 from shoal.training.models.frozen import STORAGE_DTYPE, FrozenLinear
+from shoal.training.models.stored_weights import StoredWeights, adapting
 
 SAMPLED_VALUES = 1 << 16
 
@@ -31,7 +32,8 @@ def merged_parameters(module: torch.nn.Module) -> Iterator[tuple[str, torch.Tens
     layer: Any
     for layer in module.modules():
         if hasattr(layer, "base_layer") and callable(getattr(layer, "merge", None)):
-            weight = getattr(layer.base_layer, "weight", None)
+            own = dict(layer.get_base_layer().named_parameters(recurse=False))
+            weight = own.get(getattr(layer, "parameter_name", "weight"))
             if weight is not None and weight.dtype == STORAGE_DTYPE:
                 unmerged[id(weight)].append(layer)
             else:
@@ -56,6 +58,8 @@ def _matrices(layer: torch.nn.Module) -> list[torch.Tensor]:
     """Return a layer's own weights. A layer of experts has several, and others are quantised."""
     if isinstance(layer, FrozenLinear):
         return [next(layer.weights(torch.float32))]
+    if isinstance(layer, StoredWeights):
+        return [layer.matrix(name, 0, torch.float32) for name in layer.layouts]
     return [each for each in layer.parameters(recurse=False) if each.dim() > 1]
 
 
@@ -74,7 +78,7 @@ def add_adapters(module: torch.nn.Module, lora: Lora) -> None:
         target_modules=list(lora.target_modules),
         layers_to_transform=lora.layers,
     )
-    with warnings.catch_warnings():
+    with warnings.catch_warnings(), adapting(module):
         # peft warns about layers with transposed weights, but handles them correctly.
         warnings.simplefilter("ignore")
         try:

@@ -5,21 +5,27 @@ refused, and the size is measured on torch's "meta" device before allocating mem
 raise TrainingError.
 """
 
+import copy
 import logging
 import os
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Any
 
 import torch
 
 from shoal.training.errors import TrainingError, one_line
-from shoal.training.models.config import PARAMETERS_MAX, names_other_code
+from shoal.training.models.config import GENERATION_CONFIG, PARAMETERS_MAX, names_other_code
 from shoal.training.models.placeholder_weights import PlaceholderWeights
+from shoal.training.models.pretrained_tensors import (
+    dequantising_config,
+    one_at_a_time,
+    pretrained_tensors,
+)
+from shoal.training.weight_names import QUANTIZATION, weight_bytes
 
 LAYERS_MAX = 1024
-QUANTIZATION = "quantization_config"
 _CANNOT_BUILD = "transformers cannot build a model from this configuration"
 
 # transformers reads these when it is imported. Some types of models fetch kernels by themselves.
@@ -48,30 +54,47 @@ class ModelFactory:
 
         With `is_placeholder`, the caller will replace the weights (placeholder_weights.py).
         """
-        _require_size(count(self.outline()))
+        require_size(count(self.outline()))
         drawing = PlaceholderWeights() if is_placeholder else nullcontext()  # type: ignore[no-untyped-call]
         with _converting(_CANNOT_BUILD), drawing:
             return self._auto_class.from_config(self.config).float()
 
-    def load(self, directory: Path, dtype: torch.dtype, **options: Any) -> tuple[Any, Any]:
-        """Return the model in a directory, and transformers' report of mismatched tensors."""
+    def load(
+        self, directory: Path, dtype: torch.dtype, *, is_mapped: bool = True, **options: Any
+    ) -> tuple[Any, Any]:
+        """Return the model in a directory, and transformers' report of mismatched tensors.
+
+        With `is_mapped`, weights that need no conversion stay in their files' pages.
+        """
         import transformers
 
-        _require_size(count(self.outline()))
+        outline = self.outline()
+        # A value takes at least a bit, so that only a model that is really this large passes.
+        if count(outline) > 8 * weight_bytes(directory):
+            require_size(count(outline))
+        config = copy.deepcopy(self.config)
+        if (quantisation := dequantising_config(directory)) is not None:
+            setattr(config, QUANTIZATION, quantisation)
+        unchanged = dict.fromkeys(outline.state_dict() if is_mapped else (), dtype)
+        tensors = pretrained_tensors(directory, unchanged)
         logs: Any = transformers.logging
         logs.disable_progress_bar()
         # Callers check the report instead, in which a new head is no reason for a warning.
         logs.set_verbosity_error()
-        with _converting(str(directory)):
-            module, report = self._auto_class.from_pretrained(
-                directory,
-                config=self.config,
+        with _converting(str(directory)), one_at_a_time():
+            # Given a directory, the library could also read files that no hash covers.
+            module, report = type(outline).from_pretrained(
+                None,
+                config=config,
+                state_dict=tensors,
                 dtype=dtype,
-                use_safetensors=True,
-                local_files_only=True,
                 output_loading_info=True,
                 **options,
             )
+        module.name_or_path = module.config.name_or_path = str(directory)
+        if module.can_generate() and (directory / GENERATION_CONFIG).is_file():
+            with _converting(str(directory)), suppress(OSError):
+                module.generation_config = module.generation_config.from_pretrained(directory)
         return module, report
 
 
@@ -118,10 +141,11 @@ def parsed_config(config: Mapping[str, Any]) -> Any:
     """Parse any model's configuration with transformers."""
     from transformers import AutoConfig
 
-    refused = sorted(key for key in _keys(config) if names_other_code(key) or key == QUANTIZATION)
+    refused = sorted(key for key in _keys(config) if names_other_code(key))
     if refused:
         raise TrainingError(f"the model configuration may not set {', '.join(refused)}")
-    values = dict(config)
+    # Loading reads from the files' own configuration how they are quantised.
+    values = _without_quantisation(config)
     with _converting(_CANNOT_BUILD):
         parsed = AutoConfig.for_model(str(values.pop("model_type", "")), **_with_floats(values))
     if not 1 <= int(getattr(parsed, "num_hidden_layers", 1)) <= LAYERS_MAX:
@@ -139,7 +163,8 @@ def _converting(context: str) -> Iterator[None]:
         raise TrainingError(f"{context}: {one_line(error)}") from None
 
 
-def _require_size(size: int) -> None:
+def require_size(size: int) -> None:
+    """Refuse a model that is too large for a mesh to hold all its weights."""
     if size > PARAMETERS_MAX:
         raise TrainingError(
             f"the model has {size:,} parameters, but at most {PARAMETERS_MAX:,} are supported"
@@ -152,6 +177,14 @@ def _keys(config: Mapping[str, Any]) -> Iterator[str]:
         yield key
         if isinstance(value, Mapping):
             yield from _keys(value)
+
+
+def _without_quantisation(config: Mapping[str, Any]) -> dict[str, Any]:
+    return {
+        name: _without_quantisation(value) if isinstance(value, Mapping) else value
+        for name, value in config.items()
+        if name != QUANTIZATION
+    }
 
 
 def _with_floats(content: Any) -> Any:

@@ -5,7 +5,7 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import ArrayLike
 
-from shoal.training.lora import SHARDS, WHOLE
+from shoal.training.weight_names import SHARDS, WHOLE
 
 PIECE_VALUES = 1 << 20
 

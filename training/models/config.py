@@ -4,6 +4,9 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
+from shoal.training.base_size import KEY as BASE_SIZE
+from shoal.training.weight_names import OWN_NAME, QUANTIZATION
+
 # The manifest of a checkpoint names at most this many; memory sets a lower limit.
 PARAMETERS_MAX = 1 << 33
 # The label of a token that is excluded from the loss.
@@ -37,6 +40,7 @@ MODULE_FILE = re.compile(r"[0-9]{1,2}_[A-Za-z]{1,32}/(config\.json|model\.safete
 _OTHER_CODE = re.compile(
     r"auto_map|trust_remote_code|use_kernels|kernel_config|(?!cache_)\w*_implementation\w*"
 )
+_OF_FILES = ("_name_or_path", QUANTIZATION, OWN_NAME, BASE_SIZE, LOCAL)
 # The prefix that peft adds to the names of adapter tensors in files, and a part that it removes.
 ADAPTER_PREFIX = "base_model.model."
 ADAPTER_MATRICES = (".lora_A.weight", ".lora_B.weight")
@@ -74,12 +78,12 @@ def as_trained(config: Mapping[str, Any]) -> dict[str, Any]:
 
     Otherwise transformers would round them to the base model's type when loading. Settings for
     loading it on one machine, or from other code, are left out: no supported model needs them.
-    So are the local tensors of a mesh that the model may come from.
+    So are the form of its files, and the local tensors of a mesh that the model may come from.
     """
     kept = {
         name: value
         for name, value in config.items()
-        if name not in ("_name_or_path", LOCAL) and not names_other_code(name)
+        if name not in _OF_FILES and not names_other_code(name)
     }
     for name, value in kept.items():
         if name in ("dtype", "torch_dtype") and value is not None:

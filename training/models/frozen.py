@@ -1,75 +1,42 @@
 """Store a frozen base model in less memory than float32.
 
 Embeddings and the output layer are stored in bfloat16, the type in which most models are published.
-Linear layers are stored in bfloat16, 8 bits or 4 bits. CPUs without bfloat16 instructions are many
-times slower in that type, and none computes in 8 or 4 bits. In those cases each layer is converted
-for its forward pass and again for its backward pass. A small model that is not quantised can stay
-in float32 instead.
-
-Source: 4-bit weights as in QLoRA (Dettmers et al., 2023), implemented by bitsandbytes.
+The matrices of linear layers and of experts are stored in bfloat16, 8 bits or 4 bits. CPUs without
+bfloat16 instructions are many times slower in that type, and none computes in 8 or 4 bits. In those
+cases each matrix is converted for its forward pass and again for its backward pass. A small model
+that is not quantised can stay in float32 instead.
 """
 
-from collections.abc import Callable, Iterable, Iterator
-from functools import partial
-from typing import Any, cast
+import threading
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from typing import Any
 
 import torch
-from torch.nn import functional
+from torch.nn.modules.module import register_module_parameter_registration_hook
 
-from shoal.training.errors import TrainingError
+from shoal.training.models import quantised
+from shoal.training.models.frozen_experts import FrozenExperts, has_usual_experts
+from shoal.training.models.frozen_product import Product, autocast_type
 from shoal.training.models.inspection import bypassed_layers, output_layer
+from shoal.training.models.stored_weights import (
+    Layout,
+    StoredWeights,
+    WidenedWeights,
+    placeholder,
+    with_mixin,
+)
 
 STORAGE_DTYPE = torch.bfloat16
 BITS = (16, 8, 4)
-# The quantisation block size, by number of bits.
-BLOCK = {8: 256, 4: 64}
 # The most values that `convert_to_float32` converts, 1 GiB in float32.
 READY_VALUES = 1 << 28
 # A CPU converts this many weights at a time. They stay in its cache, whereas a copy of a whole
 # large layer needs new pages from the system, which costs more than the product.
 CONVERTED_VALUES = 1 << 20
-# Yields blocks of the rows of a layer's weights, in the given type.
-Weights = Callable[[torch.dtype], Iterator[torch.Tensor]]
-
-
-def autocast_type(inputs: torch.Tensor) -> torch.dtype | None:
-    """Return the type in which autocast multiplies these inputs, or None if it is off."""
-    device = inputs.device.type
-    is_on = not inputs.is_meta and torch.is_autocast_enabled(device)
-    return torch.get_autocast_dtype(device) if is_on else None
-
-
-class _Product(torch.autograd.Function):
-    """x W^T + b, with a gradient for x alone."""
-
-    # For gradients of single records (privacy/record_gradients.py).
-    generate_vmap_rule = True
-
-    @staticmethod
-    def forward(inputs: torch.Tensor, weights: Weights, bias: torch.Tensor | None) -> torch.Tensor:
-        dtype = autocast_type(inputs) or inputs.dtype
-        inputs = inputs.to(dtype)
-        parts = [functional.linear(inputs, block) for block in weights(dtype)]
-        product = parts[0] if len(parts) == 1 else torch.cat(parts, -1)
-        return product if bias is None else product + bias.to(dtype)
-
-    @staticmethod
-    def setup_context(ctx: Any, inputs: tuple[Any, ...], output: torch.Tensor) -> None:
-        ctx.weights = inputs[1]
-
-    @staticmethod
-    def backward(ctx: Any, *gradients: torch.Tensor) -> tuple[torch.Tensor | None, None, None]:
-        return input_gradient(gradients[0], ctx.weights), None, None
-
-
-def input_gradient(gradient: torch.Tensor, weights: Weights) -> torch.Tensor:
-    """Return g W, in the type of g."""
-    total, start = None, 0
-    for block in weights(gradient.dtype):
-        part = gradient[..., start : start + len(block)] @ block
-        total, start = part if total is None else total + part, start + len(block)
-    assert total is not None, "a layer has weights"
-    return total
+CPU = torch.device("cpu")
+# The attribute of a placeholder that has the quantised weights.
+_PACKED = "shoal_packed"
 
 
 class FrozenLinear(torch.nn.Linear):
@@ -83,7 +50,7 @@ class FrozenLinear(torch.nn.Linear):
 
     def product(self, inputs: torch.Tensor) -> torch.Tensor:
         """Return the product, converting the weights only for its duration."""
-        product: torch.Tensor = _Product.apply(inputs, self.weights, self.bias)
+        product: torch.Tensor = Product.apply(inputs, self.weights, self.bias)
         return product
 
     def weights(self, dtype: torch.dtype) -> Iterator[torch.Tensor]:
@@ -97,36 +64,16 @@ class FrozenLinear(torch.nn.Linear):
             yield buffer[: len(block)].copy_(block)
 
 
-class PackedLinear(FrozenLinear):
+class PackedLinear(StoredWeights, FrozenLinear):
     """A frozen linear layer that is quantised to 8 or 4 bits."""
-
-    _unpack: Callable[[torch.Tensor], torch.Tensor]
 
     def forward(self, inputs: torch.Tensor) -> torch.Tensor:
         """Return the product with the dequantised weights."""
         return self.product(inputs)
 
-    def pack(self, bits: int, device: torch.device) -> None:
-        """Quantise the weights and move them to `device`."""
-        from bitsandbytes import functional as packing
-
-        # Quantise on the target device, since a CPU needs minutes for a large model.
-        values = self.weight.data.to(device)
-        if bits == 4:
-            packed, state = packing.quantize_4bit(
-                values, blocksize=BLOCK[bits], compress_statistics=True, quant_type="nf4"
-            )
-            self._unpack = partial(packing.dequantize_4bit, quant_state=state)
-        else:
-            packed, state = packing.quantize_blockwise(values, blocksize=BLOCK[bits])
-            self._unpack = partial(packing.dequantize_blockwise, quant_state=state)
-        self.weight = torch.nn.Parameter(packed, requires_grad=False)
-        if packed.is_meta:  # bitsandbytes would reuse its meta lookup table for real weights.
-            packing.name2qmap.clear()
-
     def weights(self, dtype: torch.dtype) -> Iterator[torch.Tensor]:
         """Yield the dequantised weights as one block."""
-        yield self._unpack(self.weight).to(dtype)
+        yield self.matrix("weight", 0, dtype)
 
 
 class FrozenEmbedding(torch.nn.Embedding):
@@ -137,51 +84,134 @@ class FrozenEmbedding(torch.nn.Embedding):
         return super().forward(tokens).float()
 
 
-FROZEN_CLASSES: dict[type[torch.nn.Module], type[torch.nn.Module]] = {
-    torch.nn.Linear: FrozenLinear,
-    torch.nn.Embedding: FrozenEmbedding,
-}
-
-
 def freeze(module: torch.nn.Module, *, bits: int = 16, device: torch.device | None = None) -> None:
     """Freeze a pretrained model and reduce its memory.
 
-    Linear layers are stored in `bits`, embeddings and the output layer in bfloat16, and the rest in
-    float32. `device` is where it will run. Raises TrainingError if bitsandbytes is needed but
-    missing.
+    The matrices of linear layers and experts are stored in `bits`, embeddings and the output layer
+    in bfloat16, and the rest in float32. `device` is where it will run. Raises TrainingError if
+    bitsandbytes is needed but missing.
     """
     assert bits in BITS, f"{bits} bits"
+    if bits < 16:
+        quantised.library(f"base_bits = {bits}")
     module.requires_grad_(False)
-    held, bypassed = set(), bypassed_layers(module, "dt_proj")
-    for each in module.modules():
-        # Subclasses may compute in another way.
-        if type(each) in FROZEN_CLASSES and each not in bypassed:
-            each.__class__ = FROZEN_CLASSES[type(each)]
-            held |= {id(tensor) for tensor in each.parameters(recurse=False)}
-        elif isinstance(each, torch.nn.Embedding):
-            # Its weights may be those of the output layer.
-            each.register_forward_hook(lambda layer, inputs, rows: rows.float())
+    matrices, to_pack = _matrices(module), quantisable(module) if bits < 16 else {}
+    embeddings = [each for each in module.modules() if isinstance(each, torch.nn.Embedding)]
+    held = {id(layer.get_parameter(name)) for layer, names in matrices.items() for name in names}
+    for layer in (*embeddings, *(each for each in matrices if type(each) is torch.nn.Linear)):
+        held |= {*map(id, layer.parameters(recurse=False))}
     for tensor in (*module.parameters(), *module.buffers()):
         if tensor.is_floating_point():
             tensor.data = tensor.data.to(STORAGE_DTYPE if id(tensor) in held else torch.float32)
-    if bits < 16:
-        _pack(module, bits, device or torch.device("cpu"))
+    for layer in embeddings:
+        if type(layer) is torch.nn.Embedding:
+            layer.__class__ = FrozenEmbedding
+        else:
+            # Subclasses may compute in another way.
+            layer.register_forward_hook(lambda layer, inputs, rows: rows.float())
+    for layer, names in matrices.items():
+        if type(layer) is torch.nn.Linear and layer not in to_pack:
+            layer.__class__ = FrozenLinear
+        else:
+            _store(layer, names, bits if layer in to_pack else 16, device or CPU)
 
 
-def _pack(module: torch.nn.Module, bits: int, device: torch.device) -> None:
-    try:
-        import bitsandbytes  # noqa: F401
-    except ImportError:
-        raise TrainingError(
-            f"base_bits = {bits} needs bitsandbytes; "
-            "run pip install '.[lora,bitsandbytes]' in a clone of Shoal"
-        ) from None
+def _matrices(module: torch.nn.Module) -> dict[torch.nn.Module, list[str]]:
+    """Return the layers that multiply by large matrices, and the names of those parameters."""
+    # GPT-2's Conv1D is a linear layer with transposed weights.
+    from transformers.pytorch_utils import Conv1D
+
+    found, bypassed = {}, bypassed_layers(module, "dt_proj")
+    for layer in module.modules():
+        own = dict(layer.named_parameters(recurse=False))
+        if has_usual_experts(layer):
+            names = [name for name in FrozenExperts.MATRICES if name in own]
+        elif isinstance(layer, torch.nn.Linear | Conv1D) or "Expert" in type(layer).__name__:
+            names = [name for name, each in own.items() if each.dim() in (2, 3)]
+        else:
+            continue
+        if names and layer not in bypassed:
+            found[layer] = names
+    return found
+
+
+def quantisable(module: torch.nn.Module) -> dict[torch.nn.Module, list[str]]:
+    """Return the layers that `freeze` quantises, and the names of their matrices."""
     # The output layer is the most sensitive to quantisation, and may be tied to the embeddings.
-    head = output_layer(module)
-    layers = [each for each in module.modules() if type(each) is FrozenLinear and each is not head]
-    for layer in layers:
+    tables = (each for each in module.modules() if isinstance(each, torch.nn.Embedding))
+    kept = {id(it) for each in (*tables, output_layer(module)) if each for it in each.parameters()}
+    return {
+        layer: names
+        for layer, names in _matrices(module).items()
+        if kept.isdisjoint(map(id, layer.parameters(recurse=False)))
+    }
+
+
+def frozen_bytes(outline: torch.nn.Module, bits: int) -> int:
+    """Return about the size of a model's weights after `freeze`."""
+    total = STORAGE_DTYPE.itemsize * sum(each.numel() for each in outline.parameters())
+    for layer, names in quantisable(outline).items() if bits < 16 else ():
+        for shape in (layer.get_parameter(name).shape for name in names):
+            total += quantised.packed_bytes(shape, bits) - STORAGE_DTYPE.itemsize * shape.numel()
+    return total
+
+
+def loading_bytes(outline: torch.nn.Module, bits: int) -> int:
+    """Return the main memory that loading takes besides the weights, while it converts one tensor.
+
+    A stack of experts is joined from the tensors in the files, so it exists twice for a moment.
+    """
+    matrices = (
+        layer.get_parameter(name) for layer, names in quantisable(outline).items() for name in names
+    )
+    copies = (each.numel() * ((each.dim() == 3) + (bits < 16)) for each in matrices)
+    return STORAGE_DTYPE.itemsize * max(copies, default=0)
+
+
+def _store(layer: Any, names: list[str], bits: int, device: torch.device) -> None:
+    layouts = {name: Layout(getattr(layer, name).shape, bits) for name in names}
+    for name in names if bits < 16 else ():
+        values = getattr(layer, name)
+        # A matrix that layers share is packed once.
+        if not hasattr(values, _PACKED):
+            setattr(values, _PACKED, quantised.pack(values, bits, device))
+        setattr(layer, name, torch.nn.Parameter(getattr(values, _PACKED), requires_grad=False))
+    if type(layer) is torch.nn.Linear:
         layer.__class__ = PackedLinear
-        cast(PackedLinear, layer).pack(bits, device)
+    else:
+        mixin = FrozenExperts if has_usual_experts(layer) else WidenedWeights
+        layer.__class__ = with_mixin(type(layer), mixin)
+    layer.start_storing(layouts)
+
+
+@contextmanager
+def packing_on_arrival(outline: torch.nn.Module, bits: int, device: torch.device) -> Iterator[None]:
+    """Quantise each matrix as soon as transformers has loaded it, and keep only the result.
+
+    The model, which `outline` describes, has placeholders until it is passed to `freeze`.
+    """
+    quantised.library(f"base_bits = {bits}")
+    chosen, thread = quantisable(outline), threading.get_ident()
+    wanted, others = set[object](), set[object]()
+    # A layer does not know its place in the model. `freeze` packs those that look like others.
+    for layer in outline.modules():
+        for name, each in layer.named_parameters(recurse=False):
+            is_chosen = name in chosen.get(layer, ())
+            (wanted if is_chosen else others).add((type(layer), name, each.shape))
+    wanted -= others
+
+    def packed(layer: torch.nn.Module, name: str, values: Any) -> torch.nn.Parameter | None:
+        is_loaded = getattr(values, "_is_hf_initialized", False) and not hasattr(values, _PACKED)
+        if threading.get_ident() != thread or not is_loaded:
+            return None
+        if (type(layer), name, values.shape) not in wanted:
+            return None
+        result = torch.nn.Parameter(placeholder(values.shape, CPU))
+        vars(result).update(vars(values), **{_PACKED: quantised.pack(values, bits, device)})
+        return result
+
+    with register_module_parameter_registration_hook(packed):
+        yield
 
 
 def convert_to_float32(modules: Iterable[torch.nn.Module]) -> None:
@@ -195,4 +225,4 @@ def convert_to_float32(modules: Iterable[torch.nn.Module]) -> None:
 
 def is_compact(module: torch.nn.Module) -> bool:
     """Whether `freeze` has prepared this module."""
-    return any(isinstance(each, FrozenLinear) for each in module.modules())
+    return any(isinstance(each, FrozenLinear | StoredWeights) for each in module.modules())

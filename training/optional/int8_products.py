@@ -15,7 +15,8 @@ from typing import Any, NamedTuple, Self
 import torch
 from torch.nn import functional
 
-from shoal.training.models.frozen import FrozenLinear, autocast_type
+from shoal.training.models.frozen import FrozenLinear
+from shoal.training.models.frozen_product import autocast_type
 
 # The number of values that are rotated together. The cost of the rotation grows in proportion.
 BLOCK = 32

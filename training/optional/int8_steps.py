@@ -9,7 +9,8 @@ import torch
 from torch.nn import functional
 
 from shoal.training.lm.model import LanguageModel
-from shoal.training.models.frozen import FrozenLinear, input_gradient
+from shoal.training.models.frozen import FrozenLinear
+from shoal.training.models.frozen_product import input_gradient
 from shoal.training.models.inspection import evaluating, output_layer
 from shoal.training.optional.int8_products import (
     Int8Linear,

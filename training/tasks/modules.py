@@ -13,7 +13,7 @@ import torch
 from shoal.training.errors import TrainingError
 from shoal.training.lora import Lora
 from shoal.training.models.adapters import add_adapters
-from shoal.training.models.build import ModelFactory
+from shoal.training.models.build import ModelFactory, count, require_size
 from shoal.training.models.config import GENERATION_CONFIG
 from shoal.training.models.inspection import layers_of
 from shoal.training.tasks.base import BuiltinTask
@@ -35,6 +35,8 @@ def module_of(
     A head that the directory lacks, or everything if `weights` is None, is newly initialised.
     """
     factory = ModelFactory(task.auto_model, task.config)
+    if lora is None and weights is not None:
+        require_size(count(factory.outline()))
     module = (
         factory.new(is_placeholder=is_placeholder) if weights is None else _load(factory, weights)
     )

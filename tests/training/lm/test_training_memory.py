@@ -34,7 +34,9 @@ def test_memory_is_saved_where_it_is_short_and_no_more_than_needed(monkeypatch, 
     least = fit(monkeypatch, tmp_path, 0.99 * less.step_bytes)
     assert least.savings == {"activation_checkpointing": True, "micro_batch": 1}
     with pytest.raises(TrainingError, match=r"a training step needs .* a shorter train\.sequence"):
-        fit(monkeypatch, tmp_path, 0.99 * least.step_bytes)
+        fit(monkeypatch, tmp_path, 0.99 * least.step_bytes, base_bits=16)
+    pytest.importorskip("bitsandbytes", reason="the extra `bitsandbytes` is not installed")
+    assert fit(monkeypatch, tmp_path, 0.99 * least.step_bytes).savings["base_bits"] < 16
 
 
 def test_what_the_operator_chose_stays(monkeypatch, tmp_path) -> None:

@@ -11,6 +11,7 @@ from shoal.training.lm.build import build_model
 from shoal.training.lm.model import LanguageModel
 from shoal.training.models.config import default_config
 from shoal.training.models.frozen import FrozenEmbedding, FrozenLinear, freeze, is_compact
+from shoal.training.models.quantised import pack, unpack
 
 
 def test_gradients_go_through_to_what_is_trained() -> None:
@@ -70,13 +71,27 @@ def test_a_base_in_fewer_bits_says_nearly_the_same_and_passes_gradients(
     held = torch.nn.Sequential(copy.deepcopy(layer))
     freeze(held, bits=bits)
     (packed,) = held
-    assert packed.weight.nbytes == 256 * 128 * bits // 8
+    assert packed.stored("weight").nbytes == pytest.approx(256 * 128 * bits / 8, rel=0.07)
+    # Some models multiply by the weights of a layer themselves.
+    assert (packed.weight - layer.weight).norm() < error * layer.weight.norm()
     inputs = torch.randn(5, 256, generator=torch.Generator().manual_seed(0), requires_grad=True)
     expected, product = layer(inputs), held(inputs)
     assert (product - expected).norm() < error * expected.norm()
     (wanted,) = torch.autograd.grad(expected.sum(), inputs)
     (found,) = torch.autograd.grad(product.sum(), inputs)
     assert (found - wanted).norm() < error * wanted.norm()
+
+
+@pytest.mark.parametrize("shape", [(3, 96, 2048), (1, 7, 13)])
+def test_four_bits_are_those_of_bitsandbytes(shape: tuple[int, ...]) -> None:
+    bnb = pytest.importorskip("bitsandbytes.functional")
+    values = torch.randn(shape, generator=torch.Generator().manual_seed(0)).bfloat16()
+    values[0, 0] = 0
+    for matrix, row in zip(values, pack(values, 4, torch.device("cpu")), strict=True):
+        codes, state = bnb.quantize_4bit(matrix, blocksize=64, quant_type="nf4")
+        assert torch.equal(row[: len(codes) - 1], codes.flatten()[:-1])
+        found = unpack(row, 4, matrix.shape, torch.bfloat16)
+        torch.testing.assert_close(found, bnb.dequantize_4bit(codes, state))
 
 
 def test_a_memory_estimate_does_not_break_later_quantisation() -> None:

@@ -1,0 +1,77 @@
+"""The frozen experts of a mixture of experts, of which only one is converted at a time.
+
+transformers keeps a layer's experts in stacks of matrices, and describes them by a few attributes
+so that their computation can be replaced.
+"""
+
+from collections.abc import Iterator
+from functools import partial
+from typing import Any
+
+import torch
+
+from shoal.training.models.frozen_product import Product, autocast_type
+from shoal.training.models.stored_weights import StoredWeights
+
+_DESCRIPTION = ("has_gate", "has_bias", "is_transposed")
+
+
+def has_usual_experts(layer: torch.nn.Module) -> bool:
+    """Whether a layer has the interface of transformers' `use_experts_implementation`."""
+    return all(hasattr(layer, name) for name in (*_DESCRIPTION, "_apply_gate"))
+
+
+class FrozenExperts(StoredWeights):
+    """A mixin for a layer that `has_usual_experts`."""
+
+    MATRICES = ("gate_up_proj", "up_proj", "down_proj")
+
+    def forward(
+        self, hidden_states: torch.Tensor, top_k_index: torch.Tensor, top_k_weights: torch.Tensor
+    ) -> torch.Tensor:
+        """Return the weighted sum of the chosen experts' outputs for each token."""
+        dtype = autocast_type(hidden_states) or hidden_states.dtype
+        stored = self.stored("down_proj")
+        if stored.dtype == dtype and not (self.adapters or stored.is_meta):
+            # Nothing has to be converted, so the library can use its grouped products.
+            result = super().forward(hidden_states.to(dtype), top_k_index, top_k_weights)
+            return torch.as_tensor(result).to(hidden_states.dtype)
+        layer: Any = self
+        experts, order = top_k_index.flatten().sort(stable=True)
+        rows = hidden_states.to(dtype)[order // top_k_index.shape[-1]]
+        # For an estimate of the memory, it does not matter which experts are chosen.
+        counts = [len(rows)] if rows.is_meta else experts.bincount().tolist()
+        if layer.has_gate:
+            rows = layer._apply_gate(self._products("gate_up_proj", rows, experts, counts))
+        else:
+            rows = layer.act_fn(self._products("up_proj", rows, experts, counts))
+        rows = self._products("down_proj", rows, experts, counts)
+        if getattr(layer, "has_post_expert_norm", False):
+            rows = layer._apply_post_expert_norm(rows, experts)
+        rows = torch.empty_like(rows).index_copy(0, order, rows).view(*top_k_index.shape, -1)
+        return (rows * top_k_weights[..., None]).sum(-2).to(hidden_states.dtype)
+
+    def _products(
+        self, name: str, rows: torch.Tensor, experts: torch.Tensor, counts: list[int]
+    ) -> torch.Tensor:
+        """Multiply rows that are sorted by their `experts`, with `counts` for each expert."""
+        groups = {index: each for index, each in enumerate(torch.split(rows, counts)) if len(each)}
+        parts = [
+            Product.apply(each, partial(self._weights, name, index), None)
+            for index, each in groups.items()
+        ]
+        products = torch.cat(parts)
+        for layer, adapter in self.active_adapters(name):
+            left, right, scale = layer.get_delta_factors(adapter)
+            # The change of each matrix is left @ right, in the orientation in which it is stored.
+            down, up = (left, right) if self.is_transposed else (right.mT, left.mT)
+            downs, ups = down.to(rows.dtype).unbind(), up.to(rows.dtype).unbind()
+            changes = [each @ downs[index] @ ups[index] for index, each in groups.items()]
+            products = products + scale * torch.cat(changes)
+        if self.has_bias:
+            products = products + getattr(self, f"{name}_bias")[experts].to(products.dtype)
+        return products
+
+    def _weights(self, name: str, index: int, dtype: torch.dtype) -> Iterator[torch.Tensor]:
+        matrix = self.matrix(name, index, dtype)
+        yield matrix.T if self.is_transposed else matrix
