@@ -41,7 +41,7 @@ $(VENV)/.installed: pyproject.toml constraints.txt $(INSTALL_SCRIPTS)
 
 # Collecting the tests compiles them once, instead of in each of their workers.
 $(VENV)/.installed-dev: pyproject.toml constraints.txt $(INSTALL_SCRIPTS)
-	PYTHON=$(PYTHON) sh scripts/install.sh $(VENV) dev,lora,bitsandbytes,docs
+	PYTHON=$(PYTHON) sh scripts/install.sh $(VENV) dev,lora,bitsandbytes,compressed-tensors,docs
 	-$(BIN)/python -m pytest --collect-only >/dev/null
 	touch $@ $(VENV)/.installed
 

@@ -102,6 +102,8 @@ def test_another_base_is_refused_before_anything_is_loaded(tmp_path: Path) -> No
     with pytest.raises(TrainingError, match=r"model\.safetensors is missing"):
         require_base(lora, str(tmp_path))
     # A file more would be read as well.
+    index = {"weight_map": {"weight": "model-00001-of-00001.safetensors"}}
+    (tmp_path / "agreed" / "model.safetensors.index.json").write_text(json.dumps(index))
     (tmp_path / "agreed" / "model.safetensors").rename(
         tmp_path / "agreed" / "model-00001-of-00001.safetensors"
     )

@@ -89,7 +89,7 @@ def test_all_matrices_are_compact_and_compute_what_float32_does(tmp_path: Path, 
     expected = logits_and_gradients(adapted_model(config, lora, tmp_path, 0))
     for bits, error in ((16, 1e-5), (8, 0.06), (4, 0.5)):
         module = adapted_model(config, lora, tmp_path, 0, to_train=True, bits=bits)
-        assert max(map(distance, logits_and_gradients(module), expected)) < error
+        assert max(map(distance, logits_and_gradients(module), expected, strict=True)) < error
         size = sum(each.nbytes for each in module.parameters() if not each.requires_grad)
         assert size == pytest.approx(frozen_bytes(outline(config), bits), rel=0.08)
 
@@ -149,7 +149,7 @@ def test_a_base_that_bitsandbytes_has_quantised_is_read(tmp_path: Path, options)
         device_map="cpu",
     )
     published.save_pretrained(base := tmp_path / "base")
-    expected = published.dequantize().float()(TOKENS).logits
+    expected = published.dequantize(torch.bfloat16).float()(TOKENS).logits
     config, lora = config_in(base), adapters_of(base)
     assert "quantization_config" not in config and "config.json" in lora.base_files
     # Four bits that are quantised again keep their codes.
@@ -165,8 +165,14 @@ def in_fp8(name: str, values: torch.Tensor) -> dict[str, torch.Tensor]:
 
 
 def in_compressed_tensors(name: str, values: torch.Tensor) -> dict[str, torch.Tensor]:
+    from compressed_tensors.compressors.pack_quantized import pack_to_int32
+
     scale = values.float().abs().amax(1, keepdim=True) / 127
-    return {name: (values / scale).round().to(torch.int8), f"{name}_scale": scale}
+    return {
+        f"{name}_packed": pack_to_int32((values / scale).round().to(torch.int8), 8).contiguous(),
+        f"{name}_scale": scale,
+        f"{name}_shape": torch.tensor(values.shape),
+    }
 
 
 INT8 = {"num_bits": 8, "type": "int", "strategy": "channel", "symmetric": True}
@@ -175,7 +181,7 @@ FORMATS = {
     "compressed-tensors": (
         in_compressed_tensors,
         {
-            "format": "int-quantized",
+            "format": "pack-quantized",
             "quantization_status": "compressed",
             "ignore": ["lm_head", "re:.*gate$"],
             "config_groups": {"all": {"targets": ["Linear"], "weights": INT8}},
@@ -207,7 +213,7 @@ def test_experts_that_were_published_quantised_are_read(tmp_path: Path, method) 
 def test_a_format_that_cannot_be_dequantised_is_named(tmp_path: Path) -> None:
     config = saved(tmp_path)
     with_config(tmp_path, quantization_config={"quant_method": "aqlm"})
-    with pytest.raises(TrainingError, match=r"quantised with aqlm.* base_bits = 4"):
+    with pytest.raises(TrainingError, match=r"quantised with aqlm.*base_bits = 4"):
         load_frozen(config, tmp_path)
 
 
