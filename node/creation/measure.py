@@ -30,6 +30,7 @@ from shoal.training.optim.local_steps import LocalTrainer
 from shoal.training.optim.schedule import Schedule
 from shoal.training.optional import seam
 from shoal.training.privacy.settings import SHARED_DATA_CONFLICT
+from shoal.training.settings import Defaults
 from shoal.training.task import Cursor
 from shoal.training.workload import Data, Workload
 from shoal.training.workloads import describe, for_new_mesh
@@ -59,12 +60,7 @@ def measure(request: MeshRequest) -> tuple[Measurements, Anchor]:
         public = announced_sizes(sizes, Disclosed(request.privacy), parameters)[0]
         workload.settings = workload.settings.model_copy(update={"public_size": public})
     train = node_defaults(workload, [*by_source.values()], request.nodes, ends=parameters.ends)
-    if "base_bits" in train.savings:
-        # The model may not fit into the memory otherwise.
-        bits = {"base_bits": train.savings["base_bits"]}
-        workload.settings = workload.settings.model_copy(update=bits)
-    report_progress("creating the initial weights")
-    model: Any = workload.build(request.seed)
+    model = _built(workload, train, request.seed)
     require_memory(model.size)
     planned, _ = with_request(request, choices, is_pretrained, _trainable(model))
     anchor = first_anchor(model, is_exact=planned.recipe.is_exact)
@@ -101,6 +97,14 @@ def measure(request: MeshRequest) -> tuple[Measurements, Anchor]:
         scales = {parameters.muon_scale, request.mesh.get("muon_scale", 0.0)}
         measured = replace(measured, step_seconds=step_seconds(workload, model, data[0], scales))
     return measured, anchor
+
+
+def _built(workload: Workload, train: Defaults, seed: int) -> Any:
+    """Build the model, whose base may only fit into the memory in the bits chosen for the node."""
+    report_progress("creating the initial weights")
+    if bits := train.savings.get("base_bits"):
+        workload.settings = workload.settings.model_copy(update={"base_bits": bits})
+    return workload.build(seed)
 
 
 def _trainable(model: FlatModel) -> int:
