@@ -77,7 +77,8 @@ CORE_FLOORS = {
     "aggregation": ({"weighting", "strategies"}, {"sums"}, {"sliced"}, {"rules"}),
     "training": (
         {"errors", "task"},
-        {"data", "device", "lora", "process", "scores", "task_name weight_names base_size"},
+        {"base_size", "weight_names"},
+        {"data", "device", "lora", "process", "scores", "task_name"},
         {"models"},
         {"optim", "client", "own_rates"},
         {"privacy"},
@@ -410,7 +411,7 @@ def test_only_one_file_chooses_the_workload(path: Path) -> None:
     types = r"Workload|Corpus|Dataset|Splits|LanguageModel|BuiltinModel|TaskModel"
     marks = r"\b(BUILTIN_TASK|BY_PROGRAMS|TASK_KEY) (not )?in\b|get\((BUILTIN_TASK|BY_PROGRAMS)"
     test = re.search(rf"isinstance\([^()]*({types})\b|{marks}|\.implementation\b", path.read_text())
-    assert not test or path.name == "task_name weight_names base_size.py", f"tests the workload: {test and test[0]}"
+    assert not test or path.name == "task_name.py", f"tests the workload: {test and test[0]}"
 
 
 @for_each([*sources("node/creation"), *ROOT.glob("training/*/plan.py")])
