@@ -94,7 +94,9 @@ class Stored(NamedTuple):
     shape: tuple[int, ...]
 
     def read(self) -> NDArray[np.float32]:
-        """Return its values, as a copy in memory."""
+        """Return its values, as a copy in memory; raises DamagedError for an unusual type."""
+        if self.kind not in TYPES:
+            raise DamagedError(f"{self.file} cannot be read: it has a tensor of type {self.kind}")
         stored: NDArray[Any] = np.memmap(
             self.file, dtype=TYPES[self.kind], mode="r", offset=self.first, shape=self.shape
         )
@@ -182,7 +184,8 @@ def read_tensors(
 def tensors_of(directory: Path) -> dict[str, Stored]:
     """The tensors of a model in one file or several."""
     index = directory / INDEX
-    if not index.is_file():
+    # transformers also prefers the single file.
+    if (directory / MODEL_WEIGHTS).is_file() or not index.is_file():
         return tensors_in(directory / MODEL_WEIGHTS)
     names = sorted(set(json.loads(index.read_bytes())["weight_map"].values()))
     return {name: each for file in names for name, each in tensors_in(directory / file).items()}
@@ -202,7 +205,7 @@ def tensors_in(file: Path) -> dict[str, Stored]:
                 continue
             begin, end = each["data_offsets"]
             kind, shape = each["dtype"], tuple(each["shape"])
-            if end - begin != TYPES[kind].itemsize * math.prod(shape):
+            if kind in TYPES and end - begin != TYPES[kind].itemsize * math.prod(shape):
                 raise ValueError(
                     f"tensor {name} has {end - begin} bytes, which does not match its shape"
                 )

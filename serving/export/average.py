@@ -26,10 +26,7 @@ from shoal.node.storage.history import AVERAGE_FILE as AVERAGE
 from shoal.node.storage.proofs import prove
 from shoal.node.verify.verify import Proof
 from shoal.training.models.checkpoint_values import shards_of
-from shoal.training.models.config import ADAPTER_CONFIG
-
-# Names that configurations use for the type of the weights.
-DTYPES = ("dtype", "torch_dtype")
+from shoal.training.models.config import ADAPTER_CONFIG, DTYPES
 
 
 def average(

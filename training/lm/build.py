@@ -11,7 +11,7 @@ from shoal.training.errors import TrainingError
 from shoal.training.lora import Lora
 from shoal.training.models.adapters import add_adapters
 from shoal.training.models.build import ModelFactory, count, seeded
-from shoal.training.models.config import ADAPTER_CONFIG, MASKED_SUFFIX, is_masked_lm
+from shoal.training.models.config import ADAPTER_CONFIG, MASKED_SUFFIX, MULTIMODAL, is_masked_lm
 from shoal.training.models.frozen import STORAGE_DTYPE, freeze
 
 
@@ -95,6 +95,13 @@ def _factory(config: Mapping[str, Any]) -> ModelFactory:
     model_type, masked = str(config.get("model_type", "")), is_masked_lm(config)
     masked_names = modeling_auto.MODEL_FOR_MASKED_LM_MAPPING_NAMES
     known = masked_names if masked else modeling_auto.MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
+    is_whole = config.get(MULTIMODAL) or model_type not in known
+    if (
+        not masked
+        and is_whole
+        and model_type in modeling_auto.MODEL_FOR_MULTIMODAL_LM_MAPPING_NAMES
+    ):
+        return ModelFactory("AutoModelForMultimodalLM", config)
     if model_type not in known:
         objective, examples = ("masked", ["bert"]) if masked else ("causal", ["gpt2", "llama"])
         similar = difflib.get_close_matches(model_type, sorted(known), n=3, cutoff=0.5)

@@ -23,7 +23,7 @@ from shoal.training.lm.output_loss import (
 from shoal.training.lm.packing import Packed, SoftLabels
 from shoal.training.lm.shared_prefixes import attention_mask, has_shared, without_repeated_prefixes
 from shoal.training.lm.unpacking import unpacked
-from shoal.training.models.config import IGNORE_INDEX, MASKED_SUFFIX
+from shoal.training.models.config import IGNORE_INDEX, MASKED_SUFFIX, MULTIMODAL
 from shoal.training.models.flat_model import FlatModel
 from shoal.training.models.frozen import is_compact
 from shoal.training.models.inspection import (
@@ -49,11 +49,11 @@ class LanguageModel(FlatModel):
     """The loss is the mean cross-entropy in nats per predicted token."""
 
     def __init__(self, module: torch.nn.Module, device: torch.device | None = None) -> None:
-        super().__init__(module, device)
+        config: Any = module.config
+        super().__init__(module, device, sends_kept=not getattr(config, MULTIMODAL, False))
         self.vocabulary_size = int(getattr(text_config(module), "vocab_size", 0))
         # The maximum number of tokens in a sequence, if limited.
         self.context_length = context_length(module)
-        config: Any = module.config
         is_masked = type(module).__name__.endswith(MASKED_SUFFIX)
         self.mask_token: int | None = int(config.mask_token_id) if is_masked else None
         end = getattr(config, "eos_token_id", None)

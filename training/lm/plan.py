@@ -1,6 +1,8 @@
 """Configure a language model for a new mesh: its tokenizer and adapters."""
 
-from collections.abc import Mapping
+import json
+from collections.abc import Collection, Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -9,6 +11,8 @@ import torch
 from shoal.training.errors import TrainingError
 from shoal.training.lm.document_tokens import KEY as DOCUMENT_TOKENS
 from shoal.training.lm.document_tokens import DocumentTokens
+from shoal.training.lm.targets import usual_targets, within_text
+from shoal.training.lm.text_part import is_multimodal
 from shoal.training.lm.tokenizer import (
     TOKENIZER_FILE,
     ByteTokenizer,
@@ -18,8 +22,14 @@ from shoal.training.lm.tokenizer import (
 )
 from shoal.training.lm.tokenizer_files import model_files
 from shoal.training.lora import USUAL_ADAPTERS, Lora, last_layers
-from shoal.training.models.config import BY_PROGRAMS, as_trained, default_config, is_masked_lm
-from shoal.training.models.inspection import bypassed_layers, layers_of, output_layer
+from shoal.training.models.config import (
+    BY_PROGRAMS,
+    MULTIMODAL,
+    as_trained,
+    default_config,
+    is_masked_lm,
+)
+from shoal.training.models.inspection import layers_of
 from shoal.training.privacy.plan import ADAPTERS, LAST_SHARE
 from shoal.training.workload import ModelRequest
 
@@ -54,10 +64,24 @@ def with_tokenizer(
     return model, tokenizer, files
 
 
-def plan_adapters(request: ModelRequest, module: torch.nn.Module, *, masked: bool) -> Lora | None:
-    """Return the requested adapters, with defaults for this model; raises TrainingError."""
-    from transformers.pytorch_utils import Conv1D
+def with_model_class(config: Mapping[str, Any], request: ModelRequest) -> dict[str, Any]:
+    """Mark a multimodal model, unless it continues a mesh that had only the class for text."""
+    earlier = request.adapters.parent if request.adapters else request.base
+    marked = is_multimodal(config)
+    if marked and earlier is not None:
+        saved = json.loads((earlier / "config.json").read_bytes())
+        is_from_mesh = DOCUMENT_TOKENS in saved or request.adapters is not None
+        marked = MULTIMODAL in saved or not is_from_mesh
+    return {**config, MULTIMODAL: True} if marked else dict(config)
 
+
+def plan_adapters(
+    request: ModelRequest, module: torch.nn.Module, *, masked: bool, unused: Collection[str] = ()
+) -> Lora | None:
+    """Return the requested adapters, with defaults for this model; raises TrainingError.
+
+    `unused` names the parameters that text does not use.
+    """
     # DP noise overwhelms a full model, so use adapters unless the user planned the run.
     is_implied = request.privacy and request.base and not request.privacy_is_planned
     if request.lora is None and not is_implied:
@@ -76,13 +100,8 @@ def plan_adapters(request: ModelRequest, module: torch.nn.Module, *, masked: boo
                 "program can train; pass it to shoal.create_mesh in Python"
             )
         raise TrainingError("[lora] modules_to_save applies only to built-in tasks; remove it")
-    excluded = {output_layer(module), *bypassed_layers(module, "dt_proj", "out_proj")}
-    targets = {
-        name.rpartition(".")[2]
-        for name, each in module.named_modules()
-        if isinstance(each, torch.nn.Linear | Conv1D) and each not in excluded
-    }
-    table = {**USUAL_ADAPTERS, "target_modules": sorted(targets), "base": request.base_name}
+    targets = usual_targets(module, unused)
+    table = {**USUAL_ADAPTERS, "target_modules": targets, "base": request.base_name}
     total = len([*layers_of(module)])
     if request.privacy is not None and not masked:
         table |= ADAPTERS
@@ -94,4 +113,7 @@ def plan_adapters(request: ModelRequest, module: torch.nn.Module, *, masked: boo
             source = "the checkpoint" if request.adapters else "[lora] layers"
             raise TrainingError(f"{source} already determines the adapted layers; remove --layers")
         table["layers"] = [*range(total - top, total)] if 0 < top < total else None
-    return Lora.for_base(request.base, {**table, **(request.lora or {})})
+    lora = Lora.for_base(request.base, {**table, **(request.lora or {})})
+    if request.adapters is not None:
+        return lora
+    return replace(lora, target_modules=within_text(module, lora.target_modules, unused))

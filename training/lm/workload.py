@@ -38,6 +38,7 @@ from shoal.training.lm.shared_corpus import part_of
 from shoal.training.lm.shuffled_epochs import CORPUS_TOKENS_MAX, ShuffledEpochs, default_step_tokens
 from shoal.training.lm.step_memory import prefers_float32_base
 from shoal.training.lm.summary import Summary
+from shoal.training.lm.text_part import other_parts
 from shoal.training.lm.tokenizer import Tokenizer, load_tokenizer
 from shoal.training.lm.trial import require_learning
 from shoal.training.models.activation_cache import ActivationCache
@@ -90,11 +91,12 @@ class LanguageWorkload(Workload):
         config, tokenizer, files = plan.with_tokenizer(
             request.config, request.base or request.tokenizer
         )
-        module, masked = outline(config), is_masked_lm(config)
-        lora = plan.plan_adapters(request, module, masked=masked)
+        config = plan.with_model_class(config, request)
+        module, masked, unused = outline(config), is_masked_lm(config), other_parts(config)
+        lora = plan.plan_adapters(request, module, masked=masked, unused=unused)
         if lora is None:
             config.pop(KEPT_TENSORS, None)
-            config |= {KEPT_TENSORS: kept} if (kept := tensors_to_keep(module)) else {}
+            config |= {KEPT_TENSORS: kept} if (kept := tensors_to_keep(module, unused)) else {}
         facts = LanguageFacts(
             parameters=count(module),
             is_masked=masked,

@@ -10,7 +10,7 @@ import warnings
 from collections import defaultdict
 from collections.abc import Iterator
 from itertools import chain
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
@@ -19,6 +19,53 @@ from shoal.training.lora import Lora
 from shoal.training.models.frozen import STORAGE_DTYPE, FrozenLinear
 
 SAMPLED_VALUES = 1 << 16
+# peft's name for a model's only adapter.
+ADAPTER = "default"
+
+
+class Update(NamedTuple):
+    """What one of peft's layers adds to a tensor: scale * left @ right, for each expert if any."""
+
+    layer: Any
+    left: torch.Tensor
+    right: torch.Tensor
+    scale: float
+
+    @property
+    def wraps_parameter(self) -> bool:
+        """Whether the layer changes the tensor itself, rather than the output of a module."""
+        return hasattr(self.layer, "parameter_name")
+
+    def rows(self, rows: slice) -> torch.Tensor:
+        """Return some rows of the update."""
+        right = self.right[rows] if self.right.dim() == 3 else self.right
+        return self.scale * (self.left[rows] @ right)
+
+
+def updates_of(module: torch.nn.Module) -> dict[str, Update]:
+    """Return the updates of a model's adapters, by the names of the base model's tensors."""
+    updates = {}
+    layer: Any
+    for name, layer in module.named_modules():
+        if hasattr(layer, "base_layer") and hasattr(layer, "lora_A"):
+            own = getattr(layer, "parameter_name", "weight")
+            tensor = f"{name.replace('.base_layer', '')}.{own}"
+            left, right = (each.detach() for each in _factors(layer))
+            updates[tensor] = Update(layer, left, right, layer.scaling[ADAPTER])
+    return updates
+
+
+def _factors(layer: Any) -> tuple[torch.Tensor, torch.Tensor]:
+    if ADAPTER in layer.lora_embedding_A:
+        return layer.lora_embedding_A[ADAPTER].T, layer.lora_embedding_B[ADAPTER].T
+    if hasattr(layer, "parameter_name") and layer.get_param().dim() == 3:
+        return layer.get_delta_factors(ADAPTER)[:2]  # type: ignore[no-any-return]
+    down, up = layer.lora_A[ADAPTER].weight, layer.lora_B[ADAPTER].weight
+    if down.dim() > 2:
+        # A convolution is small enough for its whole update.
+        whole = layer.get_delta_weight(ADAPTER) / layer.scaling[ADAPTER]
+        return whole, torch.eye(whole.shape[-1])
+    return (down.T, up.T) if getattr(layer, "fan_in_fan_out", False) else (up, down)
 
 
 def merged_parameters(module: torch.nn.Module) -> Iterator[tuple[str, torch.Tensor]]:

@@ -55,13 +55,8 @@ class ModelFactory:
 
     def load(self, directory: Path, dtype: torch.dtype, **options: Any) -> tuple[Any, Any]:
         """Return the model in a directory, and transformers' report of mismatched tensors."""
-        import transformers
-
         _require_size(count(self.outline()))
-        logs: Any = transformers.logging
-        logs.disable_progress_bar()
-        # Callers check the report instead, in which a new head is no reason for a warning.
-        logs.set_verbosity_error()
+        silence_loading()
         with _converting(str(directory)):
             module, report = self._auto_class.from_pretrained(
                 directory,
@@ -73,6 +68,15 @@ class ModelFactory:
                 **options,
             )
         return module, report
+
+
+def silence_loading() -> None:
+    """Turn off the progress bars and warnings of transformers. Callers check what it loaded."""
+    import transformers
+
+    logs: Any = transformers.logging
+    logs.disable_progress_bar()
+    logs.set_verbosity_error()
 
 
 def count(module: torch.nn.Module) -> int:

@@ -15,8 +15,13 @@ GENERATION_CONFIG = "generation_config.json"
 TOKENIZER_CONFIG = "tokenizer_config.json"
 TEMPLATE = "chat_template.jinja"
 MASKED_SUFFIX = "ForMaskedLM"
+# The type of the weights, by its name in transformers 5 and the one before.
+DTYPES = ("dtype", "torch_dtype")
 # Names the tensors that members share without training them (flat_model.py).
 KEPT_TENSORS = "kept_tensors"
+# Marks a multimodal language model that is built as the class in which it was published, and whose
+# other parts are not trained (lm/text_part.py). Older meshes have AutoModelForCausalLM's class.
+MULTIMODAL = "shoal_multimodal"
 # Marks a model that only user programs can train.
 BY_PROGRAMS = "shoal_by_programs"
 # In such a model: the settings of the Transformers models inside a custom module, and the scales of
@@ -82,9 +87,7 @@ def as_trained(config: Mapping[str, Any]) -> dict[str, Any]:
         if name not in ("_name_or_path", LOCAL) and not names_other_code(name)
     }
     for name, value in kept.items():
-        if name in ("dtype", "torch_dtype") and value is not None:
-            kept[name] = "float32"
-        elif name.endswith("_config") and isinstance(value, Mapping):
+        if name.endswith("_config") and isinstance(value, Mapping):
             kept[name] = as_trained(value)
     rope = kept.get("rope_parameters")
     if isinstance(rope, Mapping) and "rope_theta" in rope:
@@ -92,7 +95,18 @@ def as_trained(config: Mapping[str, Any]) -> dict[str, Any]:
         kept.setdefault("rope_theta", rope["rope_theta"])
         if rope.get("rope_type", "default") != "default":
             kept.setdefault("rope_scaling", {**rope})
-    return kept
+    return with_dtype(kept, "float32")
+
+
+def with_dtype(config: Mapping[str, Any], dtype: str) -> dict[str, Any]:
+    """Return a configuration that names this type wherever it or its parts name one."""
+    changed = dict(config)
+    for name, value in config.items():
+        if name in DTYPES and value is not None:
+            changed[name] = dtype
+        elif name.endswith("_config") and isinstance(value, Mapping):
+            changed[name] = with_dtype(value, dtype)
+    return changed
 
 
 def labels_of(config: Mapping[str, Any]) -> tuple[str, ...]:

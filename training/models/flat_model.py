@@ -10,7 +10,7 @@ experts. These kept tensors follow the parameters in the vector.
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
@@ -29,12 +29,14 @@ PIECE_VALUES = 1 << 20
 BFLOAT16_WIDTH = 256
 
 
-def tensors_to_keep(module: torch.nn.Module) -> list[str]:
-    """Return the names of tensors that a module uses but does not train.
+def tensors_to_keep(module: torch.nn.Module, unused: Collection[str] = ()) -> list[str]:
+    """Return the names of tensors that a module uses but does not train, and `unused` ones.
 
     Excludes integers, which a float32 vector cannot hold.
     """
-    fixed = [name for name, each in module.named_parameters() if not each.requires_grad]
+    fixed = [
+        name for name, each in module.named_parameters() if not each.requires_grad or name in unused
+    ]
     saved = module.state_dict().keys()
     buffers = [
         name

@@ -14,9 +14,45 @@ CPU_ROUNDING, GPU_ROUNDING = 1e-4, 3e-2
 
 
 def layers_of(module: torch.nn.Module) -> Iterator[torch.nn.Module]:
-    """Yield the model's hidden layers. Decoder layers come after encoder layers."""
+    """Yield the model's hidden layers. Decoder layers come after encoder layers.
+
+    Of a multimodal language model, these are the layers for text.
+    """
+    yield from _layers(_text_stack(module), _other_models(module))
+
+
+def _layers(module: torch.nn.Module, skipped: set[torch.nn.Module]) -> Iterator[torch.nn.Module]:
     for each in module.children():
-        yield from each if isinstance(each, torch.nn.ModuleList) else layers_of(each)
+        if each not in skipped:
+            yield from each if isinstance(each, torch.nn.ModuleList) else _layers(each, skipped)
+
+
+def _text_stack(module: Any) -> torch.nn.Module:
+    """Return the decoder of a multimodal language model, and any other model as it is."""
+    stack: torch.nn.Module = module.get_decoder() if _is_multimodal(module) else module
+    return stack
+
+
+def _other_models(module: Any) -> set[torch.nn.Module]:
+    """Return the modules of a multimodal language model's encoders for images and sound."""
+    if not _is_multimodal(module):
+        return set()
+    config = module.config
+    parts = {type(getattr(config, name, None)) for name in config.sub_configs}
+    others = parts - {type(text_config(module)), type(None)}
+    models = (each for each in module.modules() if type(getattr(each, "config", None)) in others)
+    return {each for model in models for each in model.modules()}
+
+
+def _is_multimodal(module: Any) -> bool:
+    config = getattr(module, "config", None)
+    if not hasattr(module, "can_generate") or getattr(config, "is_encoder_decoder", False):
+        return False
+    from transformers.models.auto.modeling_auto import MODEL_FOR_MULTIMODAL_LM_MAPPING_NAMES
+
+    return (
+        module.can_generate() and module.config.model_type in MODEL_FOR_MULTIMODAL_LM_MAPPING_NAMES
+    )
 
 
 def output_layer(module: torch.nn.Module) -> torch.nn.Module | None:
@@ -54,8 +90,9 @@ def context_length(module: torch.nn.Module) -> int | None:
     """
     declared = getattr(text_config(module), "max_position_embeddings", None)
     limits = [] if declared is None else [int(declared)]
-    for name, table in module.named_modules():
-        if isinstance(table, torch.nn.Embedding) and POSITIONS.search(name):
+    others = _other_models(module)
+    for name, table in _text_stack(module).named_modules():
+        if isinstance(table, torch.nn.Embedding) and POSITIONS.search(name) and table not in others:
             unused = getattr(table, "offset", None)
             is_learned = "Sinusoidal" not in type(table).__name__
             if unused is None and is_learned and table.padding_idx is not None:

@@ -96,6 +96,13 @@ def _require_text_model(config: Mapping[str, Any]) -> None:
         modeling_auto.MODEL_FOR_SEQ_TO_SEQ_CAUSAL_LM_MAPPING_NAMES,
     )
     if model_type in CONFIG_MAPPING and model_type not in chain(*supported):
+        if model_type in modeling_auto.MODEL_FOR_MULTIMODAL_LM_MAPPING_NAMES:
+            if not config.get("is_encoder_decoder"):
+                return
+            raise TrainingError(
+                f"a {model_type} model has an encoder for images or sound and a separate decoder, "
+                f"so it cannot be trained on text alone; {advice}"
+            )
         raise TrainingError(
             f"no built-in task supports {model_type} models; Shoal has tasks for text models, "
             f"image classifiers and Whisper; {advice}"
