@@ -128,7 +128,7 @@ DISCLOSURES = (
             # Unless another entry says otherwise, this is a constant.
             "genesis.founders": "shard_tokens",
             "config": "shoal_kind shoal_task shoal_by_programs shoal_submodels "
-            "shoal_adapter_scales shoal_untied shoal_local shoal_no_model",
+            "shoal_adapter_scales shoal_untied shoal_local shoal_no_model shoal_multimodal",
         },
     ),
     Disclosure(

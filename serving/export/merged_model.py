@@ -57,7 +57,7 @@ class TrainedModel:
         for update in self.updates.values():
             if update.wraps_parameter:
                 # peft would compute the sum for all experts at once.
-                update.layer.forward = update.layer.base_layer.forward
+                update.layer.forward = update.layer.get_base_layer().forward
 
     @property
     def precision(self) -> str:

@@ -1,0 +1,111 @@
+"""A merged export is its base with other values, and a wrong one is never written."""
+
+import json
+
+import pytest
+import torch
+
+from shoal.node.common.errors import UserError
+from shoal.node.settings.presets import Preset
+from shoal.serving.export import merged_model, stored_weights
+from shoal.serving.export.whole_model import write_whole
+from shoal.training.models.adapters import Update
+from tests.architectures.walk import (
+    Model,
+    create,
+    published,
+    tensors_in,
+    train,
+    write_base,
+    write_text,
+)
+
+peft = pytest.importorskip("peft", reason="the extra `lora` is not installed")
+
+EXPERTS = ["q_proj", "gate_proj", "up_proj", "down_proj"]
+
+
+def tuned(place, model, targets=None, **changes):
+    """Return a base in several bfloat16 files, and a checkpoint of its adapters."""
+    base, text = (
+        write_base(place / "base", model, torch.bfloat16, "30KB", **changes),
+        write_text(place),
+    )
+    preset = Preset(lora={"target_modules": targets} if targets else {})
+    return base, train(create(place / "mesh", base, text, lora=True, preset=preset), base, text)[1]
+
+
+@pytest.fixture(scope="module")
+def multimodal(tmp_path_factory):
+    return tuned(tmp_path_factory.mktemp("tuned"), Model("image-text", "qwen3_5"))
+
+
+@pytest.mark.parametrize(
+    ("model", "targets"),
+    [
+        (Model("causal", "qwen3_moe"), EXPERTS),
+        (Model("causal", "mistral"), ["embed_tokens", "lm_head", "v_proj"]),
+        (Model("image-text", "mistral3"), ["q_proj"]),
+    ],
+    ids=str,
+)
+def test_only_the_adapted_values_change(tmp_path, monkeypatch, model, targets):
+    base, checkpoint = tuned(tmp_path, model, targets)
+    (base / "preprocessor_config.json").write_text("{}")
+    monkeypatch.setattr("shoal.training.models.unread_weights.BLOCK_VALUES", 300)
+    sizes, read = [], stored_weights._read
+    monkeypatch.setattr(stored_weights, "_read", lambda it: sizes.append(it.shape) or read(it))
+    write_whole(checkpoint, out := tmp_path / "out", base=base, trust=None)
+
+    assert {each.name for each in base.iterdir()} <= {each.name for each in out.iterdir()}
+    assert json.loads((out / "config.json").read_text())["dtype"] == "bfloat16"
+    before, after = tensors_in(base), tensors_in(out)
+    assert {name: (it.shape, it.dtype) for name, it in after.items()} == {
+        name: (it.shape, it.dtype) for name, it in before.items()
+    }
+    changed = {name for name in before if not torch.equal(before[name], after[name])}
+    assert {name.split(".")[-2] for name in changed} == set(targets)
+    assert not any("vision" in name for name in changed)
+    # No more than one expert's matrix is read at once.
+    assert max(map(torch.Size.numel, map(torch.Size, sizes))) <= 48 * 32
+    by_peft = peft.PeftModel.from_pretrained(published(base), checkpoint).merge_and_unload()
+    expected, found = by_peft.state_dict(), published(out).state_dict()
+    torch.testing.assert_close(found, expected, rtol=2**-8, atol=1e-7)
+
+
+def refusal(checkpoint, base, directory):
+    with pytest.raises(UserError) as refused:
+        write_whole(checkpoint, directory / "out", base=base, trust=None)
+    assert not [*directory.glob("*out*")]
+    return str(refused.value)
+
+
+def test_a_tensor_that_was_not_written_is_found(multimodal, tmp_path, monkeypatch):
+    base, checkpoint = multimodal
+    monkeypatch.setattr(stored_weights, "_write", lambda *_: None)
+    assert "differs from the trained one in the tensor" in refusal(checkpoint, base, tmp_path)
+
+
+def test_an_update_that_peft_computes_otherwise_is_found(multimodal, tmp_path, monkeypatch):
+    base, checkpoint = multimodal
+    rows = Update.rows
+    monkeypatch.setattr(Update, "rows", lambda self, some: rows(self, some) / 2)
+    assert "differs from the trained one in the output" in refusal(checkpoint, base, tmp_path)
+
+
+def test_a_change_outside_the_adapted_layers_is_found(multimodal, tmp_path, monkeypatch):
+    base, checkpoint = multimodal
+
+    def write_wrongly(trained, directory):
+        merged_model.write_merged(trained, directory)
+        written = stored_weights.StoredWeights(published(base), directory)
+        written.write("lm_head.weight", slice(None), 1.01 * written.read("lm_head.weight"))
+
+    monkeypatch.setattr("shoal.serving.export.whole_model.write_merged", write_wrongly)
+    assert "differs from the trained one in its logits" in refusal(checkpoint, base, tmp_path)
+
+
+def test_an_adapter_of_a_tied_tensor_is_not_merged_into_both_layers(tmp_path):
+    model = Model("causal", "llama")
+    base, checkpoint = tuned(tmp_path, model, ["lm_head"], tie_word_embeddings=True)
+    assert "also uses that tensor as model.embed_tokens" in refusal(checkpoint, base, tmp_path)
