@@ -66,8 +66,6 @@ class ModelFactory:
 
         With `is_mapped`, weights that need no conversion stay in their files' pages.
         """
-        import transformers
-
         outline = self.outline()
         # A value takes at least a bit, so that only a model that is really this large passes.
         if count(outline) > 8 * weight_bytes(directory):
@@ -77,10 +75,7 @@ class ModelFactory:
             setattr(config, QUANTIZATION, quantisation)
         unchanged = dict.fromkeys(outline.state_dict() if is_mapped else (), dtype)
         tensors = pretrained_tensors(directory, unchanged)
-        logs: Any = transformers.logging
-        logs.disable_progress_bar()
-        # Callers check the report instead, in which a new head is no reason for a warning.
-        logs.set_verbosity_error()
+        silence_loading()
         with _converting(str(directory)), one_at_a_time():
             # Given a directory, the library could also read files that no hash covers.
             module, report = type(outline).from_pretrained(
@@ -96,6 +91,15 @@ class ModelFactory:
             with _converting(str(directory)), suppress(OSError):
                 module.generation_config = module.generation_config.from_pretrained(directory)
         return module, report
+
+
+def silence_loading() -> None:
+    """Turn off the progress bars and warnings of transformers. Callers check what it loaded."""
+    import transformers
+
+    logs: Any = transformers.logging
+    logs.disable_progress_bar()
+    logs.set_verbosity_error()
 
 
 def count(module: torch.nn.Module) -> int:
