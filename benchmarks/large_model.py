@@ -1,6 +1,7 @@
 """Two members fine-tune a large chat model on different parts of MedQuAD. Prints JSON lines.
 
     python -m benchmarks.large_model [--model hub:NAME] [--examples 80] [--epochs 2] [--data FOLDER]
+    python -m benchmarks.large_model --parameters 10e9
 
 Each member has the questions of one web site, with the start of their answers. After the run, the
 best checkpoint is verified, scored against the base model on questions from other pages of each
@@ -8,6 +9,11 @@ site, and questioned through `shoal generate`, `shoal serve` and as a GGUF file.
 stages prints its time and its peak resident memory. --data is as in public.py.
 
 Exits with 1 unless the checkpoint has a lower loss than the base on both sites.
+
+With --parameters, a mixture of experts with so many random parameters runs a secure job instead
+(random_experts.py). That needs 4 bytes of disk a parameter. It exits with 1 unless the site takes
+at most 1 byte of memory a parameter plus 3 GiB, the estimate is within 15%, and the export takes at
+most 4 GiB.
 """
 
 import argparse
@@ -22,6 +28,7 @@ from typing import Any
 
 import httpx
 
+from benchmarks import random_experts
 from benchmarks.federated.datasets import Example, medquad
 from benchmarks.federated.nodes import POLL_S, Mesh
 from benchmarks.federated.pretrained import Chat
@@ -182,10 +189,13 @@ def main() -> int:
     parser.add_argument("--epochs", type=int, default=2)
     parser.add_argument("--data", type=Path, metavar="FOLDER", help="read MedQuAD from here")
     parser.add_argument("--keep", type=Path, metavar="FOLDER", help="a new folder for all files")
+    parser.add_argument("--parameters", type=float, help="of a random mixture of experts")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as temporary:
         folder = (options.keep or Path(temporary)).resolve()
         folder.mkdir(parents=True, exist_ok=True)
+        if options.parameters:
+            return int(not random_experts.measure(folder, options.parameters))
         return int(not measure(folder, options))
 
 

@@ -438,7 +438,9 @@ def check(
     own, _ = without_consent(without_consent(parse_overrides(settings))[0], EXACT_RESULTS)
     with progress_bar("checking"):
         facts = jobs_of(directory).check(job, base=base, task=task, strategy=strategy, settings=own)
-    answer(facts, [*_data_lines(facts), f"this site can run job {facts['name']}"], as_json=as_json)
+    needs = (it for it in facts["statements"] if it["label"] in ("memory", "disk"))
+    lines = [*_data_lines(facts), *(f"{each['label']}: {each['text']}" for each in needs)]
+    answer(facts, [*lines, f"this site can run job {facts['name']}"], as_json=as_json)
 
 
 @job_commands.command()

@@ -26,7 +26,7 @@ from shoal.jobs.view import has_ended, state_line
 from shoal.node.common.errors import UserError
 from shoal.node.common.grpc_environment import configure_grpc
 from shoal.node.membership.join import MissingOptionsError
-from shoal.node.settings.hub import base_setting
+from shoal.node.settings.hub import PREFIX
 
 if TYPE_CHECKING:
     from shoal.analysis.result import Result
@@ -392,7 +392,7 @@ class Jobs:
         """
         found = self.site.job(job)
         consent.require_open(self.site, found)
-        checked = self._check_data(found, **options)
+        checked = self._check_data(found, **options, downloads=False)
         if found.decision(self.site.id) != "accepted":
             keep_data_check(self.site.place(found), checked)
         return self._facts(found, True) | {"data": [*checked.summary, *checked.overlaps]}
@@ -439,13 +439,17 @@ class Jobs:
         strategy: str | None = None,
         settings: Mapping[str, object] | None = None,
         beside: Sequence[Job] = (),
+        downloads: bool = True,
     ) -> DataCheck:
         settings = settings or {}
         if other := sorted(n for n in settings if not n.startswith("train.") or n == "train.data"):
             raise UserError(f"--set {other[0]}: a job takes this from the node or from its dataset")
-        options = {"train.base": base_setting(Path(base) if base else None), "train.task": task}
+        # A model of the Hub is downloaded only once the job is known to fit.
+        if base and not str(base).startswith(PREFIX):
+            base = Path(base).resolve()
+        options = {"train.base": str(base) if base else None, "train.task": task}
         try:
-            site = replace(self.site, accepting=beside)
+            site = replace(self.site, accepting=beside, downloads=downloads)
             return consent.check_data(
                 site, job, {**options, "train.strategy": strategy, **settings}
             )

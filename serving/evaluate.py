@@ -92,7 +92,9 @@ def evaluate(
     options |= {"sequence": sequence} if sequence else {}
     options |= {"task": task} if task and ":" in task else {}
     base = own_base(checkpoint, base)
-    workload, module = open_checkpoint(checkpoint, base, config, compact=True, **options)
+    workload, module = open_checkpoint(
+        checkpoint, base, config, compact=True, may_quantise=True, **options
+    )
     source = local_data(data) if describe(config).reads_data else data
     report_progress(f"scoring {data}")
     return Result(checkpoint, data, *workload.evaluate_source(module, source, device))

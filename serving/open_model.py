@@ -10,6 +10,7 @@ import torch
 
 from shoal.analysis.result_file import is_result
 from shoal.node.common.errors import PeerError, UserError
+from shoal.node.common.memory import available_bytes
 from shoal.node.storage.base_model import adapters_of, own_base, own_settings
 from shoal.node.storage.checkpoint_dirs import reading
 from shoal.node.storage.checkpoint_heights import GGUF_WEIGHTS
@@ -19,7 +20,9 @@ from shoal.node.storage.releases import find_release
 from shoal.node.storage.results import open_fit
 from shoal.recipe.recipe import Recipe
 from shoal.serving.model_files import NO_GGUF, read_configuration
+from shoal.training.base_size import BASE_SHARE, BaseSize
 from shoal.training.compress import low_rank
+from shoal.training.errors import fall_back
 from shoal.training.lm.model import LanguageModel
 from shoal.training.lm.tokenizer import Tokenizer, load_tokenizer
 from shoal.training.lora import require_base
@@ -37,6 +40,7 @@ def open_checkpoint(
     config: Mapping[str, Any] | None = None,
     *,
     compact: bool = False,
+    may_quantise: bool = False,
     **options: Any,
 ) -> tuple[Workload, Any]:
     """Return a checkpoint's workload, and its module on the CPU in evaluation mode.
@@ -48,11 +52,13 @@ def open_checkpoint(
         base: The directory of the base model, for a checkpoint of adapters.
         config: Replaces the checkpoint's configuration.
         compact: Whether the frozen weights of a large model may stay in bfloat16.
+        may_quantise: Whether its base model may be quantised, if the memory is short otherwise.
         options: Fields of TrainingOptions.
     """
     config, lora = config or read_configuration(directory), adapters_of(directory)
     options |= {"base": str(require_base(lora, base))} if lora else {}
     options |= {"recipe": _recipe_of(directory), "tokenizer": str(directory)}
+    options |= _fitting_bits(config) if lora and may_quantise else {}
     settings = WorkloadSettings(model=dict(config), lora=lora, **options)
     workload = workload_of(settings)
     if (directory / GGUF_WEIGHTS).is_file():
@@ -68,6 +74,18 @@ def open_checkpoint(
             loader = workload_of(settings.model_copy(update=stored))
         module = loader.open_compact(directory) if compact else loader.open(directory)
     return workload, module.eval()
+
+
+def _fitting_bits(config: Mapping[str, Any]) -> dict[str, int]:
+    """Return the option that makes a base model fit into the free memory, if it needs one."""
+    size, room = BaseSize.of(config), BASE_SHARE * available_bytes()
+    if size is None or 2 * size.in_16_bits <= room:
+        return {}
+    if size.in_16_bits <= room:
+        return {"base_bits": 16}
+    bits = 8 if size.in_8_bits <= room else 4
+    fall_back(f"the base model is quantised to {bits} bits, since it would not fit into the memory")
+    return {"base_bits": bits}
 
 
 def served_configuration(directory: Path) -> Mapping[str, Any]:

@@ -1,7 +1,7 @@
 """What a base model takes on a disk and in memory, known before it is downloaded.
 
-The creator of a mesh records this in the model's configuration. It only informs the other members:
-nothing is allocated by it. Does not import torch.
+The creator of a mesh records this in the model's configuration. Other members only plan with it, and
+allocate nothing by it. Does not import torch.
 """
 
 from collections.abc import Mapping
@@ -10,6 +10,8 @@ from typing import Annotated, Any, Self
 from pydantic import BaseModel, Field, ValidationError
 
 KEY = "shoal_base_size"
+# The share of the memory that a base model may take if the rest of a step is unknown.
+BASE_SHARE = 0.75
 _Bytes = Annotated[int, Field(ge=0, lt=1 << 60)]
 
 

@@ -60,6 +60,8 @@ class Site:
     allows_exact: bool = False
     # The other jobs that the operator accepts with this command.
     accepting: Sequence[Job] = ()
+    # Whether checking a job may download its base model.
+    downloads: bool = True
 
     @classmethod
     def load(cls, directory: Path) -> Self:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from shoal.jobs.core.job import Job
 from shoal.jobs.core.site import Site
-from shoal.node.settings.hub import PREFIX, base_setting
+from shoal.node.settings.hub import PREFIX
 
 JobsById = Mapping[str, Job]
 
@@ -28,11 +28,11 @@ def base_for(site: Site, name: str, job_id: str | None) -> str:
 
 
 def _allowed_base(allowed: Iterable[str], name: str) -> str:
-    """Return the directory of a base model that the policy allows, or ""."""
+    """Return the directory or hub:NAME of a base model that the policy allows, or ""."""
     for each in allowed:
         if os.path.isabs(each) and Path(each).name == name.rpartition("/")[2]:
             return each
         # Any other name is that of a directory on the proposer's machine.
         if "/" in name and fnmatchcase(name, each.removeprefix(PREFIX)):
-            return base_setting(Path(PREFIX + name)) or ""
+            return PREFIX + name
     return ""

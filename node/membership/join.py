@@ -16,7 +16,7 @@ import structlog
 
 from shoal.consensus.ledger.invitations import JOINING, Invitation
 from shoal.node.common.errors import UserError
-from shoal.node.common.memory import gib, require_memory
+from shoal.node.common.memory import gib, needed_bytes, require_memory
 from shoal.node.common.owner import make_private
 from shoal.node.common.progress import report_progress
 from shoal.node.common.proxy import Proxy
@@ -30,6 +30,7 @@ from shoal.node.settings.node_settings import TrainSettings, load_settings, writ
 from shoal.node.settings.presets import Preset, with_preset
 from shoal.node.settings.strategies import installed_strategy
 from shoal.node.storage.genesis import Genesis
+from shoal.training.base_size import BaseSize
 from shoal.training.errors import TrainingError
 from shoal.training.settings import TrainingOptions
 from shoal.training.workloads import Suggestion, suggest, suggest_for_program
@@ -67,7 +68,7 @@ def require_options(genesis: Genesis, chosen: Mapping[str, Any], *, of: str = "m
     has_program = bool(chosen.get("train.program"))
     if genesis.lora is not None and not chosen.get("train.base") and not has_program:
         name = genesis.lora.base
-        needs.append(f"fine-tunes the model {name}")
+        needs.append(f"fine-tunes the model {name}{_size_of_base(genesis)}")
         # A local directory on the creator's machine cannot be suggested here.
         options["--base"] = f"{PREFIX}{name}" if "/" in name else ""
     if ":" in (task := genesis.workload.task) and not chosen.get("train.task"):
@@ -84,6 +85,16 @@ def require_options(genesis: Genesis, chosen: Mapping[str, Any], *, of: str = "m
             )
     if options:
         raise MissingOptionsError(f"this {of} {' and '.join(needs)}", options)
+
+
+def _size_of_base(genesis: Genesis) -> str:
+    if (size := BaseSize.of(genesis.model_config)) is None:
+        return ""
+    rest = needed_bytes(genesis.schema.weights.layout.total)
+    return (
+        f" ({gib(size.files)} of disk space; at least {gib(rest + size.in_16_bits)} of memory, or "
+        f"{gib(rest + size.in_4_bits)} in 4 bits)"
+    )
 
 
 async def join_mesh(

@@ -7,6 +7,7 @@ because other formats can run code. Without a file pattern, a dataset's training
 """
 
 import re
+import shutil
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -17,6 +18,7 @@ from typing import Literal
 import structlog
 
 from shoal.node.common.errors import UnreachableError, UserError
+from shoal.node.common.memory import gib
 from shoal.node.common.progress import report_progress
 from shoal.node.settings.hub_splits import as_patterns, training_files
 from shoal.tables.source import FILES, OPTION_NAMES
@@ -44,11 +46,14 @@ _DATA = re.compile(
 _SNAPSHOT = re.compile(r"/models--([^/]+)/snapshots/[^/]+$")
 
 
-def local_model(model: Path | None, *, cache: Path | None = None) -> Path | None:
+def local_model(
+    model: Path | None, *, cache: Path | None = None, fetch: bool = True
+) -> Path | None:
     """Resolve hub:NAME to a directory; other paths are returned unchanged.
 
-    `cache` overrides the library's cache directory. Raises UserError if the Hub has no such model,
-    and UnreachableError if the Hub does not respond and the model is not cached.
+    `cache` overrides the library's cache directory. If `fetch` is false, only the cache is used.
+    Raises UserError if the Hub has no such model, and UnreachableError if the Hub does not respond
+    and the model is not cached.
     """
     if model is None or not str(model).startswith(PREFIX):
         return model
@@ -60,10 +65,10 @@ def local_model(model: Path | None, *, cache: Path | None = None) -> Path | None
         )
     cached = None if found[2] else _cached_model(found[1], cache)
     try:
-        directory = _download("model", found[1], found[2], MODEL_FILES, cache)
+        directory = _download("model", found[1], found[2], MODEL_FILES, cache, fetch=fetch)
         if (missing := _missing_weights(directory)) and missing != [WHOLE]:
             # The name of the directory is its revision, which a branch may have left meanwhile.
-            _download("model", found[1], directory.name, missing, cache)
+            _download("model", found[1], directory.name, missing, cache, fetch=fetch)
     except UnreachableError:
         if cached is None:
             raise
@@ -79,12 +84,40 @@ def local_model(model: Path | None, *, cache: Path | None = None) -> Path | None
     return directory
 
 
-def _cached_model(name: str, cache: Path | None) -> Path | None:
-    """Return the newest revision of a model that is completely cached."""
+def is_downloaded(model: str) -> bool:
+    """Whether the cache has all weights of hub:NAME. Raises UserError for an invalid name."""
+    try:
+        directory = local_model(Path(model), fetch=False)
+    except UserError:
+        if not _NAME.fullmatch(model):
+            raise
+        return False
+    return directory is not None and _is_complete(directory)
+
+
+def require_room(model: str, size: int) -> None:
+    """Raise UserError unless the cache's disk has room for what is missing of a model."""
     from huggingface_hub import constants
 
-    snapshots = Path(cache or constants.HF_HUB_CACHE) / f"models--{name.replace('/', '--')}"
-    cached = [each for each in snapshots.glob("snapshots/*") if _is_complete(each)]
+    cache, name = Path(constants.HF_HUB_CACHE), model.removeprefix(PREFIX).partition("@")[0]
+    begun = sum(each.stat().st_size for each in _repository(name, cache).glob("blobs/*"))
+    free = shutil.disk_usage(next(it for it in (cache, *cache.parents) if it.exists())).free
+    if size - begun > free:
+        raise UserError(
+            f"{model} needs {gib(size)} of disk space, but {cache} has {gib(free)} free; make "
+            "room, or set HF_HUB_CACHE to a directory on another disk"
+        )
+
+
+def _repository(name: str, cache: Path | None) -> Path:
+    from huggingface_hub import constants
+
+    return Path(cache or constants.HF_HUB_CACHE) / f"models--{name.replace('/', '--')}"
+
+
+def _cached_model(name: str, cache: Path | None) -> Path | None:
+    """Return the newest revision of a model that is completely cached."""
+    cached = [each for each in _repository(name, cache).glob("snapshots/*") if _is_complete(each)]
     return max(cached, key=lambda each: each.stat().st_mtime, default=None)
 
 

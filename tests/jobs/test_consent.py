@@ -118,8 +118,7 @@ def test_code_that_a_job_names_is_not_imported_without_the_operator(jobs):
         (["/models/model"], "org/model", "/models/model"),
     ],
 )
-def test_only_an_allowed_base_model_is_used(monkeypatch, allowed, name, expected):
-    monkeypatch.setattr(lineage, "base_setting", str)
+def test_only_an_allowed_base_model_is_used(allowed, name, expected):
     assert lineage._allowed_base(allowed, name) == expected
 
 

@@ -4,6 +4,7 @@ import importlib.util
 import math
 from typing import cast
 
+from shoal.training.base_size import BASE_SHARE
 from shoal.training.device import free_memory, pick_device
 from shoal.training.errors import TrainingError
 from shoal.training.lm.build import count_parameters, outline
@@ -32,8 +33,6 @@ SAVINGS: tuple[dict[str, object], ...] = (
 )
 # The fraction left free for what torch caches between steps.
 SPARE = 0.1
-# The share of the memory that a base model may take if the rest of a step is unknown.
-BASE_SHARE = 0.75
 # The sizes of models that get 8-bit products by default. Smaller ones gain little, and the
 # gradients of a model of 1.7 billion parameters are noticeably less accurate.
 INT8_PARAMETERS = range(50_000_000, 500_000_000)

@@ -159,12 +159,13 @@ def frozen_bytes(outline: torch.nn.Module, bits: int) -> int:
 def loading_bytes(outline: torch.nn.Module, bits: int) -> int:
     """Return the main memory that loading takes besides the weights, while it converts one tensor.
 
-    A stack of experts is joined from the tensors in the files, so it exists twice for a moment.
+    A stack of experts is joined in two steps from the tensors in the files, whose memory the
+    allocator keeps for the next stack.
     """
     matrices = (
         layer.get_parameter(name) for layer, names in quantisable(outline).items() for name in names
     )
-    copies = (each.numel() * ((each.dim() == 3) + (bits < 16)) for each in matrices)
+    copies = (each.numel() * (2 * (each.dim() == 3) + (bits < 16)) for each in matrices)
     return STORAGE_DTYPE.itemsize * max(copies, default=0)
 
 

@@ -1,11 +1,13 @@
 """The base models with which a site scores adapters. All calls block."""
 
+from pathlib import Path
+
 from shoal.jobs.core.records import Propose
 from shoal.jobs.core.site import Site
 from shoal.jobs.kinds.evaluation.request import scoring_of
 from shoal.jobs.models.lineage import base_for
 from shoal.node.membership.join import MissingOptionsError
-from shoal.node.settings.hub import PREFIX
+from shoal.node.settings.hub import PREFIX, base_setting
 
 
 def bases_for(site: Site, proposal: Propose, allowed: object) -> dict[str, object]:
@@ -25,5 +27,5 @@ def bases_for(site: Site, proposal: Propose, allowed: object) -> dict[str, objec
         if not base and site.id not in proposal.needed:
             hint = f"{PREFIX}{model.base}" if "/" in model.base else ""
             raise MissingOptionsError(f"this job needs the model {model.base}", {"--base": hint})
-        settings[f"base.{number}"] = base
+        settings[f"base.{number}"] = base and base_setting(Path(str(base)))
     return settings

@@ -1,6 +1,7 @@
 """Read a site's data as a model's job would. All calls block, and raise UserError."""
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +14,9 @@ from shoal.jobs.models.lineage import base_for
 from shoal.node.common.errors import UserError
 from shoal.node.common.memory import needed_bytes, require_memory
 from shoal.node.membership.join import require_options, suggestion, train_settings
+from shoal.node.settings.hub import PREFIX, is_downloaded, local_model, require_room
 from shoal.node.storage.genesis import Genesis
+from shoal.training.base_size import BaseSize
 from shoal.training.errors import TrainingError
 from shoal.training.lora import require_base
 from shoal.training.privacy.settings import SHARD_TOKENS
@@ -33,17 +36,42 @@ def check_model(site: Site, job: Job, dataset: Dataset, options: Mapping[str, ob
     if genesis.lora and not chosen.get("train.base"):
         chosen["train.base"] = base_for(site, genesis.lora.base, job.proposal.parent)
     require_options(genesis, chosen, of="job")
+    with _as_misfit():
+        checked = _fitting(place, genesis, dataset, chosen)
+    if genesis.lora is None or chosen["train.program"]:
+        return checked
+    return _with_base(site, genesis, checked)
+
+
+@contextmanager
+def _as_misfit() -> Iterator[None]:
     try:
-        return _fitting(place, genesis, dataset, chosen)
+        yield
     except (UserError, TrainingError) as error:
         raise Unacceptable(error, DOES_NOT_FIT) from None
+
+
+def _with_base(site: Site, genesis: Genesis, checked: DataCheck) -> DataCheck:
+    """Compare the base model with the job's. It is downloaded only now that all else fits."""
+    assert genesis.lora is not None
+    settings = dict(checked.settings)
+    base = str(settings.pop("train.base"))
+    is_absent = base.startswith(PREFIX) and not is_downloaded(base)
+    if is_absent and (size := BaseSize.of(genesis.model_config)):
+        require_room(base, size.files)
+    if is_absent and not site.downloads:
+        note = f"{base} has not been downloaded; `shoal job accept` does that, and checks its files"
+        return checked._replace(settings=settings, summary=[*checked.summary, note])
+    if base.startswith(PREFIX):
+        base = str(local_model(Path(base), fetch=site.downloads))
+    with _as_misfit():
+        require_base(genesis.lora, base)
+    return checked._replace(settings=settings | {"train.base": base})
 
 
 def _fitting(place: Path, genesis: Genesis, dataset: Dataset, chosen: dict[str, Any]) -> DataCheck:
     parameters = genesis.schema.weights.layout.total
     require_memory(parameters)
-    if genesis.lora and not chosen["train.program"]:
-        require_base(genesis.lora, chosen["train.base"])
     found = suggestion(genesis, train_settings(chosen), place, with_data=True)
     memory = needed_bytes(parameters) + found.step_bytes
     return DataCheck(

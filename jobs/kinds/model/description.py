@@ -11,9 +11,9 @@ from shoal.jobs.core.protection import has_one_operator
 from shoal.jobs.core.site import Site
 from shoal.jobs.core.wording import TO_SITES, counted, shown_dataset, under_noise
 from shoal.jobs.kinds.evaluation.description import disclosed_scores, owners_lines
+from shoal.jobs.kinds.model.needs import needs_lines
 from shoal.jobs.kinds.model.safeguards import checked_draft
 from shoal.jobs.models.lineage import lineage
-from shoal.node.common.memory import gib, needed_bytes
 from shoal.node.membership.readable_updates import EPSILON_MAX
 from shoal.node.settings.disclosures import Disclosed
 from shoal.node.settings.toml_file import assignments
@@ -115,6 +115,8 @@ def _notes(site: Site, job: Job, genesis: Genesis) -> Iterator[Line]:
         yield "runs", f"the code of the strategy {genesis.recipe.strategy}"
     if genesis.workload.needs_program:
         yield "runs", f"this site's user program: {_program(site, job)}"
+    if genesis.lora:
+        yield from needs_lines(genesis, site.data_check(job))
     yield from owners_lines(job)
     if afterwards := [*afterwards_lines(site, job)]:
         clauses = (
@@ -136,11 +138,7 @@ def _details(site: Site, job: Job, genesis: Genesis, disclosed: Disclosed) -> It
     yield "privacy", f"{text} (secure aggregation)" if genesis.is_secure else text
     yield from ((TO_SITES, f"{it.name}: {it.details.replace('`', '')}") for it in disclosed.entries)
     yield from afterwards_lines(site, job)
-    checked, least = site.data_check(job), needed_bytes(genesis.schema.weights.layout.total)
-    if checked and checked.memory_bytes:
-        yield "memory", f"about {gib(checked.memory_bytes)}"
-    else:
-        yield "memory", f"at least {gib(least)}{', and the base model' if genesis.lora else ''}"
+    yield from needs_lines(genesis, site.data_check(job))
     if genesis.workload.needs_program:
         yield "data", f"only this site's user program reads it: {_program(site, job)}"
 

@@ -73,7 +73,9 @@ def score_checkpoints(
     device = pick_device(checked.settings.get("train.device", site.settings.train.device))
     for number, (folder, (items, _)) in enumerate(zip(folders, read, strict=True)):
         base = checked.settings.get(f"base.{number}")
-        workload, module = open_checkpoint(folder, Path(base) if base else None, compact=True)
+        workload, module = open_checkpoint(
+            folder, Path(base) if base else None, compact=True, may_quantise=True
+        )
         found.append(_fractions(workload, workload.scorer(module, device), items, units))
         del workload, module
     rows = [*zip(*found, strict=True)]
