@@ -73,27 +73,36 @@ def config_for(parameters: float) -> Any:
 
 
 def write_base(directory: Path, parameters: float) -> int:
-    """Write a model in bfloat16, with a file for each layer. Returns its number of parameters."""
+    """Write a model in bfloat16, with a file for each layer. Returns its number of parameters.
+
+    The model of an earlier run in the same directory is kept, if it has the same tensors.
+    """
     config = config_for(parameters)
+    shapes = shapes_of(config)
+    size = sum(map(math.prod, shapes.values()))
+    files = {name: "-".join(name.split(".")[:3]) + ".safetensors" for name in shapes}
+    index = json.dumps({"metadata": {"total_parameters": size}, "weight_map": files})
+    if (directory / INDEX).is_file() and (directory / INDEX).read_text() == index:
+        return size
     config.save_pretrained(directory)
     ByteTokenizer().save(directory)
     torch.manual_seed(0)
-    pool, shapes = (0.02 * torch.randn(POOL_VALUES)).bfloat16(), shapes_of(config)
+    pool = (0.02 * torch.randn(POOL_VALUES)).bfloat16()
 
     def values(shape: tuple[int, ...]) -> torch.Tensor:
         if len(shape) == 1:
             return torch.ones(shape, dtype=torch.bfloat16)
-        size = math.prod(shape)
-        source = pool.repeat(size // POOL_VALUES + 2) if size >= POOL_VALUES else pool
-        first = int(torch.randint(len(source) - size, ()))
-        return source[first : first + size].view(shape).clone()
+        tensor = torch.empty(shape, dtype=torch.bfloat16)
+        for piece in torch.split(tensor.view(-1), POOL_VALUES // 2):
+            first = int(torch.randint(POOL_VALUES // 2, ()))
+            piece.copy_(pool[first : first + len(piece)])
+        return tensor
 
-    files = {name: "-".join(name.split(".")[:3]) + ".safetensors" for name in shapes}
     for file in dict.fromkeys(files.values()):
         own = (name for name in shapes if files[name] == file)
         save_file({name: values(shapes[name]) for name in own}, directory / file, {"format": "pt"})
-    (directory / INDEX).write_text(json.dumps({"metadata": {}, "weight_map": files}))
-    return sum(map(math.prod, shapes.values()))
+    (directory / INDEX).write_text(index)
+    return size
 
 
 def report(stage: str, **values: Any) -> None:
@@ -179,7 +188,7 @@ def train(folder: Path, sites: list[shoal.Jobs]) -> Process:
         command(
             folder, "propose", "job", "propose", directories[0], JOB, "--dataset", "notes",
             "--model", folder / "base", "--lora", "--strategy", "fedavg", "--rounds", 1,
-            "--set", "train.base_bits=4",
+            "--set", "train.base_bits=4", "--set", "mesh.local_steps=2",
         )  # fmt: skip
         began = time.monotonic()
         for site in sites[1:]:

@@ -1,7 +1,7 @@
 """What a base model takes on a disk and in memory, known before it is downloaded.
 
-The creator of a mesh records this in the model's configuration. Other members only plan with it, and
-allocate nothing by it. Does not import torch.
+The creator of a mesh records this in the model's configuration. Other members only plan with it,
+and allocate nothing by it. Does not import torch.
 """
 
 from collections.abc import Mapping

@@ -32,8 +32,10 @@ class FrozenExperts(StoredWeights):
         """Return the weighted sum of the chosen experts' outputs for each token."""
         dtype = autocast_type(hidden_states) or hidden_states.dtype
         stored = self.stored("down_proj")
-        if stored.dtype == dtype and not (self.adapters or stored.is_meta):
-            # Nothing has to be converted, so the library can use its grouped products.
+        is_ready = stored.dtype == dtype and not (self.adapters or stored.is_meta)
+        # The library's grouped products serve if nothing has to be converted. Per-record gradients
+        # need them too, since the tokens of an expert cannot be counted for all records at once.
+        if is_ready or torch._C._functorch.is_functorch_wrapped_tensor(top_k_index):
             result = super().forward(hidden_states.to(dtype), top_k_index, top_k_weights)
             return torch.as_tensor(result).to(hidden_states.dtype)
         layer: Any = self

@@ -54,7 +54,10 @@ class StoredWeights(torch.nn.Module):
         stored = self.stored(name)
         if _shapes_only.get():
             return placeholder(self.layouts[name].shape, stored.device)
-        return self.values(name, autocast_type(stored) or torch.float32)
+        values = self.values(name, autocast_type(stored) or torch.float32)
+        for layer, adapter in self.active_adapters(name):
+            values = values + layer.get_delta_weight(adapter).to(values.dtype)
+        return values
 
     def stored(self, name: str) -> torch.Tensor:
         """Return a parameter as it is stored."""
@@ -112,8 +115,6 @@ class WidenedWeights(StoredWeights):
             if values is not self.stored(name):
                 # Detached, so that its views refer to it, and not to what it may be a view of.
                 values = self._in_use[name, dtype] = values.detach()
-        for layer, adapter in self.active_adapters(name):
-            values = values + layer.get_delta_weight(adapter).to(dtype)
         return values
 
     def forward(self, *inputs: Any, **named: Any) -> Any:

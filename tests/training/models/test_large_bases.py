@@ -210,6 +210,26 @@ def test_experts_that_were_published_quantised_are_read(tmp_path: Path, method) 
     assert logits_and_gradients(module)[1].abs().sum() > 0
 
 
+def test_experts_in_mxfp4_are_read(tmp_path: Path) -> None:
+    config = saved(tmp_path, "gpt_oss", **EXPERTS)
+    tensors = {name: each.clone() for name, each in load_file(tmp_path / WHOLE).items()}
+    for name in [each for each in tensors if each.endswith("_proj")]:
+        experts, inputs, outputs = tensors.pop(name).shape
+        blocks = experts, outputs, inputs // 32
+        tensors[f"{name}_blocks"] = torch.randint(256, (*blocks, 16), dtype=torch.uint8)
+        tensors[f"{name}_scales"] = torch.full(blocks, 120, dtype=torch.uint8)
+    save_file(tensors, tmp_path / WHOLE)
+    with_config(tmp_path, quantization_config={"quant_method": "mxfp4"})
+    published = transformers.AutoModelForCausalLM.from_pretrained(
+        tmp_path, quantization_config=transformers.Mxfp4Config(dequantize=True)
+    )
+    name = "model.layers.1.mlp.experts"
+    expected = published.get_submodule(name).gate_up_proj.float()
+    for bits, error in ((16, 1e-6), (4, 0.15)):
+        found = load_frozen(config, tmp_path, bits).get_submodule(name).gate_up_proj
+        assert distance(found, expected) < error
+
+
 def test_a_format_that_cannot_be_dequantised_is_named(tmp_path: Path) -> None:
     config = saved(tmp_path)
     with_config(tmp_path, quantization_config={"quant_method": "aqlm"})
