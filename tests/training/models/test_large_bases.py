@@ -105,6 +105,23 @@ def test_a_forward_pass_keeps_no_converted_experts(tmp_path: Path, kind) -> None
     assert logits.requires_grad and tensors.held < 2 * stored
 
 
+@pytest.mark.filterwarnings("ignore:There is a performance drop")
+@pytest.mark.parametrize("kind", ["gpt2", "qwen3_moe"])
+def test_each_record_has_its_own_gradient_for_differential_privacy(tmp_path: Path, kind) -> None:
+    own, targets = LAYOUTS[kind]
+    config, lora = saved(tmp_path, kind, **own), adapters_of(tmp_path, target_modules=targets)
+    module = adapted_model(config, lora, tmp_path, 0, to_train=True, bits=4)
+    _, expected = logits_and_gradients(module)
+    values = {name: it.detach() for name, it in module.named_parameters() if it.requires_grad}
+
+    def loss(values, tokens):
+        logits = torch.func.functional_call(module, values, tokens[None], {"use_cache": False})[0]
+        return logits.square().mean()
+
+    found = torch.func.vmap(torch.func.grad(loss), in_dims=(None, 0))(values, TOKENS)
+    assert distance(torch.cat([each.mean(0).flatten() for each in found.values()]), expected) < 1e-4
+
+
 def test_loading_holds_one_unquantised_tensor_at_a_time(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr("shoal.training.models.quantised.CPU_VALUES", 4096)
     config = saved(tmp_path, "mixtral", **EXPERTS, num_hidden_layers=8)
