@@ -128,8 +128,7 @@ def require_base(lora: Lora, directory: str | Path | None, *, named: str = "with
     place = Path(directory)
     names = _usual_files(place)
     # A stored mesh may lack the hashes of files with other names. Its index still names them.
-    is_as_stored = names == lora.base_files.keys() and entry_file(place) in names
-    if not is_as_stored or published_quantisation(place):
+    if names != lora.base_files.keys() or entry_file(place) not in names:
         names |= _loaded_files(place)
     found = _digests(place, names)
     for name in sorted(found.keys() | lora.base_files.keys()):

@@ -52,6 +52,9 @@ class StoredWeights(torch.nn.Module):
         if name not in vars(self).get("layouts", ()):
             return super().__getattr__(name)
         stored = self.stored(name)
+        if type(stored) is not torch.nn.Parameter:
+            # A shard, which FSDP expects to get back unchanged.
+            return stored
         if _shapes_only.get():
             return placeholder(self.layouts[name].shape, stored.device)
         values = self.values(name, autocast_type(stored) or torch.float32)

@@ -16,6 +16,7 @@ from shoal.training.lora import base_files, require_base
 from shoal.training.models import build
 from shoal.training.models.config import as_trained
 from shoal.training.models.frozen import frozen_bytes, loading_bytes
+from shoal.training.models.sharded_base import shard_base
 from shoal.training.weight_names import INDEX, WHOLE
 from tests.training.base_models import adapters_of
 
@@ -120,6 +121,22 @@ def test_each_record_has_its_own_gradient_for_differential_privacy(tmp_path: Pat
 
     found = torch.func.vmap(torch.func.grad(loss), in_dims=(None, 0))(values, TOKENS)
     assert distance(torch.cat([each.mean(0).flatten() for each in found.values()]), expected) < 1e-4
+
+
+@pytest.mark.parametrize("kind", ["gpt2", "qwen3_moe"])
+def test_stored_weights_can_be_sharded(tmp_path: Path, kind) -> None:
+    from torch.testing._internal.distributed.fake_pg import FakeStore
+
+    own, targets = LAYOUTS[kind]
+    config, lora = saved(tmp_path, kind, **own), adapters_of(tmp_path, target_modules=targets)
+    module = adapted_model(config, lora, tmp_path, 0, to_train=True)
+    expected = logits_and_gradients(module)
+    torch.distributed.init_process_group("fake", rank=0, world_size=1, store=FakeStore())
+    try:
+        shard_base(module, torch.device("cpu"))
+        torch.testing.assert_close(logits_and_gradients(module), expected)
+    finally:
+        torch.distributed.destroy_process_group()
 
 
 def test_loading_holds_one_unquantised_tensor_at_a_time(tmp_path: Path, monkeypatch) -> None:
