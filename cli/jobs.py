@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from shoal.cli import init
-from shoal.cli.consent import EXACT_RESULTS, with_consent, without_consent
+from shoal.cli.consent import EXACT_RESULTS, Identifiers, with_consent, without_consent
 from shoal.cli.option_groups import grouped
 from shoal.cli.options import (
     AsJson,
@@ -122,7 +122,7 @@ _PROPOSE = grouped(
             "--set",
             "--alone",
         ),
-        "Privacy": ("--secure-aggregation",),
+        "Privacy": ("--secure-aggregation", "--identifiers"),
         "Other kinds of jobs": ("--kind", "--option"),
     }
 )
@@ -202,6 +202,13 @@ def add_dataset(
             metavar="FILE", help="A file that maps this site's columns and values to the study's."
         ),
     ] = "",
+    identifiers: Identifiers = None,
+    patterns: Annotated[
+        str,
+        typer.Option(
+            metavar="FILE", help="This site's own identifiers, each as a line NAME = 'REGEX'."
+        ),
+    ] = "",
     epsilon: Annotated[
         float | None,
         typer.Option(
@@ -223,7 +230,14 @@ def add_dataset(
         raise UserError("--record and --no-record contradict each other; pass one of them")
     jobs, unit = jobs_of(directory), "" if no_record else record or None
     jobs.add_dataset(
-        name, source, record=unit, mapping=mapping, epsilon=epsilon, command=command or ()
+        name,
+        source,
+        record=unit,
+        mapping=mapping,
+        identifiers=identifiers.value if identifiers else None,
+        patterns=patterns,
+        epsilon=epsilon,
+        command=command or (),
     )
     facts = next(each for each in jobs.datasets() if each["name"] == name)
     answer(facts, [*_dataset_table([facts])], as_json=as_json)
@@ -274,6 +288,7 @@ def propose(
     min_sites: MinSites = None,
     wait: Wait = None,
     secure_aggregation: Secure = None,
+    identifiers: Identifiers = None,
     from_job: Annotated[
         str | None,
         typer.Option(
@@ -356,7 +371,7 @@ def propose(
         "wait": wait,
     }
     for name, value in map(_parse_option, kind_options or ()):
-        if name in (*options, "job", "kind"):
+        if name in (*options, "job", "kind", "identifiers"):
             raise UserError(f"--option {name} repeats an argument of this command; remove it")
         options[name] = value
     avoid_spinning()
@@ -370,7 +385,8 @@ def propose(
 
     def proposed(agrees: bool) -> dict[str, Any]:
         with progress_bar("loading"):
-            return jobs_of(directory, agrees).propose(job, **options)
+            choice = identifiers.value if identifiers else None
+            return jobs_of(directory, agrees).propose(job, identifiers=choice, **options)
 
     print_job(with_consent(proposed, agrees), as_json=as_json)
 
@@ -445,6 +461,7 @@ def check(
 def accept(
     directory: Directory,
     jobs: Annotated[list[str], typer.Argument(metavar="JOB...", help="The names of the jobs.")],
+    identifiers: Identifiers = None,
     base: Base = None,
     task: TaskClass = None,
     strategy: StrategyClass = None,
@@ -455,7 +472,7 @@ def accept(
 
     If other operators could read this site's updates or would get exact results, the command asks
     first, once for all jobs. In a script, pass --set policy.allow_readable_updates=true or --set
-    policy.allow_exact_results=true.
+    policy.allow_exact_results=true. It also asks if it finds identifiers in the site's text.
 
     Example: shoal job accept runs/mesh/node0 first
     """
@@ -465,7 +482,14 @@ def accept(
     def accepted(agrees: bool) -> dict[str, Any]:
         with progress_bar("checking"):
             site = jobs_of(directory, agrees or allows_readable, agrees or allows_exact)
-            return site.accept(*jobs, base=base, task=task, strategy=strategy, settings=own)
+            return site.accept(
+                *jobs,
+                base=base,
+                task=task,
+                strategy=strategy,
+                settings=own,
+                identifiers=identifiers.value if identifiers else None,
+            )
 
     facts = with_consent(accepted)
     names = (facts["name"], *jobs[1:])

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from shoal.cli.consent import Consent, consent_in, with_consent
+from shoal.cli.consent import Consent, Identifiers, consent_in, with_consent
 from shoal.cli.options import (
     AsJson,
     Device,
@@ -71,6 +71,7 @@ def invite(
     release: Annotated[
         str | None, typer.Option(metavar="NAME", help="Invite a follower of this release.")
     ] = None,
+    identifiers: Identifiers = None,
     settings: Consent = [],  # noqa: B006 - typer reads the default, nobody changes it
     as_json: AsJson = False,
 ) -> None:
@@ -78,18 +79,21 @@ def invite(
 
     The invitation is a token, which `shoal join` and `shoal follow` take as --token TOKEN. Anyone
     who has the token can use it, so send it over a private channel. If the new node could read
-    updates from your own data, the command asks first.
+    updates from your own data, or if your text has identifiers, the command asks first.
 
     Example: shoal invite runs/mesh/node0 --role validator --ttl 1h
     """
     from shoal.consensus.ledger.invitations import InvitedRole
     from shoal.node.membership import issue_invitation
+    from shoal.node.membership.identifier_choice import choose_for_node
     from shoal.node.membership.invitations import as_line
 
     if release is not None and role is Role.VALIDATOR:
         raise UserError("--release invites a follower; remove --role validator")
     role = role if release is None else Role.FOLLOWER
     ttl_ms = issue_invitation.parse_ttl(ttl or ("365d" if role is Role.FOLLOWER else "24h"))
+    if identifiers:
+        choose_for_node(directory, identifiers.value)
     made = with_consent(
         lambda agrees: issue_invitation.invite(
             directory,
@@ -139,6 +143,7 @@ def join(
             "part I of N of the sample text."
         ),
     ] = None,
+    identifiers: Identifiers = None,
     base: Annotated[
         Path | None,
         typer.Option(
@@ -174,7 +179,8 @@ def join(
     The command first prints what the mesh protects and what this node will disclose. It refuses a
     mesh that is below the node's [policy] or [privacy] settings, and asks before it joins one
     without protection with your own data; in a script, pass --set
-    policy.allow_readable_updates=true. The node then downloads and verifies the newest checkpoint.
+    policy.allow_readable_updates=true. The node then downloads and verifies the newest checkpoint,
+    and asks if it finds identifiers in your text.
 
     Example: shoal join --token shoal1.AAAA... --dir runs/fifth --data my-texts/
     """
@@ -185,10 +191,15 @@ def join(
         address, directory, token=token, trust_id=trust_id, first_use=first_use, mesh_id=mesh
     )
     from shoal.node.daemon.trainer_process import TrainerChild
+    from shoal.node.membership.identifier_choice import with_choice
     from shoal.node.settings.hub import base_setting
     from shoal.node.settings.policy import with_minimum
     from shoal.node.settings.presets import load_preset, planned_settings
 
+    if identifiers:
+        if data is None or data.startswith("builtin"):
+            raise UserError("--identifiers applies to your own text; pass that with --data")
+        data = with_choice(data, identifiers.value)
     chosen = {"train.device": device, "train.base": base_setting(base), "train.task": task}
     flags = {**chosen, "train.strategy": strategy, "node.proxy": proxy, **parse_overrides(settings)}
     train = planned_settings(preset, with_minimum(load_preset(preset), flags)).train
@@ -223,7 +234,10 @@ def join(
                 except MissingOptionsError as missing:
                     flags.update(_answers(missing, context.obj))
 
-        loaded, summary = with_consent(joined)
+        def choose(source: str, choice: str) -> None:
+            flags["train.data"] = with_choice(source, choice)
+
+        loaded, summary = with_consent(joined, choose=choose)
         for line in summary:
             print(f"data: {printable(line)}", flush=True)
         where, contacts = loaded.node.advertised, loaded.node.contacts

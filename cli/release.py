@@ -1,12 +1,13 @@
 """`shoal release`: give a job's model a name, as its next version, and go back."""
 
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from shoal.cli.consent import with_consent
 from shoal.cli.jobs import Reason
 from shoal.cli.options import AsJson, Directory, answer
 from shoal.node.common.terminal import printable
@@ -24,11 +25,27 @@ Proposal = Annotated[
     str, typer.Option(metavar="ID", help="The start of the proposal's id, if there are several.")
 ]
 
+AllowRecitation = Annotated[
+    bool,
+    typer.Option(
+        "--allow-recitation", help="Sign without asking, even if the model recites your records."
+    ),
+]
 
-def _releases(directory: Path) -> Releases:
+
+def _releases(directory: Path, agrees: bool = False) -> Releases:
     from shoal.jobs.releases.api import Releases
 
-    return Releases(directory, lambda note: print(printable(f"note: {note}"), file=sys.stderr))
+    def notify(note: str) -> None:
+        print(printable(f"note: {note}"), file=sys.stderr)
+
+    return Releases(directory, notify, allow_recitation=agrees, progress=notify)
+
+
+def _signed(
+    directory: Path, sign: Callable[[Releases], Mapping[str, Any]], agrees: bool
+) -> Mapping[str, Any]:
+    return with_consent(lambda agreed: sign(_releases(directory, agreed)), agrees)
 
 
 def _print(release: Mapping[str, Any], *, as_json: bool, whole: bool = False) -> None:
@@ -57,17 +74,21 @@ def propose(
         ),
     ] = None,
     note: Note = "",
+    allow_recitation: AllowRecitation = False,
     as_json: AsJson = False,
 ) -> None:
     """Propose a job's model as the next version of a name.
 
     This site thereby signs it. It takes effect once a quorum of the model's sites has signed, and a
-    quorum of the sites of the current version.
+    quorum of the sites of the current version. The model is first tested as for
+    `shoal release accept`.
 
     Example: shoal release propose runs/study/node0 triage --job first --followers
     """
-    release = _releases(directory).propose(
-        name, job=job, checkpoint=checkpoint, followers=followers, note=note
+    release = _signed(
+        directory,
+        lambda it: it.propose(name, job=job, checkpoint=checkpoint, followers=followers, note=note),
+        allow_recitation,
     )
     _print(release, as_json=as_json)
 
@@ -81,24 +102,34 @@ def rollback(
         typer.Option(min=1, metavar="VERSION", help="Default: the one before the current one."),
     ] = None,
     note: Note = "",
+    allow_recitation: AllowRecitation = False,
     as_json: AsJson = False,
 ) -> None:
     """Propose to return to an earlier version, and sign that.
 
     Example: shoal release rollback runs/study/node0 triage --note "worse on billing"
     """
-    _print(_releases(directory).rollback(name, to=to, note=note), as_json=as_json)
+    release = _signed(directory, lambda it: it.rollback(name, to=to, note=note), allow_recitation)
+    _print(release, as_json=as_json)
 
 
 @commands.command()
 def accept(
-    directory: Directory, name: Name, proposal: Proposal = "", as_json: AsJson = False
+    directory: Directory,
+    name: Name,
+    proposal: Proposal = "",
+    allow_recitation: AllowRecitation = False,
+    as_json: AsJson = False,
 ) -> None:
     """Sign the proposal for a name.
 
+    A model that generates text is first tested for whether it recites this site's records. If it
+    does, and other operators have trained it too, the command asks.
+
     Example: shoal release accept runs/study/node1 triage
     """
-    _print(_releases(directory).accept(name, proposal=proposal), as_json=as_json)
+    release = _signed(directory, lambda it: it.accept(name, proposal=proposal), allow_recitation)
+    _print(release, as_json=as_json)
 
 
 @commands.command()

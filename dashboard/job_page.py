@@ -41,6 +41,7 @@ def job_page(job: Facts, unit: str) -> Snapshot:
         "progress": job["progress"],
         "parts": {name: [*each.items()] for name, each in {"brief": _brief(job), **parts}.items()},
         "risk": job["risk"],
+        "identifiers": printable(job["identifiers"]),
         # The page has a control for each of the other steps.
         "obstacles": [each for each in steps if each.startswith(CANNOT_ACCEPT)],
         "tiles": [*_tiles(job, unit)],
@@ -52,9 +53,9 @@ def job_page(job: Facts, unit: str) -> Snapshot:
 
 def _brief(job: Facts) -> dict[str, list[str]]:
     """Return what an approver reads first, except what the page has in other places."""
-    elsewhere = (
-        {"state", "result", "next", "consent"} if job["risk"] else {"state", "result", "next"}
-    )
+    elsewhere = {"state", "result", "next", "choice"}
+    if job["risk"]:
+        elsewhere.add("consent")
     found: dict[str, list[str]] = {}
     # The first statement is the page's heading.
     for each in job["brief"][1:]:

@@ -11,7 +11,7 @@ from contextlib import aclosing, asynccontextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from threading import Lock
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 from pydantic import BaseModel, ConfigDict, ValidationError
 from starlette.requests import Request
@@ -52,6 +52,7 @@ class Decision(BaseModel):
     reason: str = ""
     # To the risk that the page names.
     agrees: bool = False
+    identifiers: Literal["replace", "keep"] | None = None
 
 
 def open_jobs(
@@ -165,6 +166,7 @@ class _Site:
         return await asyncio.to_thread(self._decide, request.path_params["job"], action, decision)
 
     def _decide(self, name: str, action: str, decision: Decision) -> Response:
+        from shoal.node.membership.identifier_choice import NeedsChoice
         from shoal.node.membership.join import MissingOptionsError
 
         notes: list[str] = []
@@ -175,13 +177,17 @@ class _Site:
         if action == "decline":
             jobs.decline(name, decision.reason)
             return JSONResponse({"lines": notes})
-        act = jobs.accept if action == "accept" else jobs.check
         options = decision.model_dump(include={"base", "task", "strategy"})
         try:
             with self._checking:
                 if action == "accept" and agrees:
                     _require_seen(jobs, name, options)
-                facts = act(name, **options)
+                if action == "accept":
+                    facts = jobs.accept(name, identifiers=decision.identifiers, **options)
+                else:
+                    facts = jobs.check(name, **options)
+        except NeedsChoice:
+            return refusal("this site's text has identifiers; choose above, and accept again")
         except MissingOptionsError as error:
             return refusal(error, options=error.options)
         return JSONResponse({"lines": [*facts["data"], *notes]})

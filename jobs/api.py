@@ -14,6 +14,7 @@ from shoal.jobs.core.activity import Condition
 from shoal.jobs.core.asking import Frame, members_of, new_name, wake_daemon
 from shoal.jobs.core.datasets import add_dataset, new_dataset, read_datasets, remove_dataset
 from shoal.jobs.core.description import described, listing
+from shoal.jobs.core.identifiers import choose, finding_lines
 from shoal.jobs.core.job import Job
 from shoal.jobs.core.kind import JobResult, kind_named, kind_of
 from shoal.jobs.core.places import clear_out
@@ -40,6 +41,7 @@ POLL_S, ENDS_S = 0.1, 30.0
 Facts = dict[str, Any]
 Names = Sequence[str]
 Listing = list[Facts]
+Choice = Literal["replace", "keep"]
 
 
 def _warn(message: str) -> None:
@@ -82,18 +84,23 @@ class Jobs:
         *,
         record: str | None = None,
         mapping: str | Path = "",
+        identifiers: Choice | None = None,
+        patterns: str | Path = "",
         epsilon: float | None = None,
         command: Names = (),
     ) -> None:
         """Register a dataset, with its unit of privacy, its total budget and its program.
 
         An earlier limit of this name or of these files stays unless you pass another one.
-        `record=""` and `epsilon=0` remove it.
+        `record=""` and `epsilon=0` remove it. `identifiers` says what happens to email addresses
+        and the like in its text, and `patterns` is a file that describes further ones.
         """
         dataset = new_dataset(
             str(source),
             record=record or "",
             mapping=str(mapping),
+            identifiers=identifiers or "",
+            patterns=str(patterns),
             epsilon=epsilon or 0,
             command=command,
         )
@@ -156,7 +163,8 @@ class Jobs:
         """Return a job with its description and its signed records.
 
         `brief` has what `shoal job show` prints, and `statements` what `--full` does. `risk` is
-        what `accept` would need the operator's consent to.
+        what `accept` would need the operator's consent to, and `identifiers` what a check has found
+        that needs a choice.
         """
         return described(Standing(self.site), self.site.job(job))
 
@@ -178,6 +186,7 @@ class Jobs:
         min_sites: int | None = None,
         wait: float | None = None,
         kind: str = "training",
+        identifiers: Choice | None = None,
         **options: Any,
     ) -> Facts:
         """Propose a model that Shoal trains, with secure aggregation if it asks three sites.
@@ -185,9 +194,12 @@ class Jobs:
         `options` are those of `shoal job propose`, such as `model="hub:NAME"`, `lora=True`,
         `epochs=2`, `secure_aggregation=False`, `labels_from` and `alone`. Pass those of `--set` as
         a dictionary, `settings={"mesh.learning_rate": 1e-3}`. `from_job` is `--from`.
+        `identifiers` is stored with the dataset, as by `add_dataset`.
 
         With another `kind`, this proposes a job of that kind, with that kind's options.
         """
+        if identifiers:
+            choose(self.site, dataset, identifiers)
         frame = self._frame(job, dataset, sites, min_sites, wait)
         return self._facts(kind_named(kind).propose(frame, options), True)
 
@@ -388,14 +400,15 @@ class Jobs:
     def check(self, job: str, **options: Any) -> Facts:
         """Test whether this site may run a job and its data fits. Nothing is sent.
 
-        `options` are those of `accept`.
+        `options` are those of `accept`, except `identifiers`.
         """
         found = self.site.job(job)
         consent.require_open(self.site, found)
         checked = self._check_data(found, **options)
         if found.decision(self.site.id) != "accepted":
             keep_data_check(self.site.place(found), checked)
-        return self._facts(found, True) | {"data": [*checked.summary, *checked.overlaps]}
+        notes = [*checked.summary, *finding_lines(checked), *checked.overlaps]
+        return self._facts(found, True) | {"data": notes}
 
     def accept(
         self,
@@ -405,11 +418,13 @@ class Jobs:
         task: str | None = None,
         strategy: str | None = None,
         settings: Mapping[str, object] | None = None,
+        identifiers: Choice | None = None,
     ) -> Facts:
         """Check the data, and agree to a job, and to `further` ones with the same consent.
 
         `base`, `task` and `strategy` allow the base model or the installed code that the job needs.
         `settings` has this site's own [train] settings, such as `{"train.device": "cuda:1"}`.
+        `identifiers` is stored with the jobs' datasets, as by `add_dataset`.
         """
         named = [*map(self.site.job, dict.fromkeys((job, *further)))]
         undecided = [each for each in named if each.decision(self.site.id) != "accepted"]
@@ -419,6 +434,9 @@ class Jobs:
             # What exact results reveal can depend on the data, so that consent is asked later.
             if not kind_of(each).safeguards.risks(self.site, each.proposal, each).is_exact:
                 consent.require_consent(self.site, each.proposal, job=each)
+        if identifiers:
+            for name in {each.proposal.dataset for each in named}:
+                choose(self.site, name, identifiers)
         checks = [
             self._check_data(each, base, task, strategy, settings, beside=undecided[:at])
             for at, each in enumerate(undecided)
@@ -427,7 +445,8 @@ class Jobs:
         for each, checked in zip(undecided, checks, strict=True):
             consent.accept(self.site, each, checked)
         stored = [(it.name, found) for it in named if (found := self.site.data_check(it))]
-        notes = [*dict.fromkeys(note for _, each in stored for note in each.summary)]
+        lines = (line for _, each in stored for line in (*each.summary, *finding_lines(each)))
+        notes = [*dict.fromkeys(lines)]
         notes += (f"job {name}: {note}" for name, each in stored for note in each.overlaps)
         return self._changed(named[0]) | {"data": notes}
 

@@ -10,8 +10,12 @@ from shoal.tables.errors import inaccessible
 
 FILES, ENCODING, RECORD, FORMAT = "files", "encoding", "record", "format"
 NAMES, MAPPING, STRAYS = "names", "mapping", "strays"
+# What happens to direct identifiers in text, and the file with a site's own patterns of them.
+IDENTIFIERS, PATTERNS = "identifiers", "patterns"
+REPLACE, KEEP = "replace", "keep"
 # Only training uses these.
-_OF_TRAINING = ("text", "messages", "prompt", "completion", "label", "learn", "answers", "split")
+_COLUMNS = ("text", "messages", "prompt", "completion", "label")
+_OF_TRAINING = (*_COLUMNS, "learn", "answers", "split", IDENTIFIERS, PATTERNS)
 OPTION_NAMES = (*_OF_TRAINING, FILES, ENCODING, RECORD, FORMAT, NAMES, MAPPING, STRAYS)
 _OPTION = rf"(?:{'|'.join(OPTION_NAMES)})=[^?&]+"
 OPTIONS = re.compile(rf"\?({_OPTION}(?:&{_OPTION})*)$")
@@ -32,6 +36,12 @@ def options_of(source: str) -> dict[str, str]:
 def path_of(source: str) -> Path:
     """Return a data source's path, without its options."""
     return Path(OPTIONS.sub("", source))
+
+
+def with_option(source: str, name: str, value: str) -> str:
+    """Return a data source in which an option has this value."""
+    pairs = (f"{key}={each}" for key, each in (options_of(source) | {name: value}).items())
+    return f"{OPTIONS.sub('', source)}?{'&'.join(pairs)}"
 
 
 def listed(option: str) -> tuple[str, ...]:

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence, Sized
 from dataclasses import dataclass, field
 from pathlib import Path
 from statistics import fmean
-from typing import Any, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 import numpy as np
 import torch
@@ -29,6 +29,9 @@ from shoal.training.privacy.record_gradients import RecordGradients
 from shoal.training.privacy.settings import Privacy
 from shoal.training.scores import Score, ScreeningLoss
 from shoal.training.settings import Defaults, Machine, TrainingOptions, WorkloadSettings
+
+if TYPE_CHECKING:
+    from shoal.training.recitation import Reciter
 
 SCREENED_BATCHES = 4
 
@@ -251,6 +254,10 @@ class Workload(ABC):
     def score_items(self, model: Any, contents: Sequence[Any]) -> Score:
         """Score the contents of some items."""
         raise AssertionError("only Shoal's own data formats have items")
+
+    def reciter(self, module: Any, device: torch.device) -> Reciter:
+        """Return an opened checkpoint that generates text, for the test of recitation.py."""
+        raise TrainingError("this model does not generate text")
 
     # Differential privacy.
 

@@ -2,15 +2,17 @@
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from pathlib import Path
 from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from shoal.recipe.recipe import Recipe
-from shoal.training.errors import TrainingError
+from shoal.tables.source import IDENTIFIERS, REPLACE, with_option
+from shoal.training.errors import TrainingError, task_errors
 from shoal.training.models.config import BUILTIN_TASK, BY_PROGRAMS, is_masked_lm, labels_of
 from shoal.training.settings import Defaults, Machine, TrainingOptions, WorkloadSettings
 from shoal.training.task_name import TaskName
-from shoal.training.tasks.registry import TASKS, pipeline_of
+from shoal.training.tasks.registry import TASKS, pipeline_of, task_of
 
 if TYPE_CHECKING:
     from shoal.training.workload import Data, ModelRequest, Workload
@@ -120,6 +122,8 @@ class Suggestion(NamedTuple):
     summary: Sequence[str] = ()
     # The size of the data, in the unit in which steps are counted; 0 if it was not read.
     size: int = 0
+    # What `find_identifiers` returns, if it was asked for.
+    identifiers: str = ""
 
     @property
     def dotted(self) -> dict[str, object]:
@@ -132,13 +136,42 @@ def suggest(request: Mapping[str, Any], progress: Callable[[int, int], None]) ->
 
     `request` is JSON, because it usually goes to the training process: the fields of the workload's
     `settings` that are set, those of the `machine`, the data `source` or None, and `ends`.
+    With `finds_identifiers`, the source is also searched for them.
     """
     workload = workload_of(WorkloadSettings(**request["settings"]))
     data = [] if request["source"] is None else [workload.read(request["source"], progress)]
     defaults = own_defaults(workload, data, Machine(*request["machine"]), ends=request["ends"])
     workload.settings = workload.settings.model_copy(update=defaults.settings)
     summary = workload.describe(data) if data else ()
-    return Suggestion(*defaults, summary, sum(map(workload.size, data)))
+    found, settings = "", workload.settings
+    if data and request.get("finds_identifiers"):
+        files = Path(settings.tokenizer)
+        found = find_identifiers(settings.model, settings.recipe, files, request["source"])
+    return Suggestion(*defaults, summary, sum(map(workload.size, data)), found)
+
+
+def find_identifiers(config: Mapping[str, Any], recipe: Recipe, files: Path, source: str) -> str:
+    """List the identifiers in the text that a model would train on, or return "".
+
+    The source is read as if they were to be replaced, so exactly that is listed. `files` has the
+    model's tokenizer. Raises TrainingError.
+    """
+    described = describe(config)
+    has_text = described.reads_data and described.task != "image-classification"
+    if not has_text or source.startswith("builtin"):
+        return ""
+    source = with_option(source, IDENTIFIERS, REPLACE)
+    if described.implementation == _LANGUAGE_MODEL:
+        from shoal.training.data.documents import FileDocuments
+
+        documents = FileDocuments.of(source)
+        for _ in documents:
+            pass
+        return str(documents.report.identifiers)
+    from shoal.training.tasks.dataset import read_examples
+
+    with task_errors(described.task):
+        return str(read_examples(task_of(config, files, recipe), source).report.identifiers)
 
 
 def suggest_for_program(

@@ -44,6 +44,8 @@ export function drawJob(job) {
   prose(byId("obstacles"), job.obstacles.map(capital).join("\n"));
   say(byId("risk"), `${capital(job.risk)}.`);
   byId("risk").hidden = byId("consent").hidden = byId("consent").control.disabled = !job.risk;
+  say(byId("identifiers").querySelector("p"), `${capital(job.identifiers)}.`);
+  byId("identifiers").hidden = byId("identifiers").disabled = !job.identifiers;
   byId("accepting").hidden = job.decision === "accepted";
   byId("declining").hidden = job.decision === "declined";
   say(byId("decision-title"), job.awaits_decision ? "Your decision" : `This site has ${job.decision}, and can change that until the job starts`);

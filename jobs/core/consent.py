@@ -9,6 +9,7 @@ from collections.abc import Mapping, Sequence
 from shoal.jobs.core import exact_results
 from shoal.jobs.core.budgets import beyond_total, overdraft, policy_for
 from shoal.jobs.core.datasets import Dataset, read_datasets
+from shoal.jobs.core.identifiers import UNDECIDED, require_choice
 from shoal.jobs.core.job import ACCEPTED, NOT_ASKED, Job
 from shoal.jobs.core.kind import kind_named, kind_of
 from shoal.jobs.core.protection import TO_ACCEPT, require_job_consent
@@ -25,6 +26,7 @@ from shoal.jobs.core.site import DataCheck, Site, keep_data_check
 from shoal.jobs.core.state import joined
 from shoal.jobs.core.store import Store
 from shoal.node.common.errors import UserError
+from shoal.node.membership.identifier_choice import NeedsChoice
 from shoal.node.membership.join import MissingOptionsError
 from shoal.node.membership.readable_updates import NeedsConsent
 
@@ -62,6 +64,7 @@ def require_one_consent(site: Site, jobs: Sequence[Job], checks: Sequence[DataCh
     needed = {}
     for job, checked in zip(jobs, checks, strict=True):
         keep_data_check(site.place(job), checked)
+        require_choice(site, job.proposal.dataset, checked)
         try:
             require_consent(site, job.proposal, checked.overlaps, job=job)
         except NeedsConsent as error:
@@ -164,6 +167,7 @@ def accept(site: Site, job: Job, checked: DataCheck, *, unless_decided: bool = F
             return
         require_open(site, job)
         keep_data_check(site.place(job), checked)
+        require_choice(site, job.proposal.dataset, checked)
         require_consent(site, job.proposal, checked.overlaps, job=job)
         site.say(store, job, acceptance(store, site, job, checked, is_automatic=unless_decided))
 
@@ -196,6 +200,8 @@ def decide(site: Site, job: Job, outcome: DataCheck | Unacceptable | None = None
     except NeedsConsent as error:
         unless = f", unless {error.setting} is set" if error.setting else ""
         return f"{error.risk}; only the operator can accept it{unless}"
+    except NeedsChoice:
+        return f"{UNDECIDED}; only the operator can accept it"
     except MissingOptionsError as error:
         return missing_options_text(site, job, error)
     except Unacceptable as error:

@@ -15,9 +15,11 @@ from typing import Any, NamedTuple
 from shoal.jobs.core.records import NAME_PATTERN, NAME_RULE
 from shoal.node.common.atomic_files import locked, write_durably
 from shoal.node.common.errors import DamagedError, UserError
+from shoal.node.membership.identifier_choice import with_choice
 from shoal.node.settings.data_sources import absolute_source, split_source, with_options
 from shoal.node.settings.hub import PREFIX
-from shoal.tables.source import MAPPING
+from shoal.tables.source import IDENTIFIERS, KEEP, MAPPING, PATTERNS
+from shoal.training.errors import TrainingError
 
 FILE_NAME, HISTORY_NAME = "datasets.json", "dataset_history.json"
 EPSILON_MAX = 1000.0
@@ -74,18 +76,28 @@ def new_dataset(
     *,
     record: str = "",
     mapping: str = "",
+    identifiers: str = "",
+    patterns: str = "",
     epsilon: float = 0.0,
     command: Sequence[str] = (),
 ) -> Dataset:
     """Check an operator's description of a dataset, without reading it; raises UserError."""
     given = {"record": record, MAPPING: mapping and os.path.realpath(os.path.expanduser(mapping))}
+    given[PATTERNS] = patterns and os.path.realpath(os.path.expanduser(patterns))
     for name, value in given.items():
         if {*"?&"} & {*value}:
             raise UserError(f"--{name} {value}: it must not contain ? or &; rename it")
     chosen = {name: value for name, value in given.items() if value}
     source = absolute_source(with_options(os.path.expanduser(source), **chosen))
-    if (path := split_source(source)[1].get(MAPPING)) and not os.path.isfile(path):
+    options = split_source(source)[1]
+    if (path := options.get(MAPPING)) and not os.path.isfile(path):
         raise UserError(f"the mapping {path} does not exist")
+    if path := options.get(PATTERNS):
+        _require_patterns(path)
+    if choice := identifiers or options.get(IDENTIFIERS):
+        source = with_choice(source, choice)
+    if source.startswith("builtin") and (choice or path):
+        raise UserError("the built-in text has no identifiers; remove --identifiers and --patterns")
     place = Dataset(source).place
     if not (source.startswith(("builtin", PREFIX)) or os.path.exists(place)):
         raise UserError(f"{place} does not exist")
@@ -97,6 +109,15 @@ def new_dataset(
             "{weights} and {result}, the files that it reads and writes in each round"
         )
     return Dataset(source, float(epsilon), [*command], os.getcwd() if command else "")
+
+
+def _require_patterns(path: str) -> None:
+    from shoal.training.data.identifiers import read_patterns
+
+    try:
+        read_patterns(path)
+    except TrainingError as error:
+        raise UserError(str(error)) from None
 
 
 def require_name(name: str, of: str) -> None:
@@ -174,6 +195,14 @@ def _with_earlier_limits(
         unit, origin = units[0]
         dataset = dataset._replace(source=with_options(dataset.source, record=unit))
         notes.append(f"it keeps --record {unit} of dataset {origin}; --no-record removes that")
+    for option in (IDENTIFIERS, PATTERNS) if not dataset.source.startswith("builtin") else ():
+        for origin, it in earlier:
+            value = split_source(it.source)[1].get(option)
+            # Whoever keeps identifiers has seen those of particular files.
+            applies = value and (value != KEEP or it.place == dataset.place)
+            if applies and option not in split_source(dataset.source)[1]:
+                dataset = dataset._replace(source=with_options(dataset.source, **{option: value}))
+                notes.append(f"it keeps --{option} {value} of dataset {origin}")
     return dataset, notes
 
 

@@ -17,6 +17,7 @@ from shoal.jobs.core.full_description import (
     record_lines,
     site_lines,
 )
+from shoal.jobs.core.identifiers import open_question
 from shoal.jobs.core.job import UNDECIDED, Job
 from shoal.jobs.core.kind import Description, Line, kind_of
 from shoal.jobs.core.parties import inviters_of
@@ -28,6 +29,7 @@ from shoal.jobs.core.wording import TO_SITES
 from shoal.jobs.view import CANNOT_ACCEPT, aligned, has_ended, without_advice
 from shoal.node.common.errors import UserError
 from shoal.node.common.terminal import printable
+from shoal.node.membership.identifier_choice import TO_CHOOSE
 from shoal.node.membership.readable_updates import BY_FLAG, NeedsConsent
 
 LISTED_MAX, DETAIL_MAX = 1000, 500
@@ -75,6 +77,7 @@ def described(standing: Standing, job: Job) -> dict[str, Any]:
         "is_exact": risks.is_exact,
         "overlaps": overlaps,
         "risk": _risk(site, job, overlaps) if is_open else "",
+        "identifiers": open_question(site, job) if is_open else "",
     }
     steps = (
         [*_next_steps(site, job, risks)] if is_open and job.decision(site.id) == UNDECIDED else []
@@ -85,7 +88,7 @@ def described(standing: Standing, job: Job) -> dict[str, Any]:
         "description": aligned(statements),
         "statements": statements,
         "brief": _statements(
-            [*_brief(site, job, facts, own), *sorted(steps, key=lambda it: it[0] != "consent")]
+            [*_brief(site, job, facts, own), *sorted(steps, key=lambda it: it[0] == "next")]
         ),
     }
 
@@ -177,5 +180,7 @@ def _next_steps(site: Site, job: Job, risks: Risks) -> Iterator[Line]:
             yield "consent", f"{exact_results.RISK}; a script must accept it with {flag}"
         if risk := joined(risks.readable, risks.together):
             yield "consent", f"{risk}; a script must accept it with {BY_FLAG}"
+        if found := open_question(site, job):
+            yield "choice", f"{found}; a script must accept it with {TO_CHOOSE}"
         yield "next", f"`shoal job accept {where}` agrees to the job"
     yield "next", f"`shoal job decline {where}` refuses"

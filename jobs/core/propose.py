@@ -8,6 +8,7 @@ from pathlib import Path
 
 from shoal.jobs.core.asking import require_new, wake_daemon
 from shoal.jobs.core.consent import acceptance, check_data, require_consent
+from shoal.jobs.core.identifiers import require_choice
 from shoal.jobs.core.job import Job
 from shoal.jobs.core.places import claim
 from shoal.jobs.core.records import Propose
@@ -37,6 +38,7 @@ def publish(
         with site.store() as store:
             unpublished = Job(proposal.name, [site.sign(store, None, proposal)])
         checked = check_data(site, unpublished, {})
+    require_choice(site, proposal.dataset, checked)
     # Whoever asks for exact results agrees to them.
     require_consent(replace(site, allows_exact=True), proposal)
     with staging(site) as directory:

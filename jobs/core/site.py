@@ -47,6 +47,10 @@ class DataCheck(NamedTuple):
     # For an analysis: the hash of its table, and what it reveals together with other jobs.
     fingerprint: str = ""
     overlaps: Sequence[str] = ()
+    # For text that is trained on with other operators: the identifiers that were found, and that
+    # no later ones may be trained on without a choice (identifiers.py).
+    identifiers: str = ""
+    guards_identifiers: bool = False
 
 
 @dataclass(frozen=True)

@@ -8,9 +8,11 @@ from pathlib import Path
 from typing import Any
 
 from shoal.jobs.core.asking import wake_daemon
+from shoal.jobs.core.protection import has_one_operator
 from shoal.jobs.core.records import NAME_PATTERN, NAME_RULE, REASON_MAX, Refuse, Sign, StepContent
 from shoal.jobs.core.site import Site
 from shoal.jobs.core.store import Store
+from shoal.jobs.releases import recitation
 from shoal.jobs.releases.copies import keep_copies, model_of, place_of, releases_in
 from shoal.jobs.releases.facts import Facts, list_releases, release_facts
 from shoal.jobs.releases.release import OPEN, Release
@@ -18,10 +20,12 @@ from shoal.jobs.releases.view import summary
 from shoal.node.common.errors import UserError
 from shoal.node.common.grpc_environment import configure_grpc
 from shoal.node.common.terminal import printable
+from shoal.node.membership.readable_updates import NeedsConsent
 from shoal.node.storage.releases import Reference
 from shoal.node.verify.release import Step, step_id
 
 POLL_S = 0.2
+TO_SIGN = "--allow-recitation (in Python, shoal.Releases(DIR, allow_recitation=True))"
 Listing = list[Facts]
 
 
@@ -37,22 +41,64 @@ class Releases:
     Args:
         directory: The node directory.
         notify: Receives notes for the user. The default issues them as warnings.
+        allow_recitation: Sign also a model of several operators that recites this site's records.
+        progress: Is told of the test for that, and of a result that needs no attention.
     """
 
-    def __init__(self, directory: str | Path, notify: Callable[[str], None] = _warn) -> None:
+    def __init__(
+        self,
+        directory: str | Path,
+        notify: Callable[[str], None] = _warn,
+        *,
+        allow_recitation: bool = False,
+        progress: Callable[[str], None] = lambda note: None,
+    ) -> None:
         configure_grpc()
         self.site, self._notify = Site.load(Path(directory)), notify
+        self._allows_recitation, self._progress = allow_recitation, progress
 
     def list(self) -> Listing:
         """Return the releases, by name."""
         return list_releases(self.site)
 
     def show(self, name: str) -> Facts:
-        """Return a release with its history, its evaluations and its proposals."""
+        """Return a release with its history, its evaluations and its proposals.
+
+        A model that awaits this site's signature is first tested, once, for whether it recites the
+        site's records. A step's `recitation` has the result.
+        """
+        release, jobs = self._with_copies(name), self.site.jobs_by_id()
+        for model in (each.model for each in release.awaiting()):
+            is_tested = recitation.stored(self.site, model) is not None
+            if recitation.applies(self.site, jobs, model) and not is_tested:
+                self._test(name, model)
+        return release_facts(self.site, release)
+
+    def _with_copies(self, name: str) -> Release:
         with self.site.store() as store:
             release = self._known(store, name)
         keep_copies(self.site)
-        return release_facts(self.site, release)
+        return release
+
+    def _test(self, name: str, model: Mapping[str, Any]) -> Facts:
+        self._progress("testing whether the model recites this site's records; nothing is sent")
+        return recitation.checked(self.site, name, model)
+
+    def _review(self, name: str, model: Mapping[str, Any]) -> None:
+        """Show whether a model recites this site's records. If so, signing it needs consent."""
+        if not recitation.applies(self.site, self.site.jobs_by_id(), model):
+            return
+        found = recitation.stored(self.site, model)
+        if found is None or found["recites"] is None:
+            found = self._test(name, model)
+        if found["recites"] is None:
+            self._notify(f"whether the model recites this site's records was {found['text']}")
+        elif not found["recites"]:
+            self._progress(found["text"])
+        elif self._allows_recitation or has_one_operator(self.site, model["sites"]):
+            self._notify(found["text"])
+        else:
+            raise NeedsConsent(found["text"], TO_SIGN, "")
 
     def propose(
         self,
@@ -94,34 +140,32 @@ class Releases:
         followers: bool | None,
         note: str,
     ) -> Facts:
-        with self.site.store(writes=True) as store:
+        with self.site.store() as store:
             release = releases_in(store, self.site).get(name) or Release(name, (), self.site.id)
-            current = release.history[-1] if release.history else None
-            if followers is None:
-                followers = bool(current and current.content["followers"])
-            fields = release.next_content(model(release))
-            step = StepContent(**fields, followers=followers, note=note[:REASON_MAX])
-            if current and (current.version, current.content["followers"]) == (
-                step.version,
-                followers,
-            ):
-                raise UserError(f"that is already the current version of {name}, {current.version}")
-            content = step.model_dump(mode="json")
-            self._sign(
-                store, release, Step(step_id(self.site.mesh, content), self.site.mesh, content, {})
-            )
-        return self._changed(name)
+        current = release.history[-1] if release.history else None
+        if followers is None:
+            followers = bool(current and current.content["followers"])
+        fields = release.next_content(model(release))
+        step = StepContent(**fields, followers=followers, note=note[:REASON_MAX])
+        if current and (current.version, current.content["followers"]) == (
+            step.version,
+            followers,
+        ):
+            raise UserError(f"that is already the current version of {name}, {current.version}")
+        content = step.model_dump(mode="json")
+        mesh = self.site.mesh
+        return self._sign(release, Step(step_id(mesh, content), mesh, content, {}))
 
     def accept(self, name: str, *, proposal: str = "") -> Facts:
         """Sign a proposal. `proposal` is the start of its id, if there are several."""
-        with self.site.store(writes=True) as store:
+        with self.site.store() as store:
             release = self._known(store, name)
-            # A site may change its mind, or sign what a quorum has signed without it.
-            others = [it for it in release.proposals if release.state(it) == OPEN or proposal]
-            step = self._one(release, proposal, release.awaiting(), others, release.history[-1:])
-            if self.site.id not in step.signatures:
-                self._sign(store, release, step)
-        return self._changed(name)
+        # A site may change its mind, or sign what a quorum has signed without it.
+        others = [it for it in release.proposals if release.state(it) == OPEN or proposal]
+        step = self._one(release, proposal, release.awaiting(), others, release.history[-1:])
+        if self.site.id in step.signatures:
+            return self._changed(name)
+        return self._sign(release, step)
 
     def decline(self, name: str, reason: str = "", *, proposal: str = "") -> Facts:
         """Refuse a proposal, or withdraw one that this site has signed and that is still open."""
@@ -145,7 +189,7 @@ class Releases:
                 f"the node is not running; start it with `shoal run {self.site.directory}`"
             )
         while True:
-            facts = self.show(name)
+            facts = release_facts(self.site, self._with_copies(name))
             states = [each["state"] for each in facts["proposals"]]
             if OPEN not in states and states and not _is_last(facts):
                 raise UserError(f"the last proposal for {name} was {states[-1]}", 1)
@@ -181,17 +225,27 @@ class Releases:
             f"`shoal release show {self.site.directory} {release.name}`"
         )
 
-    def _sign(self, store: Store, release: Release, step: Step) -> None:
-        if why := release.obstacle(step):
-            raise UserError(
-                printable(f"version {step.version} of {release.name} cannot be signed: {why}")
-            )
-        self.site.say(store, None, Sign(step=StepContent(**step.content)))
+    def _sign(self, release: Release, step: Step) -> Facts:
+        name = release.name
+        _require_signable(release, step)
+        self._review(name, step.model)
+        # The test may take minutes, in which the records must stay open to the daemon.
+        with self.site.store(writes=True) as store:
+            _require_signable(releases_in(store, self.site).get(name, release), step)
+            self.site.say(store, None, Sign(step=StepContent(**step.content)))
+        return self._changed(name)
 
     def _changed(self, name: str) -> Facts:
         if not wake_daemon(self.site):
             self._notify("the node is not running, so the other sites learn of this when it starts")
-        return self.show(name)
+        return release_facts(self.site, self._with_copies(name))
+
+
+def _require_signable(release: Release, step: Step) -> None:
+    if why := release.obstacle(step):
+        raise UserError(
+            printable(f"version {step.version} of {release.name} cannot be signed: {why}")
+        )
 
 
 def _is_last(facts: Facts) -> bool:

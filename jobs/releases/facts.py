@@ -7,6 +7,7 @@ from shoal.analysis.scoring.result import Evaluation
 from shoal.jobs.core.site import Site
 from shoal.jobs.kinds.evaluation.follow_ups import follow_ups, proposed_for
 from shoal.jobs.models.lineage import JobsById
+from shoal.jobs.releases import recitation
 from shoal.jobs.releases.copies import place_of, releases_in
 from shoal.jobs.releases.release import Release
 from shoal.node.verify.release import (
@@ -48,6 +49,7 @@ def release_facts(site: Site, release: Release) -> Facts:
             "evaluations": [each for each in evaluations if step.model["root"] in each["roots"]],
             "not_compared": [*not_compared(jobs, step.model["job"], evaluations)],
             "is_here": (place / step.folder).is_dir(),
+            "recitation": _recitation(site, jobs, release, step),
         }
 
     recent = [it for it in release.proposals if not history or it.number >= history[-1].number]
@@ -69,6 +71,16 @@ def release_facts(site: Site, release: Release) -> Facts:
             for each in recent
         ],
     }
+
+
+def _recitation(site: Site, jobs: JobsById, release: Release, step: Step) -> Facts | None:
+    if not recitation.applies(site, jobs, step.model):
+        return None
+    if step in release.awaiting():
+        command = f"shoal release show {site.directory} {release.name}"
+        untested = {"recites": None, "text": f"not tested yet; `{command}` does that"}
+        return recitation.stored(site, step.model) or untested
+    return recitation.stored(site, step.model)
 
 
 def open_quorums(release: Release, step: Step) -> list[Facts]:

@@ -47,6 +47,11 @@ def _scores(evaluation: Mapping[str, Any], root: str) -> Iterator[tuple[str, str
     yield from (("warning", it.removeprefix("Warning: ")) for it in regression_lines(result, at))
 
 
+def _recitation(found: Mapping[str, Any] | None) -> Iterator[tuple[str, str]]:
+    if found:
+        yield "warning" if found["recites"] else "recitation", found["text"]
+
+
 def step_lines(step: Mapping[str, Any]) -> Iterator[str]:
     """Describe a step, given as its facts."""
     title, details = step_statements(step)
@@ -69,6 +74,7 @@ def step_statements(step: Mapping[str, Any]) -> tuple[str, list[tuple[str, str]]
         ("signed", ", ".join(f"{it['name']} ({it['node_id'][:8]})" for it in step["signed"])),
         *(("declined", f"{it['name']}: {it['reason']}") for it in step.get("declined", ())),
         ("followers", followers),
+        *_recitation(step.get("recitation")),
         *(line for it in step["evaluations"] for line in _scores(it, step["root"])),
         *(("warning", f"not compared {it}") for it in step.get("not_compared", ())),
     ]

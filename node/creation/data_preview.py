@@ -24,6 +24,8 @@ def preview(
         raise UserError(str(error)) from None
     lines += [f"skipped:   {file}: {why}" for file, why in report.left_out.items()]
     lines += [f"note:      {file}: {why}" for file, why in report.notes.items()]
+    if replaced := str(report.identifiers):
+        lines.append(f"replaced:  {replaced}")
     facts |= {
         "left_out": [{"file": file, "why": why} for file, why in report.left_out.items()],
         "notes": [{"file": file, "why": why} for file, why in report.notes.items()],

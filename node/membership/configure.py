@@ -9,6 +9,7 @@ from shoal.node.common.addresses import everywhere, is_wildcard, split_address
 from shoal.node.common.errors import UserError
 from shoal.node.common.free_ports import free_address
 from shoal.node.common.own_address import own_address
+from shoal.node.membership.identifier_choice import choice_of
 from shoal.node.membership.invitations import keep_invitation
 from shoal.node.membership.join import Suggest, join_mesh, require_options, training_settings
 from shoal.node.membership.readable_updates import has_own_data, require_mesh_consent
@@ -34,6 +35,7 @@ from shoal.node.settings.presets import (
 from shoal.node.settings.toml_file import read_toml
 from shoal.node.storage.genesis import Genesis, load_genesis, privacy_text
 from shoal.node.verify.origin import origin_lines
+from shoal.tables.source import REPLACE
 from shoal.training.workloads import suggest
 
 NO_MODEL_STATEMENT = (
@@ -92,6 +94,12 @@ def join_and_configure(
         report([*origin, *lines, *_unused(chosen)])
         require_policy(policy, genesis.privacy, genesis.access)
         require_same_plan(table, genesis.privacy)
+        is_read_by_shoal = genesis.workload.reads_data and not planned.train.program
+        if choice_of(planned.train.data) == REPLACE and not is_read_by_shoal:
+            raise UserError(
+                "your own code reads the data of this mesh, so Shoal cannot replace identifiers in "
+                "it; remove them yourself, and join without --identifiers"
+            )
         has_shared = is_node and has_own_data(genesis, load_settings(directory).train)
         if has_own_data(genesis, planned.train) and not (agrees or has_shared):
             readers = "its members, and whomever they invite, can read this node's updates"

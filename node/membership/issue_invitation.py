@@ -21,6 +21,7 @@ from shoal.node.common.clock import now_ms
 from shoal.node.common.errors import UserError
 from shoal.node.identity.identity import Identity
 from shoal.node.membership.governance import own_node
+from shoal.node.membership.identifier_choice import require_choice_to_invite
 from shoal.node.membership.invitations import as_line, expiry_text, sign_invitation
 from shoal.node.membership.readable_updates import has_own_data, require_mesh_consent
 from shoal.node.settings.node_settings import load_settings
@@ -177,13 +178,13 @@ def invite(
 
     async def work() -> Invitation:
         identity, _, _, status = await own_node(directory)
-        # The follower of a release receives no updates, so it needs no consent to that.
-        is_agreed = agrees or release is not None
-        made = invite_from(
-            directory, identity, status, role=role, ttl_ms=ttl_ms, uses=uses, agrees=is_agreed
-        )
         if release is not None:
+            # Its follower receives neither updates nor the mesh's model, so it needs no consent.
+            made = _signed(directory, identity, status, role, ttl_ms, uses)
             return _for_release(made, identity, directory, release)
+        made = invite_from(
+            directory, identity, status, role=role, ttl_ms=ttl_ms, uses=uses, agrees=agrees
+        )
         if role is InvitedRole.FOLLOWER and not load_document(directory / "genesis")[0].has_run:
             raise UserError(
                 "this mesh has no model of its own; add --release NAME, with a name from "
@@ -238,6 +239,18 @@ def invite_from(
     if not agrees and (has_own_data(genesis, settings.train) or genesis.builtin_text is False):
         readers = "the invited node can read each member's updates"
         require_mesh_consent(settings.policy, genesis, readers)
+    require_choice_to_invite(settings, genesis, now_ms() / 1000 - status.uptime_seconds)
+    return _signed(directory, identity, status, role, ttl_ms, uses)
+
+
+def _signed(
+    directory: Path,
+    identity: Identity,
+    status: StatusReply,
+    role: InvitedRole,
+    ttl_ms: int,
+    uses: int,
+) -> Invitation:
     made_ms = now_ms()
     return make_invitation(
         identity,
@@ -246,7 +259,7 @@ def invite_from(
         uses=uses,
         number=next_number(directory, status.consensus.invitation_floor, made_ms),
         expires_ms=made_ms + ttl_ms,
-        hint=first_contact(settings.node.join_advertised, status),
+        hint=first_contact(load_settings(directory).node.join_advertised, status),
     )
 
 

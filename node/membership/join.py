@@ -23,6 +23,7 @@ from shoal.node.common.proxy import Proxy
 from shoal.node.creation.machine import reading_progress, this_machine, workload_values
 from shoal.node.identity.identity import Identity, short
 from shoal.node.membership.contact_mesh import FetchedMesh, fetch_mesh, write_mesh
+from shoal.node.membership.identifier_choice import TO_CHOOSE, NeedsChoice, choice_of
 from shoal.node.membership.invitations import keep_invitation
 from shoal.node.membership.retries import from_any_contact
 from shoal.node.settings.hub import PREFIX, local_data
@@ -189,7 +190,7 @@ def training_settings(
 
     With `with_data`, also return a summary of the data as the mesh's task reads it.
     The data can be read once `directory` has the tokenizer. Raises UserError if the model cannot be
-    trained here or the data is unusable.
+    trained here or the data is unusable, and NeedsChoice if it has identifiers.
     """
     train = train_settings(chosen)
     if not genesis.has_run:
@@ -198,7 +199,10 @@ def training_settings(
     if not train.enabled or genesis.workload.runs_user_code:
         return {}, ()
     has_data = with_data and not train.data.startswith("builtin")
-    found = suggestion(genesis, train, directory, suggest, with_data=has_data)
+    finds = not choice_of(train.data)
+    found = suggestion(genesis, train, directory, suggest, with_data=has_data, finds=finds)
+    if found.identifiers:
+        raise NeedsChoice(train.data, found.identifiers, f"pass {TO_CHOOSE}")
     if found.savings and with_data:
         log.info("training.memory", step=gib(found.step_bytes), **found.savings)
     return found.dotted, tuple(found.summary)
@@ -216,8 +220,12 @@ def suggestion(
     suggest: Suggest = suggest,
     *,
     with_data: bool,
+    finds: bool = False,
 ) -> Suggestion:
-    """Load a mesh's workload on this machine, and perhaps its data; raises UserError."""
+    """Load a mesh's workload on this machine, and perhaps its data; raises UserError.
+
+    With `finds`, the data is also searched for identifiers.
+    """
     if train.program or genesis.workload.needs_program:
         return suggest_for_program(genesis.model_config, genesis.recipe, train)
     options = train.model_dump(include={*TrainingOptions.model_fields}, exclude_unset=True)
@@ -227,6 +235,7 @@ def suggestion(
         "source": source if with_data else None,
         "machine": this_machine(1),
         "ends": genesis.parameters.ends,
+        "finds_identifiers": finds,
     }
     report_progress("choosing the training settings")
     try:

@@ -24,12 +24,12 @@ from shoal.node.settings.toml_file import line_of, read_toml
 from shoal.node.storage.database import Database
 from shoal.node.storage.genesis import Genesis
 from shoal.node.stored.older_genesis import has_first_data_rules
-from shoal.tables.source import RECORD, STRAYS
+from shoal.tables.source import KEEP, RECORD, STRAYS
 from shoal.tables.toml_text import toml_value
 from shoal.training.data.documents import FileDocuments
 from shoal.training.data.records import RecordError
 from shoal.training.data.rows import DataFile
-from shoal.training.data.source import KEEP, MEMBERS, NO_SPLITS, SPLIT, DataSource
+from shoal.training.data.source import MEMBERS, NO_SPLITS, SPLIT, DataSource
 from shoal.training.errors import TrainingError
 
 log = structlog.get_logger()

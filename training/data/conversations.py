@@ -51,6 +51,8 @@ class Conversation(NamedTuple):
     learns_all: bool = False
     # Its privacy record; "" means a record by itself.
     record: str = ""
+    # The conversation in the file, if identifiers were replaced (replacement.py).
+    original: Conversation | None = None
 
     def to_bytes(self) -> bytes:
         """Return an encoding that only equal conversations share."""
@@ -58,9 +60,10 @@ class Conversation(NamedTuple):
 
 
 class RecordText(str):
-    """A text that shares its privacy record with other documents."""
+    """A text that shares its privacy record with other documents, or differs from its original."""
 
     record = ""
+    original: str | None = None
 
 
 Document = str | Conversation
@@ -78,6 +81,12 @@ def in_record(document: Document, record: str) -> Document:
 def record_of(document: Document) -> str:
     """Return a document's privacy record; "" means a record by itself."""
     return document.record if isinstance(document, Conversation | RecordText) else ""
+
+
+def as_written(document: Document) -> Document:
+    """Return a document as it is in its file, with its identifiers."""
+    original = document.original if isinstance(document, Conversation | RecordText) else None
+    return document if original is None else original
 
 
 def size_of(document: Document) -> int:

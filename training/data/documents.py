@@ -79,6 +79,8 @@ class FileDocuments(DataSource):
             SPLIT if self.is_shared else "",
         ]
         extra += [self.format, f"published splits={not self.ignores_splits}"]
+        if replacer := self.replacer(ReadingReport()):
+            extra.append(replacer.identity)
         options = (self.encoding or "", str(self.learns_all), *filter(None, extra))
         return (str(self.path.resolve()), *columns, *options, *self.patterns)
 
@@ -183,10 +185,18 @@ class FileDocuments(DataSource):
     def _read(
         self, file: DataFile, grouping: Grouping, split: str
     ) -> Iterator[tuple[str, Document]]:
+        def table(name: str, rows: Rows) -> Iterator[Document]:
+            return self._replaced(self._table(file.path, grouping, split, name, rows))
+
         if _is_table(file):
-            return self.convert(file, partial(self._table, file.path, grouping, split))
+            return self.convert(file, table)
         record = partial(grouping.of_file, file.path, split)
-        return (("", each) for each in _in_one_record(self._text(file), file.path, record))
+        pieces = _in_one_record(self._text(file), file.path, record)
+        return (("", each) for each in self._replaced(pieces))
+
+    def _replaced(self, documents: Iterator[Document]) -> Iterator[Document]:
+        replacer = self.replacer(self.report)
+        return replacer.documents(documents, PIECE_CHARACTERS) if replacer else documents
 
     def _text(self, file: DataFile) -> Iterator[Document]:
         path = file.path

@@ -46,6 +46,13 @@ class Example(NamedTuple):
     split: str = ""
     # For retrieval: passages that do not answer the query.
     negatives: tuple[str, ...] = ()
+    # The example in the file, if identifiers were replaced (replacement.py).
+    original: Example | None = None
+
+    @property
+    def as_written(self) -> Example:
+        """The example with its identifiers."""
+        return self.original or self
 
 
 class Layout(NamedTuple):
@@ -92,6 +99,7 @@ class ExampleReader:
         # Until the task is chosen, a refusal would be mistaken for data of another task.
         self.keeps_strays = parsed.keeps_strays = parsed.keeps_strays or not has_task
         self._grouping = parsed.grouping(self.report)
+        self.replacer = parsed.replacer(self.report)
         # The media files of splits that are not read.
         self._other_splits: set[Path] = set()
         self._media, self._arrange = columns.media, columns.arrange

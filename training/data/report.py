@@ -1,6 +1,35 @@
 """What was read from a data source, and why files were skipped."""
 
+from collections import Counter
 from dataclasses import dataclass, field
+
+# How many identifiers of each kind are quoted, and how much of each.
+EXAMPLES_SHOWN, CHARACTERS_SHOWN = 3, 60
+
+
+@dataclass(slots=True)
+class IdentifierTally:
+    """The identifiers that were replaced. It quotes some, so only the operator may see it."""
+
+    counts: Counter[str] = field(default_factory=Counter)
+    examples: dict[str, list[str]] = field(default_factory=dict)
+
+    def add(self, kind: str, identifier: str) -> None:
+        """Count one occurrence."""
+        self.counts[kind] += 1
+        shown, start = self.examples.setdefault(kind, []), identifier[:CHARACTERS_SHOWN]
+        if len(shown) < EXAMPLES_SHOWN and start not in shown:
+            shown.append(start)
+
+    def __str__(self) -> str:
+        """List the kinds with their first examples; "" if there are none."""
+        if not (total := self.counts.total()):
+            return ""
+        kinds = (
+            f"{count:,} {kind} ({', '.join(self.examples[kind])})"
+            for kind, count in self.counts.most_common()
+        )
+        return f"{total:,} identifier{'s' if total > 1 else ''}: {'; '.join(kinds)}"
 
 
 @dataclass(slots=True)
@@ -13,6 +42,7 @@ class ReadingReport:
     notes: dict[str, str] = field(default_factory=dict)
     # What one record is, in the words of records.py.
     units: set[str] = field(default_factory=set)
+    identifiers: IdentifierTally = field(default_factory=IdentifierTally)
 
     def note(self, file: object, text: str) -> None:
         """Add to the notes on a file."""

@@ -3,16 +3,20 @@
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Self
+from typing import TYPE_CHECKING, Self
 
 from shoal.tables.errors import inaccessible
 from shoal.tables.source import (
     ENCODING,
     FILES,
     FORMAT,
+    IDENTIFIERS,
+    KEEP,
     MAPPING,
     NAMES,
+    PATTERNS,
     RECORD,
+    REPLACE,
     STRAYS,
     files_in,
     is_saved_dataset,
@@ -31,7 +35,10 @@ from shoal.training.data.report import ReadingReport, Unreadable
 from shoal.training.data.rows import FORMATS, DataFile, Rows
 from shoal.training.errors import TrainingError
 
-LEARN, ANSWERS, KEEP = "learn", "answers", "keep"
+if TYPE_CHECKING:
+    from shoal.training.data.replacement import Replacer
+
+LEARN, ANSWERS = "learn", "answers"
 SPLIT, MEMBERS, NO_SPLITS = "split", "members", "none"
 # The formats that users can choose, by their usual extensions.
 CHOSEN_FORMATS = ("txt", "csv", "jsonl", "json", "conll")
@@ -80,6 +87,9 @@ class DataSource:
     for_test: bool = False
     # Whether data to which `record` cannot apply is read instead of refused.
     keeps_strays: bool = False
+    # Whether placeholders replace identifiers, and the file with the site's own patterns of them.
+    replaces: bool = False
+    own_patterns: str = ""
 
     @classmethod
     def parse(cls, source: str, *, for_test: bool = False) -> Self:
@@ -106,6 +116,10 @@ class DataSource:
             )
         if options.get(STRAYS, KEEP) != KEEP:
             raise TrainingError(f'{source}: strays must be "keep", not "{options[STRAYS]}"')
+        if options.get(IDENTIFIERS, KEEP) not in (REPLACE, KEEP):
+            raise TrainingError(
+                f'{source}: identifiers must be "replace" or "keep", not "{options[IDENTIFIERS]}"'
+            )
         if options.get(FORMAT, "txt") not in CHOSEN_FORMATS:
             raise TrainingError(f"{source}: format must be one of {', '.join(CHOSEN_FORMATS)}")
         return cls(
@@ -121,6 +135,8 @@ class DataSource:
             format=options.get(FORMAT, ""),
             label_names=listed(options.get(NAMES, "")),
             keeps_strays=STRAYS in options,
+            replaces=options.get(IDENTIFIERS) == REPLACE,
+            own_patterns=options.get(PATTERNS, ""),
             for_test=for_test,
             label=options.get(LABEL, ""),
         )
@@ -149,6 +165,15 @@ class DataSource:
     def open(self, path: Path, select: Select, report: ReadingReport) -> DataFile:
         """Return one of the files, to be read with these options."""
         return DataFile(path, select, self.encoding, format=self.format, report=report)
+
+    def replacer(self, report: ReadingReport) -> Replacer | None:
+        """Return what replaces identifiers during one pass over the data, unless they are kept."""
+        if not self.replaces:
+            return None
+        # Its libraries would slow down the start of every command.
+        from shoal.training.data.replacement import Replacer
+
+        return Replacer(self.own_patterns, report.identifiers)
 
     def grouping(self, report: ReadingReport) -> Grouping:
         """Return what assigns records during one pass over the data."""

@@ -23,7 +23,7 @@ import torch
 
 from shoal.tables.source import RECORD, options_of
 from shoal.training.data.builtin_text import builtin_documents
-from shoal.training.data.conversations import Conversation, Document, record_of, size_of
+from shoal.training.data.conversations import Conversation, Document, as_written, record_of, size_of
 from shoal.training.data.documents import FileDocuments, ReadProgress
 from shoal.training.data.published_splits import TRAIN, VALIDATION
 from shoal.training.data.records import ONE_RECORD, RecordError
@@ -360,7 +360,8 @@ def _batches_by_split(documents: Iterable[Document]) -> Iterator[tuple[str, list
 def _digest(document: Document, *, by_record: bool) -> bytes:
     if by_record and (record := record_of(document)):
         return content_hash(f"record {record}")
-    return content_hash(document if isinstance(document, str) else document.to_bytes())
+    written = as_written(document)
+    return content_hash(written if isinstance(written, str) else written.to_bytes())
 
 
 def batches(documents: Iterable[Document]) -> Iterator[list[Document]]:

@@ -6,13 +6,13 @@ from dataclasses import replace
 from functools import cached_property
 from itertools import chain
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
 
 from shoal.recipe.choose import Choices, LanguageFacts, for_language_model, for_own_code
-from shoal.training.data.conversations import Document, Question, record_of
+from shoal.training.data.conversations import Document, Question, as_written, record_of
 from shoal.training.data.documents import FileDocuments, ReadProgress
 from shoal.training.errors import TrainingError, fall_back
 from shoal.training.items import Item
@@ -55,6 +55,9 @@ from shoal.training.privacy.record_gradients import SYNTHETIC_TOKENS
 from shoal.training.scores import Score, ScreeningLoss
 from shoal.training.settings import Defaults, Machine, WorkloadSettings
 from shoal.training.workload import Evaluation, Feed, ModelRequest, Preview, Proposal, Workload
+
+if TYPE_CHECKING:
+    from shoal.training.recitation import Reciter
 
 # With `fit_batch`, an epoch has at least this many steps. With larger batches, a small dataset
 # would be repeated many times for only a few optimiser steps.
@@ -355,6 +358,11 @@ class LanguageWorkload(Workload):
         encoder = DocumentEncoder(self.tokenizer, one_stream=self._masked)
         return model.score(document_batches(contents, encoder, _usual_sequence(model)))
 
+    def reciter(self, module: Any, device: torch.device) -> Reciter:
+        from shoal.training.lm.reciter import DocumentReciter
+
+        return DocumentReciter(self.scorer(module, device), self.tokenizer, _item)
+
     @property
     def privacy_obstacle(self) -> str:
         return "a masked language model" if self._masked else ""
@@ -413,6 +421,7 @@ def _item(document: Document) -> Item:
 
 
 def _texts_of(document: Document) -> list[str]:
-    if isinstance(document, str):
-        return [document]
-    return [str(message["content"]) for message in document.messages]
+    written = as_written(document)
+    if isinstance(written, str):
+        return [written]
+    return [str(message["content"]) for message in written.messages]

@@ -17,6 +17,7 @@ from shoal.training.data.split import EXAMPLES_SHARE, content_hash, is_held_out
 from shoal.training.errors import TrainingError
 from shoal.training.tasks.base import BuiltinTask
 from shoal.training.tasks.negatives import ListedNegatives
+from shoal.training.tasks.replacement import replaced
 from shoal.training.workload import Preview
 
 # All examples are kept in memory, except images and audio that are stored in separate files.
@@ -101,6 +102,8 @@ def read_examples(
                 f"{source} has more than {EXAMPLES_MAX:,} examples; split it across several nodes"
             )
     dataset.examples = negatives.attached(dataset.examples)
+    if reader.replacer:
+        dataset.examples = [replaced(task, each, reader.replacer) for each in dataset.examples]
     for file, count in refused.items():
         dataset.report.left_out[str(file)] = (
             f"{count} rows: {first[file]}" if count > 1 else first[file]
@@ -218,7 +221,7 @@ def _unknown(task: BuiltinTask, labels: Iterable[str]) -> list[str]:
 
 
 def _has_low_hash(example: Example) -> bool:
-    content = example.record or example.inputs
+    content = example.record or example.as_written.inputs
     if isinstance(content, Path):
         # The split must not depend on the dataset's location.
         content = f"{content.parent.name}/{content.name}"

@@ -5,7 +5,7 @@ from collections.abc import Iterator, Sequence
 from itertools import chain
 from pathlib import Path
 from statistics import fmean
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
@@ -57,6 +57,9 @@ from shoal.training.workload import (
     Proposal,
     Workload,
 )
+
+if TYPE_CHECKING:
+    from shoal.training.recitation import Reciter
 
 # Generation is slow, so a full evaluation generates only this many times the usual number of texts.
 FULL_PREDICTED_TIMES = 4
@@ -326,6 +329,11 @@ class BuiltinWorkload(Workload):
     def score_items(self, model: BuiltinModel, contents: Sequence[Example]) -> Score:
         return model.score(batched(sorted(contents, key=_length), self.task.batch))
 
+    def reciter(self, module: Any, device: torch.device) -> Reciter:
+        from shoal.training.tasks.reciter import TargetReciter
+
+        return TargetReciter(self.task, self.scorer(module, device).module, _item)
+
     @property
     def privacy_obstacle(self) -> str:
         return "" if self.task.supports_privacy else self.task.name
@@ -334,7 +342,7 @@ class BuiltinWorkload(Workload):
         return ExampleGradients(model, data.train, clip, self.settings.micro_batch)
 
     def fingerprint(self, source: str, data: Dataset) -> Fingerprint:
-        inputs = (each.inputs for each in data.examples)
+        inputs = (each.as_written.inputs for each in data.examples)
         pieces = (n if isinstance(n, tuple | list) else [n] for n in inputs)
         with task_errors(self.task.name):
             return Fingerprint.of(source, chain.from_iterable(pieces))
@@ -378,7 +386,8 @@ def _feature_norm(task: BuiltinTask, module: Any, output: str, examples: list[Ex
 
 
 def _item(example: Example) -> Item:
-    return Item.of(example, example.inputs, example.target, example.record)
+    written = example.as_written
+    return Item.of(example, written.inputs, written.target, example.record)
 
 
 def _length(example: Example) -> int:

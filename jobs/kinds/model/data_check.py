@@ -1,10 +1,12 @@
 """Read a site's data as a model's job would. All calls block, and raise UserError."""
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from shoal.jobs.core.datasets import Dataset
+from shoal.jobs.core.identifiers import searched
 from shoal.jobs.core.job import Job
 from shoal.jobs.core.safeguards import DOES_NOT_FIT, Unacceptable
 from shoal.jobs.core.site import DataCheck, Site
@@ -12,6 +14,7 @@ from shoal.jobs.models.draft import TOKENIZER, read_draft, require_arrived
 from shoal.jobs.models.lineage import base_for
 from shoal.node.common.errors import UserError
 from shoal.node.common.memory import needed_bytes, require_memory
+from shoal.node.membership.identifier_choice import for_user_code, found_in
 from shoal.node.membership.join import require_options, suggestion, train_settings
 from shoal.node.storage.genesis import Genesis
 from shoal.training.errors import TrainingError
@@ -28,15 +31,26 @@ def check_model(site: Site, job: Job, dataset: Dataset, options: Mapping[str, ob
     require_arrived(job, (place / TOKENIZER / each for each in genesis.tokenizer_hashes))
     own = site.settings.train.model_dump(include={*OF_MACHINE}, exclude_unset=True)
     chosen: dict[str, Any] = {f"train.{key}": it for key, it in (own | job.proposal.train).items()}
-    chosen |= {"train.data": dataset.source, "train.program": genesis.workload.needs_program}
+    source = dataset.source if genesis.workload.reads_data else for_user_code(dataset.source)
+    chosen |= {"train.data": source, "train.program": genesis.workload.needs_program}
     chosen |= options
     if genesis.lora and not chosen.get("train.base"):
         chosen["train.base"] = base_for(site, genesis.lora.base, job.proposal.parent)
     require_options(genesis, chosen, of="job")
     try:
-        return _fitting(place, genesis, dataset, chosen)
+        checked = _fitting(place, genesis, dataset, chosen)
+        return with_identifiers(site, job.proposal.sites, checked, genesis, place)
     except (UserError, TrainingError) as error:
         raise Unacceptable(error, DOES_NOT_FIT) from None
+
+
+def with_identifiers(
+    site: Site, sites: Collection[str], checked: DataCheck, genesis: Genesis, place: Path
+) -> DataCheck:
+    """Add the identifiers in the text that Shoal would read. `place` has the genesis."""
+    if not genesis.workload.reads_data:
+        return checked
+    return searched(site, sites, checked, partial(found_in, genesis=genesis, directory=place))
 
 
 def _fitting(place: Path, genesis: Genesis, dataset: Dataset, chosen: dict[str, Any]) -> DataCheck:

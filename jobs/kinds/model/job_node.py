@@ -22,6 +22,7 @@ from shoal.node.common.exit_codes import exit_code_of
 from shoal.node.common.grpc_environment import configure_grpc
 from shoal.node.common.refusal import forget, keep
 from shoal.node.daemon.trainer_process import training_child
+from shoal.node.membership.identifier_choice import for_user_code
 from shoal.node.settings.node_settings import Settings, load_settings
 from shoal.node.storage.genesis import load_document
 from shoal.training.client.command import round_by_round
@@ -41,7 +42,11 @@ def _program(settings: Settings) -> Iterator[subprocess.Popen[bytes] | None]:
     if not (checked and checked.dataset.command and train.program and train.enabled):
         yield None
         return
-    values = {"{node}": str(place), "{data}": checked.dataset.source, "{job}": place.name}
+    values = {
+        "{node}": str(place),
+        "{data}": for_user_code(checked.dataset.source),
+        "{job}": place.name,
+    }
     command = [values.get(each, each) for each in checked.dataset.command]
     name = shlex.join(checked.dataset.command)
     try:

@@ -12,6 +12,7 @@ from shoal.jobs.core.propose import publish, staging
 from shoal.jobs.core.records import Propose
 from shoal.jobs.core.site import DataCheck, Site
 from shoal.jobs.kinds.evaluation.owners import owners_needed
+from shoal.jobs.kinds.model.data_check import with_identifiers
 from shoal.jobs.kinds.model.exposure import refusal_to_propose
 from shoal.jobs.kinds.model.safeguards import kind_for, permitted_model
 from shoal.jobs.models.draft import (
@@ -77,6 +78,7 @@ def publish_model(
         else "",
     )
     permitted_model(site, proposal, genesis)
+    checked = with_identifiers(site, ask.sites, checked, genesis, node)
     settings = flatten({"train": read_toml(node / CONFIG_NAME)["train"]})
     for each in (CONFIG_NAME, "identity.key", "genesis/genesis.json"):
         (node / each).unlink()

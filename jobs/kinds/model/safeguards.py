@@ -4,6 +4,7 @@ from collections.abc import Collection
 from typing import Any
 
 from shoal.jobs.core.datasets import Dataset
+from shoal.jobs.core.identifiers import source_to_train
 from shoal.jobs.core.job import Job
 from shoal.jobs.core.protection import readable_risk
 from shoal.jobs.core.records import Propose
@@ -13,8 +14,10 @@ from shoal.jobs.core.store import Store
 from shoal.jobs.kinds.model import exposure
 from shoal.jobs.models.draft import has_equal_weights, read_draft
 from shoal.node.common.errors import UserError
+from shoal.node.membership.identifier_choice import choice_of, for_user_code
 from shoal.node.settings.disclosures import Disclosed
 from shoal.node.storage.genesis import Genesis
+from shoal.tables.source import REPLACE
 
 
 class ModelSafeguards(Safeguards):
@@ -32,7 +35,12 @@ class ModelSafeguards(Safeguards):
     def needs_operator(self, site: Site, job: Job) -> str:
         """The proposer configures a custom task, and a configuration may name files."""
         workload = read_draft(job, site.place(job)).workload
-        return f"it runs the task {workload.task}" if workload.runs_user_code else ""
+        if workload.runs_user_code:
+            return f"it runs the task {workload.task}"
+        source = site.dataset(job.proposal.dataset).source
+        if workload.needs_program and choice_of(source) == REPLACE:
+            return "a program reads the data, in which Shoal therefore cannot replace identifiers"
+        return ""
 
     def acceptance(self, store: Store, site: Site, job: Job, checked: DataCheck) -> dict[str, Any]:
         """State the size of the data, and any consent to readable updates."""
@@ -48,8 +56,11 @@ class ModelSafeguards(Safeguards):
 
     def renew(self, site: Site, job: Job, checked: DataCheck, dataset: Dataset) -> DataCheck:
         """Train on the dataset's present source."""
-        if dataset.source != checked.dataset.source:
-            checked = checked._replace(settings={**checked.settings, "train.data": dataset.source})
+        source = source_to_train(checked, dataset)
+        if not read_draft(job, site.place(job)).workload.reads_data:
+            source = for_user_code(source)
+        if dataset.source != checked.dataset.source or checked.guards_identifiers:
+            checked = checked._replace(settings={**checked.settings, "train.data": source})
         return super().renew(site, job, checked, dataset)
 
 

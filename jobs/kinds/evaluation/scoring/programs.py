@@ -14,6 +14,7 @@ from safetensors.numpy import save_file
 from shoal.jobs.core.datasets import Dataset
 from shoal.jobs.core.processes import exit_text
 from shoal.node.common.errors import UserError
+from shoal.node.membership.identifier_choice import for_user_code
 from shoal.node.storage.checkpoints import read_integers
 from shoal.node.storage.genesis import Genesis, load_document, parse_document
 from shoal.tables.table import Floats
@@ -81,7 +82,11 @@ def _program(
         batch=genesis.recipe.batch or TrainingOptions().batch,
         averages_statistics=genesis.recipe.averages_statistics,
     )
-    values = {"{node}": str(node.absolute()), "{data}": dataset.source, "{job}": node.parent.name}
+    values = {
+        "{node}": str(node.absolute()),
+        "{data}": for_user_code(dataset.source),
+        "{job}": node.parent.name,
+    }
     command = [values.get(each, each) for each in dataset.command]
     with (
         closing(ProgramSession(config, lambda is_connected: None)) as session,
