@@ -16,6 +16,7 @@ from shoal.node.settings.node_settings import load_settings
 from tests.analysis.cohort import cohort
 from tests.dashboard.test_dashboard import Page, dashboard
 from tests.integration.watched import Watched
+from tests.jobs.test_identifiers import MAIL, write_chats
 from tests.support.consortium import PROGRAM, Consortium, say, write_table
 from tests.support.mesh import any_address
 from tests.support.processes import invite
@@ -365,3 +366,23 @@ def test_results_stay_while_the_nodes_are_off(
             watched.done(other.address)
     finally:
         sites.start(*{0, 1, 2} - sites.running.keys())
+
+
+def test_identifiers_are_shown_and_need_a_choice(visit: Visit, sites: Consortium) -> None:
+    write_base(base := sites.place / "chat-base")
+    sites.jobs[0].add_dataset("chats", write_chats(sites.place / "chats0.jsonl"))
+    sites.jobs[2].add_dataset("chats", write_chats(sites.place / "chats2.jsonl", "nobody"))
+    sites.jobs[2].propose("private", dataset="chats", model=base, epochs=1)
+    sites.until(lambda: (sites.directories[0] / "jobs/private/genesis/tokenizer").is_dir())
+    watched = visit("private")
+    page = watched.page
+    expect(page.locator("#identifiers")).to_be_hidden()
+    page.get_by_role("button", name="Accept").click()
+    expect(page.locator("#answered.bad")).to_contain_text("choose above")
+    expect(page.locator("#identifiers")).to_contain_text(MAIL)
+    watched.is_legible()
+    page.get_by_label("Replace them").check()
+    page.get_by_role("button", name="Accept").click()
+    expect(page.locator("#answered.good")).to_contain_text("laceholders replace 24 identifiers")
+    assert sites.jobs[0].site.dataset("chats").source.endswith("?identifiers=replace")
+    sites.jobs[2].stop("private")

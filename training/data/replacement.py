@@ -10,14 +10,16 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain, pairwise
 from typing import Any, NamedTuple
 
-from shoal.training.data.conversations import Conversation, Document, RecordText, record_of
+from shoal.training.data.conversations import Conversation, Document, Message, RecordText, record_of
 from shoal.training.data.identifiers import VERSION, Found, Patterns, find, read_patterns
 from shoal.training.data.report import IdentifierTally
 
 # How far an identifier may reach into the next piece of a line that was cut.
 OVERLAP_CHARACTERS = 256
 _ESCAPE = re.compile(r'\\(?:u[0-9a-fA-F]{4}|["\\/bfnrt])')
-_JSON_START = re.compile(r"[{\[]")
+# A text with more brackets that begin no JSON is not searched for any further.
+FALSE_STARTS_MAX = 100
+_JSON_START = re.compile(r'[{\[]|\A"')
 _JSON_VALUE = re.compile(r'"((?:[^"\\]|\\.)*+)"|-?[0-9][0-9.eE+-]*')
 
 
@@ -74,10 +76,14 @@ class Replacer:
             before = document[-OVERLAP_CHARACTERS:] if is_cut else ""
 
     def _conversation(self, original: Conversation) -> Conversation:
-        messages, tools = self._value(original.messages), self._value(original.tools)
+        messages, tools = [*map(self._message, original.messages)], self._value(original.tools)
         if (messages, tools) == (original.messages, original.tools):
             return original
         return original._replace(messages=messages, tools=tools, original=original)
+
+    def _message(self, message: Message) -> Message:
+        further = {key: each for key, each in message.items() if key not in ("role", "content")}
+        return {**message, **self._value(further), "content": self.text(message["content"])}
 
     def _value(self, value: Any, name: str = "") -> Any:
         """Replace in all that a template may render, such as the arguments of a tool call."""
@@ -108,20 +114,8 @@ def identifiers_in(text: str, own: Patterns) -> list[Found]:
 
 def _keeping_json(text: str, edits: list[Edit]) -> list[Edit]:
     """Confine edits to the values of a text's JSON, in which a placeholder needs quotes."""
-    first = _JSON_START.search(text)
-    start, end = first.start() if first else 0, max(text.rfind("}"), text.rfind("]")) + 1
-    try:
-        json.loads(text[start:end])
-    except ValueError, RecursionError:
-        return edits
-    # Each part that may change, and whether it is a number.
-    parts = [(0, start, False)]
-    for value in _JSON_VALUE.finditer(text, start, end):
-        is_number = value[1] is None
-        parts.append((*value.span(0 if is_number else 1), is_number))
-    parts.append((end, len(text), False))
     confined, at = [], 0
-    for low, high, is_number in parts:
+    for low, high, is_number in _parts(text):
         while at < len(edits) and edits[at].end <= low:
             at += 1
         for index in range(at, len(edits)):
@@ -133,6 +127,24 @@ def _keeping_json(text: str, edits: list[Edit]) -> list[Edit]:
                 break
             confined.append(Edit(max(low, edit.start), min(high, edit.end), edit.new))
     return confined
+
+
+def _parts(text: str) -> Iterator[tuple[int, int, bool]]:
+    """Yield the range of all text but the syntax of JSON, and whether it is a JSON number."""
+    decoder, done, at, failures = json.JSONDecoder(), 0, 0, 0
+    while failures < FALSE_STARTS_MAX and (opening := _JSON_START.search(text, at)):
+        start = opening.start()
+        try:
+            _, at = decoder.raw_decode(text, start)
+        except ValueError, RecursionError:
+            at, failures = start + 1, failures + 1
+            continue
+        yield done, start, False
+        for value in _JSON_VALUE.finditer(text, start, at):
+            is_number = value[1] is None
+            yield *value.span(0 if is_number else 1), is_number
+        done = at
+    yield done, len(text), False
 
 
 def edited(text: str, edits: Sequence[Edit]) -> str:

@@ -2,11 +2,15 @@
 
 import asyncio
 import json
+from functools import partial
 
 import pytest
 
+from shoal.consensus.ledger.invitations import InvitedRole
 from shoal.node.common.errors import UserError
 from shoal.node.membership.configure import join_and_configure
+from shoal.node.membership.identifier_choice import NeedsChoice, with_choice
+from shoal.node.membership.issue_invitation import invite
 from shoal.node.membership.whom_to_ask import JoinTarget
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.genesis import load_genesis
@@ -56,3 +60,34 @@ def test_a_new_mesh_ignores_the_keys_of_older_formats(tmp_path, has_data):
     make(tmp_path / "mesh", nodes=1, model=model, **({"data": str(text)} if has_data else {}))
     genesis, _, _ = load_genesis(tmp_path / "mesh/node0/genesis")
     assert not genesis.recipe.fine_tunes
+
+
+def test_identifiers_need_a_choice_to_join_and_to_invite(tmp_path):
+    tiny.examples(tmp_path / "data", "text-classification")
+    with (tmp_path / "data/rows.csv").open("a") as rows:
+        rows.write("\nmail desk.7@example.com,red")
+    assert tiny.init(tmp_path, "bert") == 0
+    home, directory, data = tmp_path / "mesh/node0", tmp_path / "new", str(tmp_path / "data")
+
+    def invited():
+        role = InvitedRole.MEMBER
+        return asyncio.to_thread(invite, home, role=role, ttl_ms=60_000, uses=1, agrees=True)
+
+    async def story():
+        async with running([home], rounds=1) as (first,):
+            with pytest.raises(NeedsChoice, match=r"desk\.7@example\.com") as asked:
+                await invited()
+            asked.value.choose("replace")
+            with pytest.raises(UserError, match="restart it to replace"):
+                await invited()
+            asked.value.choose("keep")
+            target = JoinTarget(await invited(), first.settings.node.join_listen, first.id)
+            options = {"listen": any_address(), "advertise": "", "preset": None, "flags": {}}
+            join = partial(join_and_configure, target, directory, agrees=True, **options)
+            with pytest.raises(NeedsChoice, match="1 EMAIL"):
+                await asyncio.to_thread(join, data=data)
+            assert not (directory / "node.toml").exists()
+            settings, _ = await asyncio.to_thread(join, data=with_choice(data, "replace"))
+            assert settings.train.data == f"{data}?identifiers=replace"
+
+    asyncio.run(story())
