@@ -385,8 +385,10 @@ def propose(
 
     def proposed(agrees: bool) -> dict[str, Any]:
         with progress_bar("loading"):
-            choice = identifiers.value if identifiers else None
-            return jobs_of(directory, agrees).propose(job, identifiers=choice, **options)
+            site = jobs_of(directory, agrees)
+            return site.propose(
+                job, identifiers=identifiers.value if identifiers else None, **options
+            )
 
     print_job(with_consent(proposed, agrees), as_json=as_json)
 

@@ -197,7 +197,7 @@ def _with_earlier_limits(
         notes.append(f"it keeps --record {unit} of dataset {origin}; --no-record removes that")
     for option in (IDENTIFIERS, PATTERNS) if not dataset.source.startswith("builtin") else ():
         for origin, it in earlier:
-            value = split_source(it.source)[1].get(option)
+            value = split_source(it.source)[1].get(option, "")
             # Whoever keeps identifiers has seen those of particular files.
             applies = value and (value != KEEP or it.place == dataset.place)
             if applies and option not in split_source(dataset.source)[1]:

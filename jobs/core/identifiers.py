@@ -21,6 +21,7 @@ from shoal.tables.source import KEEP, REPLACE
 
 # A job's state and the log say this, so it has nothing of what was found.
 UNDECIDED = "its text needs a choice about identifiers, which `shoal job check` shows"
+NOT_REPLACED = "user code reads the data, in which Shoal therefore cannot replace identifiers"
 
 
 def searched(

@@ -10,7 +10,7 @@ from tests.jobs.test_identifiers import MAIL, write_chats
 from tests.support.consortium import Consortium, say
 from tests.training.base_models import write_base
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 POLICY = ("--set", "policy.accept_jobs=training", "--set", "policy.allow_readable_updates=true")
 

@@ -9,9 +9,10 @@ import shoal
 from shoal.cli.consent import with_consent
 from shoal.cli.main import main
 from shoal.jobs.core import consent
-from shoal.jobs.core.identifiers import source_to_train
+from shoal.jobs.core.identifiers import NOT_REPLACED, source_to_train
+from shoal.jobs.core.kind import kind_of
 from shoal.node.membership.identifier_choice import NeedsChoice, choice_of
-from tests.jobs.made_up import IDS, ask, lone_site
+from tests.jobs.made_up import IDS, WEIGHTS, ask, lone_site
 from tests.training.base_models import write_base
 
 MAIL = "desk.7@example.com"
@@ -76,3 +77,11 @@ def test_a_choice_stays_with_the_data(jobs, tmp_path, choice, for_other_files):
 def test_a_wrong_option_is_refused(jobs, tmp_path, options):
     with pytest.raises(shoal.UserError, match=r"drop|missing\.toml"):
         jobs.add_dataset("table", tmp_path / "chats.jsonl", **options)
+
+
+def test_a_program_is_not_trusted_to_replace(jobs, tmp_path):
+    jobs.add_dataset("table", tmp_path / "chats.jsonl", identifiers="replace")
+    ask(jobs, IDS[:1]).propose_program("new", WEIGHTS, dataset="table")
+    job = jobs.site.job("new")
+    assert kind_of(job).safeguards.needs_operator(jobs.site, job) == NOT_REPLACED
+    assert NOT_REPLACED in jobs.site.data_check(job).summary

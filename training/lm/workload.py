@@ -12,6 +12,7 @@ import numpy as np
 import torch
 
 from shoal.recipe.choose import Choices, LanguageFacts, for_language_model, for_own_code
+from shoal.training.base_size import KEY as BASE_SIZE
 from shoal.training.data.conversations import Document, Question, as_written, record_of
 from shoal.training.data.documents import FileDocuments, ReadProgress
 from shoal.training.errors import TrainingError, fall_back
@@ -38,11 +39,12 @@ from shoal.training.lm.shared_corpus import part_of
 from shoal.training.lm.shuffled_epochs import CORPUS_TOKENS_MAX, ShuffledEpochs, default_step_tokens
 from shoal.training.lm.step_memory import prefers_float32_base
 from shoal.training.lm.summary import Summary
+from shoal.training.lm.text_part import other_parts
 from shoal.training.lm.tokenizer import Tokenizer, load_tokenizer
 from shoal.training.lm.trial import require_learning
 from shoal.training.models.activation_cache import ActivationCache
 from shoal.training.models.adapters import adapted_scale
-from shoal.training.models.build import count
+from shoal.training.models.build import count, require_size
 from shoal.training.models.config import KEPT_TENSORS, is_masked_lm
 from shoal.training.models.flat_model import shared_tensors, tensors_to_keep
 from shoal.training.models.frozen import convert_to_float32
@@ -93,11 +95,15 @@ class LanguageWorkload(Workload):
         config, tokenizer, files = plan.with_tokenizer(
             request.config, request.base or request.tokenizer
         )
-        module, masked = outline(config), is_masked_lm(config)
-        lora = plan.plan_adapters(request, module, masked=masked)
-        if lora is None:
+        config = plan.with_model_class(config, request)
+        module, masked, unused = outline(config), is_masked_lm(config), other_parts(config)
+        lora = plan.plan_adapters(request, module, masked=masked, unused=unused)
+        if lora is not None and request.base is not None:
+            config[BASE_SIZE] = plan.base_size(module, request.base).model_dump()
+        else:
+            require_size(count(module))
             config.pop(KEPT_TENSORS, None)
-            config |= {KEPT_TENSORS: kept} if (kept := tensors_to_keep(module)) else {}
+            config |= {KEPT_TENSORS: kept} if (kept := tensors_to_keep(module, unused)) else {}
         facts = LanguageFacts(
             parameters=count(module),
             is_masked=masked,
@@ -151,6 +157,8 @@ class LanguageWorkload(Workload):
             )
             fit = sizing.grow_batch(settings, machine, fit, corpus_tokens=tokens)
             fit = sizing.with_int8(settings, machine, fit)
+        else:
+            fit = sizing.fit_base(settings, machine, sequence=sequence)
         threads = machine.threads if count(module) >= LARGE_PARAMETERS else 1
         return fit._replace(settings={**fit.settings, "threads": threads})
 

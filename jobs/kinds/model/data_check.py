@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from shoal.jobs.core.datasets import Dataset
-from shoal.jobs.core.identifiers import searched
+from shoal.jobs.core.identifiers import NOT_REPLACED, searched
 from shoal.jobs.core.job import Job
 from shoal.jobs.core.safeguards import DOES_NOT_FIT, Unacceptable
 from shoal.jobs.core.site import DataCheck, Site
@@ -14,9 +14,10 @@ from shoal.jobs.models.draft import TOKENIZER, read_draft, require_arrived
 from shoal.jobs.models.lineage import base_for
 from shoal.node.common.errors import UserError
 from shoal.node.common.memory import needed_bytes, require_memory
-from shoal.node.membership.identifier_choice import for_user_code, found_in
+from shoal.node.membership.identifier_choice import choice_of, for_user_code, found_in
 from shoal.node.membership.join import require_options, suggestion, train_settings
 from shoal.node.storage.genesis import Genesis
+from shoal.tables.source import REPLACE
 from shoal.training.errors import TrainingError
 from shoal.training.lora import require_base
 from shoal.training.privacy.settings import SHARD_TOKENS
@@ -48,9 +49,11 @@ def with_identifiers(
     site: Site, sites: Collection[str], checked: DataCheck, genesis: Genesis, place: Path
 ) -> DataCheck:
     """Add the identifiers in the text that Shoal would read. `place` has the genesis."""
-    if not genesis.workload.reads_data:
-        return checked
-    return searched(site, sites, checked, partial(found_in, genesis=genesis, directory=place))
+    if genesis.workload.reads_data:
+        return searched(site, sites, checked, partial(found_in, genesis=genesis, directory=place))
+    if choice_of(checked.dataset.source) == REPLACE:
+        return checked._replace(summary=[*checked.summary, NOT_REPLACED])
+    return checked
 
 
 def _fitting(place: Path, genesis: Genesis, dataset: Dataset, chosen: dict[str, Any]) -> DataCheck:

@@ -4,7 +4,7 @@ from collections.abc import Collection
 from typing import Any
 
 from shoal.jobs.core.datasets import Dataset
-from shoal.jobs.core.identifiers import source_to_train
+from shoal.jobs.core.identifiers import NOT_REPLACED, source_to_train
 from shoal.jobs.core.job import Job
 from shoal.jobs.core.protection import readable_risk
 from shoal.jobs.core.records import Propose
@@ -39,7 +39,7 @@ class ModelSafeguards(Safeguards):
             return f"it runs the task {workload.task}"
         source = site.dataset(job.proposal.dataset).source
         if workload.needs_program and choice_of(source) == REPLACE:
-            return "a program reads the data, in which Shoal therefore cannot replace identifiers"
+            return NOT_REPLACED
         return ""
 
     def acceptance(self, store: Store, site: Site, job: Job, checked: DataCheck) -> dict[str, Any]:
