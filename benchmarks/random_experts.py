@@ -26,7 +26,9 @@ from shoal.training.lm.tokenizer import ByteTokenizer
 from shoal.training.weight_names import INDEX
 
 GIB = 1 << 30
-POLL_S, RUN_MAX_S = 0.2, 3600
+POLL_S, RUN_MAX_S = 0.25, 3600
+# The seconds between two questions about the job, which cost more than a sample of the memory.
+STATE_S = 10
 # The widths of Qwen3-30B-A3B. Smaller models than FULL_WIDTH_FROM are narrower.
 HIDDEN, EXPERT_WIDTH, EXPERTS, VOCABULARY, FULL_WIDTH_FROM = 2048, 768, 128, 151_936, 8e9
 # Each tensor is cut from so many random values.
@@ -176,7 +178,7 @@ def train(folder: Path, sites: list[shoal.Jobs]) -> Process:
 
     def has_finished() -> bool:
         nonlocal asked
-        if time.monotonic() - asked < 2:
+        if time.monotonic() - asked < STATE_S:
             return False
         asked, facts = time.monotonic(), sites[0].show(JOB)
         if facts["state"] in ("failed", "stopped"):
@@ -193,7 +195,7 @@ def train(folder: Path, sites: list[shoal.Jobs]) -> Process:
         began = time.monotonic()
         for site in sites[1:]:
             watch(nodes, partial(has_accepted, site))
-        watch(nodes, has_finished)
+        watch(nodes[:1], has_finished)
     finally:
         for each in nodes:
             each.stop()

@@ -1,11 +1,13 @@
 """Read a site's data as a model's job would. All calls block, and raise UserError."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from shoal.jobs.core.datasets import Dataset
+from shoal.jobs.core.identifiers import NOT_REPLACED, searched
 from shoal.jobs.core.job import Job
 from shoal.jobs.core.safeguards import DOES_NOT_FIT, Unacceptable
 from shoal.jobs.core.site import DataCheck, Site
@@ -13,9 +15,11 @@ from shoal.jobs.models.draft import TOKENIZER, read_draft, require_arrived
 from shoal.jobs.models.lineage import base_for
 from shoal.node.common.errors import UserError
 from shoal.node.common.memory import needed_bytes, require_memory
+from shoal.node.membership.identifier_choice import choice_of, for_user_code, found_in
 from shoal.node.membership.join import require_options, suggestion, train_settings
 from shoal.node.settings.hub import PREFIX, is_downloaded, local_model, require_room
 from shoal.node.storage.genesis import Genesis
+from shoal.tables.source import REPLACE
 from shoal.training.base_size import BaseSize
 from shoal.training.errors import TrainingError
 from shoal.training.lora import require_base
@@ -31,13 +35,15 @@ def check_model(site: Site, job: Job, dataset: Dataset, options: Mapping[str, ob
     require_arrived(job, (place / TOKENIZER / each for each in genesis.tokenizer_hashes))
     own = site.settings.train.model_dump(include={*OF_MACHINE}, exclude_unset=True)
     chosen: dict[str, Any] = {f"train.{key}": it for key, it in (own | job.proposal.train).items()}
-    chosen |= {"train.data": dataset.source, "train.program": genesis.workload.needs_program}
+    source = dataset.source if genesis.workload.reads_data else for_user_code(dataset.source)
+    chosen |= {"train.data": source, "train.program": genesis.workload.needs_program}
     chosen |= options
     if genesis.lora and not chosen.get("train.base"):
         chosen["train.base"] = base_for(site, genesis.lora.base, job.proposal.parent)
     require_options(genesis, chosen, of="job")
     with _as_misfit():
         checked = _fitting(place, genesis, dataset, chosen)
+        checked = with_identifiers(site, job.proposal.sites, checked, genesis, place)
     if genesis.lora is None or chosen["train.program"]:
         return checked
     return _with_base(site, genesis, checked)
@@ -67,6 +73,17 @@ def _with_base(site: Site, genesis: Genesis, checked: DataCheck) -> DataCheck:
     with _as_misfit():
         require_base(genesis.lora, base)
     return checked._replace(settings=settings | {"train.base": base})
+
+
+def with_identifiers(
+    site: Site, sites: Collection[str], checked: DataCheck, genesis: Genesis, place: Path
+) -> DataCheck:
+    """Add the identifiers in the text that Shoal would read. `place` has the genesis."""
+    if genesis.workload.reads_data:
+        return searched(site, sites, checked, partial(found_in, genesis=genesis, directory=place))
+    if choice_of(checked.dataset.source) == REPLACE:
+        return checked._replace(summary=[*checked.summary, NOT_REPLACED])
+    return checked
 
 
 def _fitting(place: Path, genesis: Genesis, dataset: Dataset, chosen: dict[str, Any]) -> DataCheck:
