@@ -78,12 +78,12 @@ def open_checkpoint(
 
 def _fitting_bits(config: Mapping[str, Any]) -> dict[str, int]:
     """Return the option that makes a base model fit into the free memory, if it needs one."""
-    size, room = BaseSize.of(config), BASE_SHARE * available_bytes()
-    if size is None or 2 * size.in_16_bits <= room:
+    size, usable = BaseSize.of(config), BASE_SHARE * available_bytes()
+    if size is None or 2 * size.in_16_bits <= usable:
         return {}
-    if size.in_16_bits <= room:
+    if size.in_16_bits <= usable:
         return {"base_bits": 16}
-    bits = 8 if size.in_8_bits <= room else 4
+    bits = 8 if size.in_8_bits <= usable else 4
     fall_back(f"the base model is quantised to {bits} bits, since it would not fit into the memory")
     return {"base_bits": bits}
 

@@ -95,8 +95,8 @@ def is_downloaded(model: str) -> bool:
     return directory is not None and _is_complete(directory)
 
 
-def require_room(model: str, size: int) -> None:
-    """Raise UserError unless the cache's disk has room for what is missing of a model."""
+def require_disk_space(model: str, size: int) -> None:
+    """Raise UserError unless the cache's disk has space for what is missing of a model."""
     from huggingface_hub import constants
 
     cache, name = Path(constants.HF_HUB_CACHE), model.removeprefix(PREFIX).partition("@")[0]
@@ -104,8 +104,8 @@ def require_room(model: str, size: int) -> None:
     free = shutil.disk_usage(next(it for it in (cache, *cache.parents) if it.exists())).free
     if size - begun > free:
         raise UserError(
-            f"{model} needs {gib(size)} of disk space, but {cache} has {gib(free)} free; make "
-            "room, or set HF_HUB_CACHE to a directory on another disk"
+            f"{model} needs {gib(size)} of disk space, but {cache} has {gib(free)} free; free "
+            "some space, or set HF_HUB_CACHE to a directory on another disk"
         )
 
 

@@ -126,7 +126,7 @@ def fit_base(settings: WorkloadSettings, machine: Machine, *, sequence: int) -> 
     choices = BITS if _may_quantise(settings) else (settings.base_bits,)
     for bits in choices:
         needed = frozen_bytes(module, bits) + loading_bytes(module, bits)
-        # Fewer bits are better than a base that leaves no room for the rest.
+        # Fewer bits are better than a base that leaves no memory for the rest.
         if needed <= available * (1 if bits == choices[-1] else BASE_SHARE):
             savings = {} if bits == settings.base_bits else {"base_bits": bits}
             return Defaults({"sequence": sequence}, savings, needed)

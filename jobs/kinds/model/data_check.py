@@ -17,7 +17,7 @@ from shoal.node.common.errors import UserError
 from shoal.node.common.memory import needed_bytes, require_memory
 from shoal.node.membership.identifier_choice import choice_of, for_user_code, found_in
 from shoal.node.membership.join import require_options, suggestion, train_settings
-from shoal.node.settings.hub import PREFIX, is_downloaded, local_model, require_room
+from shoal.node.settings.hub import PREFIX, is_downloaded, local_model, require_disk_space
 from shoal.node.storage.genesis import Genesis
 from shoal.tables.source import REPLACE
 from shoal.training.base_size import BaseSize
@@ -64,7 +64,7 @@ def _with_base(site: Site, genesis: Genesis, checked: DataCheck) -> DataCheck:
     base = str(settings.pop("train.base"))
     is_absent = base.startswith(PREFIX) and not is_downloaded(base)
     if is_absent and (size := BaseSize.of(genesis.model_config)):
-        require_room(base, size.files)
+        require_disk_space(base, size.files)
     if is_absent and not site.downloads:
         note = f"{base} has not been downloaded; `shoal job accept` does that, and checks its files"
         return checked._replace(settings=settings, summary=[*checked.summary, note])
