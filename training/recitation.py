@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 
 from shoal.training.data.identifiers import Patterns
 from shoal.training.data.replacement import identifiers_in
+from shoal.training.errors import TrainingError
 from shoal.training.items import Item
 from shoal.training.recited import Completions, Recitation
 
@@ -25,6 +26,8 @@ CONTEXT_TOKENS = 512
 # Of trained and of held-out records: how many are sampled, and how many passages are tried.
 SAMPLED_MAX, TRIED_MAX = 500, 100
 READING_S, TRYING_S = 30.0, 60.0
+# Fewer passages would let a model pass by chance, so a slow one gets more time for these.
+TRIED_MIN, SLOW_S = 20, 300.0
 
 
 class Text(NamedTuple):
@@ -108,24 +111,30 @@ def recitation(reciter: Reciter, sources: Iterable[Source], trained: Container[i
                 with_identifiers[side].add(item.whole, written, source)
             if time.monotonic() > deadline:
                 break
-    deadline = time.monotonic() + TRYING_S
     texts = [[reciter.encode(content) for content, _ in each] for each in records]
     rarity, seen = _Rarity([*texts[0], *texts[1]]), set[str]()
     groups = [
         *(_identifiers(reciter, each, seen) for each in with_identifiers),
         *(filter(None, map(rarity.rarest, each)) for each in texts),
     ]
-    chosen = [[*islice(each, TRIED_MAX)] for each in groups]
-    results = [list[bool]() for _ in chosen]
+    return _tried(reciter, [[*islice(each, TRIED_MAX)] for each in groups])
+
+
+def _tried(reciter: Reciter, groups: Sequence[Sequence[_Passage]]) -> Recitation:
+    began, results = time.monotonic(), [list[bool]() for _ in groups]
     # The groups take turns, so that a slow model is still compared on equally many of each.
-    for turn in zip_longest(*chosen):
+    for count, turn in enumerate(zip_longest(*groups), start=1):
         for passage, outcomes in zip(turn, results, strict=True):
             if passage is not None:
                 text, start, end = passage
                 outcomes.append(reciter.likeliest(text, start, end) == [*text.tokens[start:end]])
-        if time.monotonic() > deadline:
+        if time.monotonic() - began > (TRYING_S if count >= TRIED_MIN else SLOW_S):
             break
-    return Recitation(*(Completions(sum(each), len(each)) for each in results))
+    found = Recitation(*(Completions(sum(each), len(each)) for each in results))
+    tried = max(map(len, results))
+    if not found.recites and tried < min(TRIED_MIN, max(map(len, groups))):
+        raise TrainingError(f"this machine is too slow to try {TRIED_MIN} passages in time")
+    return found
 
 
 def _identifiers(reciter: Reciter, sample: _Sample, seen: set[str]) -> Iterator[_Passage]:

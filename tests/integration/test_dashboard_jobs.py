@@ -386,3 +386,5 @@ def test_identifiers_are_shown_and_need_a_choice(visit: Visit, sites: Consortium
     expect(page.locator("#answered.good")).to_contain_text("laceholders replace 24 identifiers")
     assert sites.jobs[0].site.dataset("chats").source.endswith("?identifiers=replace")
     sites.jobs[2].stop("private")
+    # The browser logs the refusal of the first attempt.
+    watched.complaints[:] = [each for each in watched.complaints if "status of 400" not in each]

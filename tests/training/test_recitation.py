@@ -7,6 +7,7 @@ import pytest
 import torch
 
 from shoal.training import recitation as module
+from shoal.training.errors import TrainingError
 from shoal.training.items import keys_of
 from shoal.training.lm.workload import LanguageWorkload
 from shoal.training.models.config import BUILTIN_TASK
@@ -83,7 +84,12 @@ def test_copying_from_the_question_is_no_recitation(tmp_path):
 
 def test_the_time_is_bounded(tmp_path, monkeypatch):
     monkeypatch.setattr(module, "TRYING_S", 0)
-    assert [each.tried for each in tried(tmp_path, address)] == [1, 1, 1, 1]
+    monkeypatch.setattr(module, "TRIED_MIN", 3)
+    assert [each.tried for each in tried(tmp_path, address)] == [3, 3, 3, 3]
+    monkeypatch.setattr(module, "SLOW_S", 0)
+    assert tried(tmp_path, address).recites
+    with pytest.raises(TrainingError, match="too slow"):
+        tried(tmp_path, address, learns=False)
 
 
 @pytest.mark.parametrize(
