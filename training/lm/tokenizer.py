@@ -112,7 +112,8 @@ class ByteTokenizer(Tokenizer):
         return found
 
     def decode(self, tokens: list[int]) -> str:
-        return bytes(tokens).decode(errors="replace")
+        # A model may have more outputs than there are bytes.
+        return bytes(each for each in tokens if each < 256).decode(errors="replace")
 
     def spelled(self, tokens: list[int]) -> str:
         return self.decode(tokens).replace(SEPARATOR, "\N{SYMBOL FOR NULL}")
