@@ -5,6 +5,7 @@
     python -m benchmarks.public run --rows ncbi --methods shoal --set mesh.learning_rate=1e-3
     python -m benchmarks.public table [--update]      # the Markdown for RESULTS.md
     python -m benchmarks.public secure-table          # the rows NAME-secure beside the rows NAME
+    python -m benchmarks.public job-table             # jobs beside pooled training and each site
 
 The datasets are downloaded from GitHub and checked against their hashes. With --data
 FOLDER, those in FOLDER/banking77 and so on are read from there instead (see federated/sources.py).
@@ -28,12 +29,21 @@ import torch
 
 from benchmarks.federated.baselines import Baselines
 from benchmarks.federated.experiment import Experiment
+from benchmarks.federated.job import run_job
 from benchmarks.federated.nodes import run_shoal
 from benchmarks.federated.processes import ROOT, exit_on_signals
-from benchmarks.federated.results import METHODS, RECIPES, Results, key_of, origin
-from benchmarks.federated.rows import ROWS, Row
+from benchmarks.federated.results import (
+    ALONE,
+    METHODS,
+    RECIPES,
+    Results,
+    key_of,
+    methods_of,
+    origin,
+)
+from benchmarks.federated.rows import JOB, ROWS, Row
 from benchmarks.federated.sources import fetch
-from benchmarks.federated.table import SECURE, secure_table, table, write_tables
+from benchmarks.federated.table import SECURE, job_table, secure_table, table, write_tables
 
 MARKER = "<!-- generated tables -->"
 
@@ -44,15 +54,21 @@ def measure(experiment: Experiment, rows: list[Row], arguments: argparse.Namespa
     baselines = Baselines(experiment, results)
     options = [*(f"--set={each}" for each in arguments.set), *shlex.split(arguments.init)]
     for method, row, seed in product(arguments.methods, rows, arguments.seeds):
+        if method not in methods_of(row):
+            continue
         key = key_of(row, method, options) | {"seed": seed}
         if results.find(**key) and not (arguments.again and method in RECIPES):
             continue
-        if method in RECIPES:
+        if method in RECIPES and row.start == JOB:
+            result = origin() | run_job(experiment, row, seed, options, keep=arguments.keep)
+        elif method in RECIPES:
             result = origin() | run_shoal(
                 experiment, row, method, seed, options, keep=arguments.keep
             )
         elif method == "pooled":
             result = baselines.pooled(seed)
+        elif method in ALONE:
+            result = baselines.alone(ALONE.index(method), row.split, seed)
         else:
             result = baselines.fedavg(row.split, seed)
         results.add(key | {"metric": experiment.learner.metric} | result)
@@ -64,7 +80,7 @@ def parser() -> argparse.ArgumentParser:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     add = parser.add_argument
-    add("command", choices=("run", "table", "secure-table"))
+    add("command", choices=("run", "table", "secure-table", "job-table"))
     add("--rows", nargs="+", choices=ROWS, default=[*ROWS], metavar="ROW", help=", ".join(ROWS))
     add("--methods", nargs="+", choices=METHODS, default=METHODS)
     add("--seeds", nargs="+", type=int, default=[0], help="of the split and of the training")
@@ -95,7 +111,11 @@ def main() -> None:
     """See the top of this file."""
     arguments = parser().parse_args()
     rows, work = [ROWS[name] for name in arguments.rows], arguments.work.resolve()
-    clear = [each for each in rows if not each.name.endswith(SECURE)]
+    jobs = [each for each in rows if each.start == JOB]
+    clear = [each for each in rows if not each.name.endswith(SECURE) and each not in jobs]
+    if arguments.command == "job-table":
+        print("\n\n".join(job_table(each, Results(arguments.results)) for each in jobs))
+        return
     if arguments.command == "secure-table":
         print(secure_table(clear, Results(arguments.results)))
         return

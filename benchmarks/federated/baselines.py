@@ -1,4 +1,4 @@
-"""The two baselines, pooled training and FedAvg, and their tuning.
+"""The baselines, which are pooled training, FedAvg and training alone, and their tuning.
 
 Trained weights are kept in the work directory, so no run is made twice. Their file records the
 costs of the run, and the commit, date and CPU on which those were measured.
@@ -20,6 +20,7 @@ from safetensors import safe_open
 from safetensors.torch import load_file, save_file
 
 from benchmarks.federated.activations import cached, skip_frozen_layers
+from benchmarks.federated.datasets import Example
 from benchmarks.federated.experiment import Experiment
 from benchmarks.federated.fedavg import factors_of, fedavg
 from benchmarks.federated.learner import Tensors
@@ -67,6 +68,14 @@ class Baselines:
         """Train on all members' data in one place, with an ordinary script."""
         rate = self._tuned("pooled")
         return self._result(self._script(rate, seed)) | {"rate": rate}
+
+    def alone(self, member: int, split: str, seed: int) -> Result:
+        """Train on one member's data, with the script and the learning rate of pooled training."""
+        rate, train = self._tuned("pooled"), self._experiment.data.train
+        own = [train[at] for at in self._experiment.members(split, seed)[member] if at < len(train)]
+        return self._result(self._script(rate, seed, f"alone{member}-{split}", own)) | {
+            "rate": rate
+        }
 
     def fedavg(self, split: str, seed: int) -> Result:
         """Train with FedAvg. The clients' learning rate is tuned first, then the server's.
@@ -142,16 +151,18 @@ class Baselines:
             raise SystemExit(f"{file} does not record its commit and CPU; use a new --work folder")
         return figures | _costs(file) | dict(json.loads(recorded))
 
-    def _script(self, rate: float, seed: int) -> Path:
-        """Run the ordinary script; returns the file with its weights."""
-        file = self._experiment.work / f"script-{rate:g}-{seed}.safetensors"
+    def _script(
+        self, rate: float, seed: int, name: str = "script", examples: Sequence[Example] = ()
+    ) -> Path:
+        """Run the ordinary script, by default on all data; returns the file with its weights."""
+        file = self._experiment.work / f"{name}-{rate:g}-{seed}.safetensors"
         if not file.exists():
             kind = type(self._learner)
             job: dict[str, Any] = {"module": kind.__module__, "class": kind.__name__}
             job |= {"learner": asdict(self._learner), "rate": rate, "seed": seed}
             job |= {"origin": json.dumps(origin())}
             path = file.with_suffix(".json")
-            path.write_text(json.dumps(job | {"examples": self._experiment.data.train}))
+            path.write_text(json.dumps(job | {"examples": examples or self._experiment.data.train}))
             command = [sys.executable, "-m", "benchmarks.federated.pooled", str(path)]
             subprocess.run(command, check=True, cwd=ROOT)
         return file

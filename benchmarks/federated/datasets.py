@@ -4,6 +4,7 @@ The division and every subsample use a fixed seed, so all methods and seeds see 
 """
 
 import csv
+import json
 import random
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
@@ -16,6 +17,15 @@ from xml.etree import ElementTree
 HELD_OUT_SHARE = 0.1
 MEDQUAD_INSTRUCTION, MEDQUAD_WORDS = "Answer briefly.", 24
 MTS_INSTRUCTION, MTS_WORDS = "Name the section of the clinical note.", 20
+JSON_INSTRUCTION = "Answer in JSON."
+# Twelve intents of Banking77 that name one of four services and one of three problems.
+PROBLEMS = ("declined", "pending", "fee")
+SERVICE_INTENTS = {
+    "card": ("declined_card_payment", "pending_card_payment", "card_payment_fee_charged"),
+    "cash": ("declined_cash_withdrawal", "pending_cash_withdrawal", "cash_withdrawal_charge"),
+    "transfer": ("declined_transfer", "pending_transfer", "transfer_fee_charged"),
+    "top-up": ("top_up_failed", "pending_top_up", "top_up_by_card_charge"),
+}
 # The mean of fewer ratings is mostly noise.
 RATINGS_MIN = 3
 DIGITS_TESTED = 500
@@ -67,6 +77,26 @@ def banking77(folder: Path, size: int | None = None, spare: int = 0) -> Data:
     )
     train, size = shuffled(train), size or len(train)
     return divided(train[:size], train[size : size + spare], test)
+
+
+def banking77_json(folder: Path, size: int, spare: int, test: int) -> Data:
+    """Customer queries, with the service and the problem of their intent as a JSON object."""
+    answers = {
+        intent: json.dumps({"service": service, "problem": problem})
+        for service, intents in SERVICE_INTENTS.items()
+        for problem, intent in zip(PROBLEMS, intents, strict=True)
+    }
+    train, tested = (
+        shuffled(
+            [
+                Example(_prompt(JSON_INSTRUCTION, row["text"].strip()), answers[intent], intent)
+                for row in _rows(folder / name)
+                if (intent := row["category"]) in answers
+            ]
+        )
+        for name in ("train.csv", "test.csv")
+    )
+    return divided(train[:size], train[size : size + spare], tested[:test])
 
 
 def digits() -> Data:

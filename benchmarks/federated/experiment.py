@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 
@@ -22,9 +23,10 @@ class Experiment:
         """Return each member's indices into `data.owned`."""
         return partition([each.group for each in self.data.owned], MEMBERS, split, seed)
 
-    def figures(self, scored: np.ndarray) -> dict[str, float]:
+    def figures(self, scored: np.ndarray) -> dict[str, Any]:
         """Return the metric of the scored test examples, and its standard error."""
         return {
             "value": round(self.learner.value(scored), 4),
             "standard_error": round(self.learner.standard_error(scored), 4),
+            **self.learner.details(scored),
         }

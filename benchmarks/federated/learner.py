@@ -41,6 +41,8 @@ class Learner(ABC):
 
     metric: ClassVar[str] = "accuracy"
     scoring_batch: ClassVar[int] = 32
+    # The length of a row of `judge`.
+    columns: ClassVar[int] = 3
     # The share of the run after the warm-up for which the learning rate stays at its peak.
     stable_share: ClassVar[float] = 0.0
     # Whether adapters get Shoal's preconditioner.
@@ -87,7 +89,7 @@ class Learner(ABC):
     def score(self, model: Any, encoded: Sequence[Tensors]) -> np.ndarray:
         """Return the rows of `judge` for all examples, in their order."""
         order = sorted(range(len(encoded)), key=lambda index: length(encoded[index]))
-        rows = np.zeros((len(encoded), 3))
+        rows = np.zeros((len(encoded), self.columns))
         model.eval()
         with torch.no_grad():
             for indices in chunks(order, self.scoring_batch):
@@ -96,7 +98,7 @@ class Learner(ABC):
 
     def value(self, rows: np.ndarray) -> float:
         """Return the metric of scored examples."""
-        numerator, denominator, _ = rows.mean(axis=0)
+        numerator, denominator = rows.mean(axis=0)[:2]
         ratio = float(numerator / denominator) if denominator else 0.0
         return float(np.sqrt(ratio)) if self.metric == "RMSE" else ratio
 
@@ -108,13 +110,25 @@ class Learner(ABC):
         if self.metric == "accuracy":
             accuracy = self.value(rows)
             return float(np.sqrt(accuracy * (1 - accuracy) / len(rows)))
-        draws = np.random.default_rng(0).integers(len(rows), size=(BOOTSTRAP_SAMPLES, len(rows)))
-        return float(np.std([self.value(rows[each]) for each in draws], ddof=1))
+        return float(np.std([self.value(rows[each]) for each in _resampled(len(rows))], ddof=1))
+
+    def paired_error(self, one: np.ndarray, other: np.ndarray) -> float:
+        """Return the standard error of the difference of two values on the same examples."""
+        differences = [self.value(one[it]) - self.value(other[it]) for it in _resampled(len(one))]
+        return float(np.std(differences, ddof=1))
+
+    def details(self, rows: np.ndarray) -> dict[str, Any]:
+        """Return further fields of the result on scored examples."""
+        return {}
 
     def badness(self, value: float) -> float:
         """Order values of the metric so that the best is the smallest; NaN is the worst."""
         is_error = self.metric in ("loss", "RMSE")
         return np.inf if np.isnan(value) else value if is_error else -value
+
+
+def _resampled(count: int) -> np.ndarray:
+    return np.random.default_rng(0).integers(count, size=(BOOTSTRAP_SAMPLES, count))
 
 
 def batches(encoded: Sequence[Tensors], size: int, generator: random.Random) -> Iterator[Tensors]:

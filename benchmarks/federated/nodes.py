@@ -110,6 +110,16 @@ class Mesh:
         self._asked = time.monotonic()
 
 
+def write_shares(experiment: Experiment, row: Row, seed: int, folder: Path) -> str:
+    """Write each member's data into a new folder; returns their path, with `{index}` in it."""
+    shutil.rmtree(folder, ignore_errors=True)
+    folder.mkdir()
+    data, owned = f"{folder}/member{{index}}.jsonl", experiment.data.owned
+    for index, share in enumerate(experiment.members(row.split, seed)):
+        experiment.learner.write([owned[each] for each in share], Path(data.format(index=index)))
+    return data
+
+
 def run_shoal(
     experiment: Experiment,
     row: Row,
@@ -121,12 +131,7 @@ def run_shoal(
 ) -> Result:
     """Train a row with real nodes, and score the first node's best checkpoint on the test data."""
     learner, folder = experiment.learner, experiment.work / f"{method}-{row.name}-{seed}"
-    shutil.rmtree(folder, ignore_errors=True)
-    folder.mkdir()
-    data, owned = f"{folder}/member{{index}}.jsonl", experiment.data.owned
-    for index, share in enumerate(experiment.members(row.split, seed)):
-        learner.write([owned[each] for each in share], Path(data.format(index=index)))
-
+    data = write_shares(experiment, row, seed, folder)
     mesh, began = Mesh(folder, MEMBERS), time.monotonic()
     with mesh.stack:
         _train(mesh, experiment, row, data, [f"--seed={seed}", *RECIPES[method], *options])

@@ -5,18 +5,24 @@ import subprocess
 from collections.abc import Sequence
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from benchmarks.federated.machine import cpu_name
 from benchmarks.federated.processes import ROOT
-
-if TYPE_CHECKING:
-    from benchmarks.federated.rows import Row
+from benchmarks.federated.rows import JOB, MEMBERS, Row
 
 Result = dict[str, Any]
 # The methods that run Shoal, with their options for `shoal init`.
 RECIPES = {"plain": ("--recipe", "plain"), "shoal": ()}
-METHODS = ("pooled", "fedavg", *RECIPES)
+# Each of these trains one member's data like the pooled baseline.
+ALONE = tuple(f"alone{member}" for member in range(MEMBERS))
+MESH_METHODS, JOB_METHODS = ("pooled", "fedavg", *RECIPES), ("pooled", *ALONE, "shoal")
+METHODS = ("pooled", "fedavg", *ALONE, *RECIPES)
+
+
+def methods_of(row: Row) -> tuple[str, ...]:
+    """The methods that a row compares."""
+    return JOB_METHODS if row.start == JOB else MESH_METHODS
 
 
 def key_of(row: Row, method: str, options: Sequence[str] = ()) -> Result:

@@ -7,13 +7,14 @@ from typing import NamedTuple
 
 from benchmarks.federated import datasets
 from benchmarks.federated.datasets import Data
+from benchmarks.federated.extraction import Extraction
 from benchmarks.federated.learner import Learner
 from benchmarks.federated.pretrained import Instruction, TextClassifier, TokenClassifier
 from benchmarks.federated.text_tasks import PairClassifier, Regression
 
 MEMBERS = 4
 IID, DIRICHLET, BY_GROUP = "iid", "dirichlet:0.1", "label"
-TOGETHER, FOUNDER, LATE = "together", "founder", "late"
+TOGETHER, FOUNDER, LATE, JOB = "together", "founder", "late", "job"
 MINILM = "sentence-transformers/all-MiniLM-L6-v2"
 SMOLLM = "HuggingFaceTB/SmolLM2-135M-Instruct"
 
@@ -42,6 +43,7 @@ class Row(NamedTuple):
     settings: tuple[str, ...] = ()
     # With TOGETHER, `shoal init` creates all members. Otherwise the first invites the others:
     # before training starts with FOUNDER, and after it has finished a run alone with LATE.
+    # With JOB, the members are the sites of a consortium, and the first proposes a job.
     start: str = TOGETHER
 
 
@@ -83,6 +85,14 @@ MTS_DIALOG = Workload(
     first_rate=3e-3,
     rates=(3e-3,),
 )
+BANKING77_JSON = Workload(
+    "banking77-json",
+    "banking77",
+    partial(datasets.banking77_json, size=360, spare=60, test=240),
+    Extraction(SMOLLM, epochs=3, batch=4),
+    first_rate=1e-3,
+    rates=(1e-3, 3e-3),
+)
 RATINGS = Workload(
     "ratings",
     "movietweetings",
@@ -102,6 +112,8 @@ _CLEAR = (
     Row("ncbi", NCBI, IID),
     Row("ratings-late", RATINGS, BY_GROUP, start=LATE),
 )
+# A job has secure aggregation by default.
+_JOBS = (Row("banking77-json", BANKING77_JSON, BY_GROUP, start=JOB),)
 
 
 def _with_secure(row: Row) -> list[Row]:
@@ -112,3 +124,4 @@ def _with_secure(row: Row) -> list[Row]:
 
 
 ROWS = {each.name: each for row in _CLEAR for each in _with_secure(row)}
+ROWS |= {row.name: row for row in _JOBS}

@@ -2,13 +2,12 @@
 
 from collections.abc import Callable, Iterable, Sequence
 from statistics import fmean
-from typing import TYPE_CHECKING
+
+import numpy as np
 
 from benchmarks.federated.processes import ROOT
-from benchmarks.federated.results import Result, Results, key_of
-
-if TYPE_CHECKING:
-    from benchmarks.federated.rows import Row
+from benchmarks.federated.results import ALONE, Result, Results, key_of
+from benchmarks.federated.rows import Row
 
 NAMES = {"pooled": "Pooled", "fedavg": "FedAvg", "plain": "Plain", "shoal": "Default"}
 MISSING = "not run"
@@ -66,9 +65,34 @@ def secure_table(rows: Sequence[Row], results: Results) -> str:
     return markdown(["Row", "Metric", "Standard error", "Clear", "Secure", *costs], lines)
 
 
+def job_table(row: Row, results: Results) -> str:
+    """Return a table of a job and its baselines, with paired differences on the test examples."""
+    names = {"shoal": "Shoal", "pooled": "peft on the pooled data"}
+    names |= {method: f"peft at site {number} alone" for number, method in enumerate(ALONE, 1)}
+    runs = {method: results.find(**key_of(row, method), seed=0)[-1:] for method in names}
+    learner, lines = row.workload.learner, []
+    title, number = _metric(learner.metric)
+    for method, name in names.items():
+        figures = ("valid", "value", "standard_error")
+        cells = [_mean(runs[method], each, number) for each in figures]
+        if method != "shoal" and runs[method] and runs["shoal"]:
+            job, other = (_fractions(runs[each][0]) for each in ("shoal", method))
+            cells.append(number(learner.value(job) - learner.value(other)))
+            cells.append(number(learner.paired_error(job, other)))
+        else:
+            cells += ["", ""]
+        lines.append([name, *cells, _mean(runs[method], "cpu_s", "{:,.0f}".format)])
+    leads = "Shoal's lead", "Its standard error"
+    return markdown([f"`{row.name}`", "Valid, %", title, "Standard error", *leads, "CPU s"], lines)
+
+
+def _fractions(run: Result) -> np.ndarray:
+    return np.column_stack([run["numerators"], run["denominators"]])
+
+
 def _metric(metric: str) -> tuple[str, Callable[[float], str]]:
     """Return a metric's title, and how to write its values."""
-    if metric in ("accuracy", "F1"):
+    if metric in ("accuracy", "F1", "field F1"):
         return f"{metric}, %", lambda value: f"{100 * value:.1f}"
     return metric, "{:.3f}".format
 
