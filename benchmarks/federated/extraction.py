@@ -20,21 +20,20 @@ class Extraction(Instruction):
     A field is right if its name and its value are. An answer that is no JSON object has no fields.
     """
 
-    metric, scoring_batch, columns = "field F1", 32, 4
+    metric, scoring_batch = "field F1", 50
 
     def judge(self, model: Any, batch: Tensors) -> torch.Tensor:
-        """The fourth column says whether the answer is valid."""
-        losses, rows = super().judge(model, batch)[:, 2].tolist(), []
-        answers = self._generated(model, batch)
-        for answer, labels, loss in zip(answers, batch["labels"], losses, strict=True):
+        """The loss is 1 for an invalid answer, and otherwise 0."""
+        rows = []
+        for answer, labels in zip(self._generated(model, batch), batch["labels"], strict=True):
             reference = self.processor.decode(labels[labels != IGNORED], skip_special_tokens=True)
-            rows.append(judged(answer, reference, loss))
+            rows.append(judged(answer, reference))
         return torch.tensor(rows)
 
     def details(self, rows: np.ndarray) -> dict[str, Any]:
         """The share of valid answers, and each example's fraction for paired comparisons."""
         numerators, denominators = rows[:, :2].T.astype(int).tolist()
-        valid = round(float(rows[:, 3].mean()), 4)
+        valid = round(1 - float(rows[:, 2].mean()), 4)
         return {"valid": valid, "numerators": numerators, "denominators": denominators}
 
     def _generated(self, model: Any, batch: Tensors) -> list[str]:
@@ -58,14 +57,14 @@ class Extraction(Instruction):
         return [self.processor.decode(each, skip_special_tokens=True) for each in new]
 
 
-def judged(answer: str, reference: str, loss: float) -> tuple[float, float, float, float]:
-    """Return the numerator and the denominator of an answer's F1, its loss and its validity."""
+def judged(answer: str, reference: str) -> tuple[int, int, int]:
+    """Return the numerator and the denominator of an answer's F1, and whether it is invalid."""
     expected = json.loads(reference)
     try:
         found = json.loads(answer)
     except ValueError:
         found = None
     if not isinstance(found, dict):
-        return 0, len(expected), loss, 0
+        return 0, len(expected), 1
     right = sum(found.get(name) == value for name, value in expected.items())
-    return 2 * right, len(found) + len(expected), loss, 1
+    return 2 * right, len(found) + len(expected), 0

@@ -41,8 +41,6 @@ class Learner(ABC):
 
     metric: ClassVar[str] = "accuracy"
     scoring_batch: ClassVar[int] = 32
-    # The length of a row of `judge`.
-    columns: ClassVar[int] = 3
     # The share of the run after the warm-up for which the learning rate stays at its peak.
     stable_share: ClassVar[float] = 0.0
     # Whether adapters get Shoal's preconditioner.
@@ -89,7 +87,7 @@ class Learner(ABC):
     def score(self, model: Any, encoded: Sequence[Tensors]) -> np.ndarray:
         """Return the rows of `judge` for all examples, in their order."""
         order = sorted(range(len(encoded)), key=lambda index: length(encoded[index]))
-        rows = np.zeros((len(encoded), self.columns))
+        rows = np.zeros((len(encoded), 3))
         model.eval()
         with torch.no_grad():
             for indices in chunks(order, self.scoring_batch):
@@ -98,7 +96,7 @@ class Learner(ABC):
 
     def value(self, rows: np.ndarray) -> float:
         """Return the metric of scored examples."""
-        numerator, denominator = rows.mean(axis=0)[:2]
+        numerator, denominator, _ = rows.mean(axis=0)
         ratio = float(numerator / denominator) if denominator else 0.0
         return float(np.sqrt(ratio)) if self.metric == "RMSE" else ratio
 

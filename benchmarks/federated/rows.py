@@ -88,7 +88,7 @@ MTS_DIALOG = Workload(
 BANKING77_JSON = Workload(
     "banking77-json",
     "banking77",
-    partial(datasets.banking77_json, size=360, spare=60, test=240),
+    partial(datasets.banking77_json, size=288, spare=40, test=200),
     Extraction(SMOLLM, epochs=3, batch=4),
     first_rate=1e-3,
     rates=(1e-3, 3e-3),
