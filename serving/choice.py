@@ -17,6 +17,7 @@ from transformers.generation.logits_process import (
     TopPLogitsWarper,
 )
 
+from shoal.serving.grammar import Constraint
 from shoal.serving.sampling import TEMPERATURE_MIN, Sampling
 from shoal.training.lm.generation_settings import Rules
 
@@ -36,11 +37,19 @@ class Choice:
         self._rules.extend(_processors(rules, ends))
         self._warpers = LogitsProcessorList() if self._greedy else _warpers(sampling)
 
-    def __call__(self, logits: torch.Tensor, tokens: Sequence[int]) -> int:
+    def __call__(
+        self, logits: torch.Tensor, tokens: Sequence[int], constraint: Constraint | None = None
+    ) -> int:
         """Return the next token, given the logits [1, vocabulary] after `tokens`."""
         # Only the rules need the text, and most models have none.
         text: Any = torch.tensor([tokens] if self._rules else [[]], dtype=torch.int64)
+        if constraint is not None:
+            allowed = torch.from_numpy(constraint.allowed(logits.shape[1])).to(logits.device)
+            logits = logits.where(allowed, -torch.inf)
         scores = self._rules(text, logits)
+        if constraint is not None and scores.isneginf().all():
+            # The model's rules forbid all that the schema allows, such as a repeated name.
+            scores = logits
         if self._greedy:
             return int(scores.argmax())
         probabilities = torch.softmax(self._warpers(text, scores), dim=-1)

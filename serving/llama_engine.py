@@ -65,12 +65,10 @@ class LlamaEngine:
         )
 
     def can_write(self, sampling: Sampling) -> bool:
-        """Whether it runs and supports these settings; raises RequestError for an invalid schema.
+        """Whether it runs and supports these settings.
 
         Its log probabilities omit the tokens that end within a character.
         """
-        if sampling.schema is not None:
-            _require_schema(sampling.schema)
         return sampling.logprobs is None and self._process.running
 
     async def write(
@@ -124,17 +122,8 @@ class LlamaEngine:
             # The seed has 32 bits, and the largest value means a random seed.
             "seed": sampling.seed % 0xFFFFFFFF,
             "stop": sampling.stop,
-            **({} if sampling.schema is None else {"json_schema": sampling.schema}),
+            "grammar": sampling.grammar,
         }
-
-
-def _require_schema(schema: Mapping[str, Any]) -> None:
-    """Raise RequestError for a JSON schema that the server would ignore."""
-    from llguidance import LLMatcher
-
-    if why := LLMatcher.validate_grammar(LLMatcher.grammar_from_json_schema(json.dumps(schema))):
-        why = " ".join(why.split())
-        raise RequestError(f"the JSON schema is invalid: {why:.200}", parameter="response_format")
 
 
 def _piece(line: str) -> Piece:

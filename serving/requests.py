@@ -21,6 +21,7 @@ from pydantic import (
 )
 
 from shoal.serving.errors import RequestError, unsupported
+from shoal.serving.grammar import grammar_of
 from shoal.serving.sampling import Sampling
 from shoal.training.lm.generation_settings import DRAWING, PENALTIES, GenerationSettings
 
@@ -153,13 +154,13 @@ class Request(Fields):
     def sampling(
         self, settings: GenerationSettings, *, tokens_left: int, seed: int, stop: Sequence[str] = ()
     ) -> Sampling:
-        """Return the sampling settings for the request.
+        """Return the sampling settings for the request; raises RequestError.
 
         settings: the model's own, used for fields that the request lacks; tokens_left: maximum
         number of tokens, to which larger requests are cut; seed: used if the request has none;
         stop: additional stop strings.
         """
-        requested = self.requested_tokens
+        requested, schema = self.requested_tokens, self.requested_schema
         by_default = settings.tokens_max or self.tokens_by_default
         return Sampling(
             **{**settings.drawing, **self.model_dump(include={*DRAWING}, exclude_none=True)},
@@ -167,7 +168,7 @@ class Request(Fields):
             seed=seed if self.seed is None else self.seed,
             stop=(*self.stop, *stop),
             logprobs=self.requested_logprobs,
-            schema=self.requested_schema,
+            grammar="" if schema is None else grammar_of(schema),
         )
 
     @property

@@ -3,9 +3,8 @@
 Temperature, top-k and the other settings have the same meaning as in transformers.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any
 
 # Lower temperatures make the choice deterministic and overflow.
 TEMPERATURE_MIN = 1e-4
@@ -20,7 +19,7 @@ class Sampling:
     probability; min_p: only those with at least this fraction of the likeliest one's probability;
     repetition_penalty: above 1, tokens already in the text become less likely; stop: the text ends
     before the first of these strings; logprobs: return each token's log probability and this many
-    top alternatives, or None for neither; schema: the JSON schema that the text follows, if any.
+    top alternatives, or None for neither; grammar: what the text must follow (grammar.py), or "".
     """
 
     tokens_max: int
@@ -32,4 +31,4 @@ class Sampling:
     seed: int = 0
     stop: Sequence[str] = ()
     logprobs: int | None = None
-    schema: Mapping[str, Any] | None = None
+    grammar: str = ""

@@ -43,8 +43,7 @@ class Engine(Protocol):
     """Another implementation of the model, which generates several texts concurrently."""
 
     def can_write(self, sampling: Sampling) -> bool:
-        """Whether it is running and supports these settings; raises RequestError for invalid
-        ones."""
+        """Whether it is running and supports these settings."""
         ...
 
     def write(
@@ -294,7 +293,7 @@ def _prepare(served: Served, parsed: Request, seed: int) -> list[tuple[list[int]
         prompts = [
             model.encode(prompt) if isinstance(prompt, str) else prompt for prompt in parsed.prompt
         ]
-    found = [
+    return [
         (
             prompt,
             parsed.sampling(
@@ -303,12 +302,3 @@ def _prepare(served: Served, parsed: Request, seed: int) -> list[tuple[list[int]
         )
         for prompt in prompts
     ]
-    if parsed.requested_schema is not None and not all(
-        served.engine is not None and served.engine.can_write(sampling) for _, sampling in found
-    ):
-        raise RequestError(
-            "JSON output needs llama.cpp, which cannot serve this request; request plain text, "
-            "or install llama.cpp with `pip install '.[serve]'` in a clone of Shoal",
-            parameter="response_format",
-        )
-    return found

@@ -31,6 +31,10 @@ class Tokenizer(Protocol):
         """Return the text of `tokens`, including special ones."""
         ...
 
+    def definition(self) -> str:
+        """Return the content of its tokenizer.json."""
+        ...
+
 
 @dataclass(frozen=True, slots=True)
 class Likelihood:

@@ -5,6 +5,7 @@ samples from torch's global generator and blocks until the whole text is finishe
 """
 
 from collections.abc import Iterator, Sequence
+from functools import cached_property
 from typing import Any
 
 import torch
@@ -12,6 +13,7 @@ from transformers.cache_utils import DynamicCache
 
 from shoal.serving.choice import Choice
 from shoal.serving.errors import TOO_LONG, RequestError
+from shoal.serving.grammar import Constraint, Vocabulary
 from shoal.serving.prefix_cache import PrefixCache
 from shoal.serving.reading import Reading, remembers_keys_and_values
 from shoal.serving.sampling import Sampling
@@ -70,7 +72,12 @@ class TextModel(TextFormat):
             )
         return self._stream(list(prompt), sampling)
 
+    @cached_property
+    def _vocabulary(self) -> Vocabulary:
+        return Vocabulary(self._tokenizer.definition(), self.settings.ends)
+
     def _stream(self, tokens: list[int], sampling: Sampling) -> Stream:
+        constraint = Constraint(self._vocabulary, sampling.grammar) if sampling.grammar else None
         choose = Choice(sampling, self.settings.rules, self.settings.ends)
         stop, characters = StopStrings(sampling.stop), Detokenizer(self._tokenizer.decode)
         cache, reused, part = None, 0, len(tokens)
@@ -85,9 +92,9 @@ class TextModel(TextFormat):
                 logits = reading.read(tokens[start : start + part])
             finish: Finish = "length"
             for count in range(1, sampling.tokens_max + 1):
-                token = choose(logits, tokens)
+                token = choose(logits, tokens, constraint)
                 likely = self._likelihoods(logits, [token], sampling.logprobs)
-                if token in self.settings.ends:
+                if token in self.settings.ends and (constraint is None or constraint.may_end):
                     finish = "stop"
                     break
                 tokens.append(token)
@@ -96,6 +103,11 @@ class TextModel(TextFormat):
                     yield Piece(text, count, reused, "stop", likely)
                     return
                 yield Piece(text, count, reused, "", likely)
+                if constraint is not None:
+                    constraint.add(token)
+                    if constraint.is_complete:
+                        finish = "stop"
+                        break
                 if count < sampling.tokens_max:
                     logits = reading.read([token])
             text, stopped = stop.end(characters.rest())

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import re
 from pathlib import Path
 from typing import Any
 
@@ -34,7 +35,6 @@ CALL = {
     "required": ["name", "arguments"],
     "additionalProperties": False,
 }
-# Drawn, since the likeliest text is spaces for ever.
 DRAWN: Any = {"temperature": 1, "seed": 3, "max_tokens": 400}
 ASK: Any = {"model": "shoal", "temperature": 0}
 CHAT: Any = {**ASK, "messages": [{"role": "user", "content": "Where?"}], "max_tokens": 200}
@@ -95,14 +95,31 @@ def test_openais_client_gets_json_calls_and_responses(tmp_path: Path) -> None:
     asyncio.run(story())
 
 
-def test_what_torch_or_a_template_cannot_do_is_refused(tmp_path: Path) -> None:
+@pytest.mark.parametrize("engine", [None, EngineSettings()], ids=["torch", "llama.cpp"])
+def test_both_engines_follow_a_schema_without_running_on(tmp_path: Path, engine: Any) -> None:
+    certify(tmp_path, 5, model=SMALL)
+    flags = {"type": "array", "items": {"type": "boolean"}, "minItems": 2, "maxItems": 2}
+    form = {**CITY, "properties": {"city": flags}}
+
+    async def story() -> None:
+        async with loopback(tmp_path, engine=engine) as here:
+            for more in ({}, {"logprobs": True}, *({**DRAWN, "seed": n} for n in range(5))):
+                asked: Any = {**CHAT, **more, "response_format": schema(form)}
+                (choice,) = (await here.openai.chat.completions.create(**asked)).choices
+                assert choice.finish_reason == "stop"
+                pattern = r'\{"city": \[(true|false), (true|false)\]\}'
+                assert re.fullmatch(pattern, choice.message.content)
+
+    asyncio.run(story())
+
+
+def test_invalid_schemas_and_tools_without_a_template_are_refused(tmp_path: Path) -> None:
     certify(tmp_path, 5)
 
     async def story() -> None:
         async with loopback(tmp_path) as here:
             for more, why in (
-                ({"response_format": schema(CITY)}, "JSON output needs llama.cpp"),
-                ({"response_format": {"type": "json_object"}}, "JSON output needs llama.cpp"),
+                ({"response_format": schema({"properties": 3})}, "the JSON schema is invalid"),
                 ({"tools": [TOOL]}, "chat template does not support tools"),
                 ({"tools": [{"type": "function"}]}, "tools must have"),
             ):

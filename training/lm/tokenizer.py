@@ -89,6 +89,10 @@ class Tokenizer(ABC):
     def spelled(self, tokens: list[int]) -> str:
         """Return the text of `tokens`, including special ones."""
 
+    @abstractmethod
+    def definition(self) -> str:
+        """Return the content of its tokenizer.json."""
+
 
 class ByteTokenizer(Tokenizer):
     """One token per UTF-8 byte."""
@@ -116,6 +120,9 @@ class ByteTokenizer(Tokenizer):
 
     def spelled(self, tokens: list[int]) -> str:
         return self.decode(tokens).replace(SEPARATOR, "\N{SYMBOL FOR NULL}")
+
+    def definition(self) -> str:
+        return self.files()[TOKENIZER_FILE].decode()
 
     def files(self) -> dict[str, bytes]:
         """Return the files with which transformers' AutoTokenizer becomes the same tokenizer."""
@@ -237,6 +244,9 @@ class FileTokenizer(Tokenizer):
 
     def spelled(self, tokens: list[int]) -> str:
         return str(self._tokenizer.decode(tokens, skip_special_tokens=False))
+
+    def definition(self) -> str:
+        return str(self._tokenizer.to_str())
 
 
 def load_tokenizer(directory: Path | None, config: Mapping[str, Any] | None = None) -> Tokenizer:
