@@ -43,19 +43,29 @@ def evaluate(
             "512 without a node.",
         ),
     ] = None,
+    scorer: Annotated[
+        str | None,
+        typer.Option(
+            metavar="MODULE:FUNCTION",
+            help="Your own function of a chat model's answer and its reference, which returns a "
+            "number from 0 to 1. Default: the node's train.scorer.",
+        ),
+    ] = None,
     device: Device = None,
     as_json: AsJson = False,
 ) -> None:
     """Evaluate a checkpoint on a data file.
 
     Scores every example in the file, and prints the sample size, the loss and the task's metrics.
-    A chat model is scored on the tokens of the answers.
+    A chat model also generates up to 2,000 answers, which are compared with the references.
 
     Example: shoal evaluate runs/mesh/node0 --data test.csv
     """
     if is_result(checkpoint):
-        if base or task or sequence:
-            raise UserError("--base, --task and --sequence do not apply to a regression model")
+        if base or task or sequence or scorer:
+            raise UserError(
+                "--base, --task, --sequence and --scorer do not apply to a regression model"
+            )
         _evaluate_fit(checkpoint, data, as_json=as_json)
         return
     from shoal.node.settings.hub import local_model
@@ -69,7 +79,9 @@ def evaluate(
         from shoal.training.device import pick_device
 
         where = pick_device(device or "auto")
-        result = score(chosen, data, base=base, task=task, sequence=sequence, device=where)
+        result = score(
+            chosen, data, base=base, task=task, sequence=sequence, scorer=scorer, device=where
+        )
     if chosen == directory:
         # A model from the Hub keeps its name, instead of its path in the cache.
         result = result._replace(checkpoint=checkpoint)

@@ -1,11 +1,13 @@
 """`shoal evaluate`: score a checkpoint on all of a data source, with the readers of training."""
 
+import re
 from collections.abc import Mapping
 from pathlib import Path
 from typing import NamedTuple
 
 import torch
 
+from shoal.node.common.errors import UserError
 from shoal.node.common.progress import report_progress
 from shoal.node.common.terminal import printable
 from shoal.node.settings.hub import local_data
@@ -15,7 +17,8 @@ from shoal.node.storage.proofs import require_intact
 from shoal.node.telemetry.validation_text import describe_metrics, in_answers, worst_labels
 from shoal.serving.model_files import read_configuration
 from shoal.serving.open_model import open_checkpoint
-from shoal.training.scores import Score
+from shoal.training.scores import OWN_SCORE, Score
+from shoal.training.settings import CODE_NAME
 from shoal.training.workloads import describe, with_known_loss
 
 
@@ -71,6 +74,7 @@ def evaluate(
     base: Path | None = None,
     task: str | None = None,
     sequence: int | None = None,
+    scorer: str | None = None,
     device: torch.device,
 ) -> Result:
     """Score a checkpoint, or a plain transformers model; raises UserError or TrainingError.
@@ -79,7 +83,10 @@ def evaluate(
         base: The base model of adapters. By default, that of the checkpoint's node.
         task: A built-in task for a plain transformers model, or module:Class for a user task.
         sequence: A language model's context. By default, the length that its node trains with.
+        scorer: module:function, which scores an answer. By default, that of the checkpoint's node.
     """
+    if scorer and not re.fullmatch(CODE_NAME, scorer):
+        raise UserError(f"--scorer {scorer}: name a function as module:function")
     require_intact(checkpoint)
     config = with_known_loss(
         read_configuration(checkpoint),
@@ -88,11 +95,15 @@ def evaluate(
         is_base=not is_certified(checkpoint),
     )
     train = settings.train if (settings := own_settings(checkpoint)) else None
-    options = train.model_dump(include={"sequence", "batch", "task"}) if train else {}
+    options = train.model_dump(include={"sequence", "batch", "task", "scorer"}) if train else {}
     options |= {"sequence": sequence} if sequence else {}
     options |= {"task": task} if task and ":" in task else {}
+    options |= {"scorer": scorer} if scorer else {}
     base = own_base(checkpoint, base)
     workload, module = open_checkpoint(checkpoint, base, config, compact=True, **options)
     source = local_data(data) if describe(config).reads_data else data
     report_progress(f"scoring {data}")
-    return Result(checkpoint, data, *workload.evaluate_source(module, source, device))
+    result = Result(checkpoint, data, *workload.evaluate_source(module, source, device))
+    if scorer and OWN_SCORE not in result.score:
+        raise UserError("--scorer needs a language model, and conversations that it can answer")
+    return result

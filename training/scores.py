@@ -25,8 +25,12 @@ MOMENTS = tuple(f"moment/{name}" for name in ("x", "y", "xx", "yy", "xy"))
 # The mean "size/NAME" is the number of tokens, words or queries per example that the metric NAME
 # averages over. It weights that metric across members, and is not shown either.
 SIZE = "size/"
-# A language model has this metric only on short answers, so some members may lack it.
+# Without generating text, a language model has this only on short answers, so members may lack it.
 EXACT_MATCH = "exact_match"
+# The other metrics of a language model's answers (lm/answer_metrics.py), the main one first. Only a
+# full evaluation has them, and only if they apply to its data.
+OWN_SCORE, FIELD_F1, VALID_JSON, MEAN_CHRF = "own_score", "field_f1", "valid_json", "mean_chrf"
+OF_ANSWERS = (OWN_SCORE, FIELD_F1, VALID_JSON, MEAN_CHRF)
 # A member discloses no count of a label with fewer examples than this.
 RARE_BELOW = 10
 # The key of `Score.labels` with the sums over such labels. No label has an empty name.
@@ -226,6 +230,7 @@ def totals_of(score: Score) -> dict[str, float]:
 def from_totals(totals: Mapping[str, float]) -> Score:
     """Return the score for the sums of `totals_of`. It has no macro F1 and no rank correlation."""
     names = [name.removeprefix("sum/") for name in totals if name.startswith("sum/")]
+    names = [*(each for each in OF_ANSWERS if each in names), *names]
     means = {n: totals[f"sum/{n}"] / weight for n in names if (weight := totals[f"weight/{n}"]) > 0}
     if "rmse" in means:
         means["rmse"] = math.sqrt(max(0, means["rmse"]))

@@ -18,6 +18,8 @@ from shoal.training.privacy.settings import Privacy
 COUNT_MAX = 65536
 Count = Annotated[int, Field(ge=1, le=COUNT_MAX)]
 THREADS_MAX = 32
+# module:name, or "".
+CODE_NAME = r"^([A-Za-z0-9_.]+:[A-Za-z0-9_.]+)?$"
 
 
 def _number(value: object) -> object:
@@ -50,8 +52,10 @@ class TrainingOptions(BaseModel):
     """train LoRA faster on an x86 CPU by 8-bit integer products; 2 more bytes per base parameter"""
     token_cache: str = ""
     """directory for tokenized data, relative to this file; default: ~/.cache/shoal/tokens"""
-    task: Annotated[str, Field(pattern=r"^([A-Za-z0-9_.]+:[A-Za-z0-9_.]+)?$")] = ""
+    task: Annotated[str, Field(pattern=CODE_NAME)] = ""
     """module:Class of the mesh's custom task, if no installed package registers it"""
+    scorer: Annotated[str, Field(pattern=CODE_NAME)] = ""
+    """module:function that scores a chat model's answer against its reference, from 0 to 1"""
     threads: Count = 1
     """CPU threads for training"""
     processes: Annotated[int, Field(ge=1, le=64)] = 1

@@ -244,6 +244,13 @@ class Workload(ABC):
         """Return the items that `evaluate_source` scores, and the number of unusable rows."""
         raise AssertionError("only Shoal's own data formats have items")
 
+    def records_to_score(self, records: Sequence[list[Item]]) -> Sequence[list[Item]]:
+        """Return as many of the first records as are affordable.
+
+        For differential privacy, a further record may displace at most one other.
+        """
+        return records[: self.scored_max]
+
     def scorer(self, module: Any, device: torch.device) -> FlatModel:
         """Return the model for an opened checkpoint."""
         raise AssertionError("only Shoal's own data formats have items")
@@ -251,6 +258,15 @@ class Workload(ABC):
     def score_items(self, model: Any, contents: Sequence[Any]) -> Score:
         """Score the contents of some items."""
         raise AssertionError("only Shoal's own data formats have items")
+
+    def score_each(
+        self, model: Any, units: Sequence[Sequence[Any]], *, apart: bool
+    ) -> Iterable[Score]:
+        """Return `score_items` of each unit.
+
+        With `apart`, not even the rounding errors of one unit may depend on another.
+        """
+        return (self.score_items(model, each) for each in units)
 
     # Differential privacy.
 

@@ -19,17 +19,35 @@ from shoal.tables.table import Floats
 # Fewer records get no interval.
 RECORDS_MIN = 5
 _Z = 1.959963984540054
+# Metrics of generated answers, as training/scores.py names them.
+OWN_SCORE, FIELD_F1, VALID_JSON, MEAN_CHRF = "own_score", "field_f1", "valid_json", "mean_chrf"
 # Whether more is better, with the main metrics first. The direction of any other is unknown.
 _DIRECTIONS = {
-    **dict.fromkeys(("auroc", "concordance", "accuracy", "micro_f1", "mean_chrf"), 1),
+    **dict.fromkeys((OWN_SCORE, FIELD_F1, VALID_JSON), 1),
+    **dict.fromkeys(("auroc", "concordance", "accuracy", "micro_f1", MEAN_CHRF), 1),
     **dict.fromkeys(("wer", "cer", "rmse", "mae", "loss", "log_loss", "brier", "deviance"), -1),
     **dict.fromkeys(("exact_match", "mean_bleu", "f1", "auc"), 1),
 }
 METRICS = tuple(_DIRECTIONS)
-_SHARES = ("accuracy", "exact_match")
+_SHARES = ("accuracy", "exact_match", VALID_JSON)
 # These count pairs. Each pair is in the fractions of two records, which halves their deviations.
 OF_PAIRS = ("auroc", "concordance")
-UP_TO_ONE = (*OF_PAIRS, *_SHARES, "micro_f1")
+# The greatest value of each metric that has one.
+MAXIMA = dict.fromkeys((*OF_PAIRS, *_SHARES, "micro_f1", FIELD_F1, OWN_SCORE), 1.0)
+MAXIMA[MEAN_CHRF] = 100.0
+
+
+def of_most_records(fractions: Mapping[str, Floats]) -> dict[str, Floats]:
+    """Leave out the metrics of answers that apply to fewer than half of a site's records.
+
+    They would not be its main metric, and could describe fewer people than its policy allows.
+    """
+    partial = (OWN_SCORE, FIELD_F1, VALID_JSON, MEAN_CHRF, "exact_match")
+    return {
+        name: each
+        for name, each in fractions.items()
+        if name not in partial or 2 * np.count_nonzero(each[:, 0, 1]) >= len(each)
+    }
 
 
 def totals_of(fractions: Mapping[str, Floats], records: int) -> Totals:
@@ -82,7 +100,8 @@ def _metric(name: str, sums: Sequence[float], records: int) -> Metric | None:
         margin = _student(units - 1) * math.sqrt(variance(signs))
         if len(signs) > 1:
             return Estimate(value, value - margin, value + margin)
-        most = 1.0 if name in UP_TO_ONE else math.inf
+        # Stored results of translation have an interval of chrF that is not cut off.
+        most = 1.0 if MAXIMA.get(name) == 1 else math.inf
         return Estimate(value, max(0.0, value - margin), min(most, value + margin))
 
     differences = tuple(estimate({0: -1, model: 1}) for model in range(1, len(values)))

@@ -10,17 +10,18 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 import numpy as np
+import numpy.typing as npt
 
 from shoal.analysis.disclosure import guarantee_text
 from shoal.analysis.linear_algebra import total
-from shoal.analysis.private.budget import Z95, Budget
+from shoal.analysis.private.budget import Z95, Budget, NoisySum
 from shoal.analysis.private.intervals import around, within
 from shoal.analysis.private.mechanism import Guarantee, Mechanism, Names
 from shoal.analysis.private.scales import Scales
 from shoal.analysis.query import Steps, ask, together
-from shoal.analysis.scoring.estimates import METRICS, OF_PAIRS, UP_TO_ONE, verdict_of
+from shoal.analysis.scoring.estimates import MAXIMA, MEAN_CHRF, METRICS, OF_PAIRS, verdict_of
 from shoal.analysis.scoring.protocol import notes_on_withheld
-from shoal.analysis.scoring.records import Records
+from shoal.analysis.scoring.records import OF_ANSWERS, Records
 from shoal.analysis.scoring.request import HIDDEN, OPEN, Scoring
 from shoal.analysis.scoring.result import Estimate, Evaluation, Metric, Scores
 from shoal.analysis.study import PARTIES_MIN
@@ -100,9 +101,11 @@ def _notes(metric: str, pooled: _Measured | None) -> Iterator[str]:
         widening = math.sqrt((pooled.sampling[0] + pooled.noise[0]) / pooled.exact)
         yield f"privacy has made the first interval roughly {max(widening, 1):.1f} times as wide"
         yield "the numbers of records have noise too, and each record counts equally"
-        if metric not in UP_TO_ONE:
+        if metric not in MAXIMA:
             most = math.sqrt(pooled.bound) if metric == "rmse" else pooled.bound
             yield f"no record's error counts as more than {most:.3g}, however large it is"
+        if metric in OF_ANSWERS:
+            yield f"records to which {metric} does not apply are left out"
         yield "rows that one of the models cannot score, as for a new label, are left out uncounted"
     yield "other metrics have no private form; --exact pools them, with each site's consent"
 
@@ -110,12 +113,28 @@ def _notes(metric: str, pooled: _Measured | None) -> Iterator[str]:
 def _measure(budgets: Sequence[Budget], models: int) -> Steps[tuple[str, list[_Measured | None]]]:
     """Return the main metric, and what each budget has found of it."""
     votes = yield from together(it.count(by_metric, len(METRICS), _COUNT_SHARE) for it in budgets)
-    at = int(np.argmax([*map(total, np.array([each.values for each in votes]).T)]))
+    metric = _main_metric(votes)
+    holders = OF_ANSWERS if metric == MEAN_CHRF else (metric,)
     found = yield from together(
-        _measure_one(budget, METRICS[at], models, float(each.values[at]), each.deviation)
+        _measure_one(budget, metric, models, *_counted(each, holders))
         for budget, each in zip(budgets, votes, strict=True)
     )
-    return METRICS[at], found
+    return metric, found
+
+
+def _main_metric(votes: Sequence[NoisySum]) -> str:
+    """Return the metric of most records, or chrF if the answers clearly differ in theirs."""
+    metric = METRICS[int(np.argmax([*map(total, np.array([each.values for each in votes]).T)]))]
+    if metric not in OF_ANSWERS:
+        return metric
+    others = [_counted(each, [it for it in OF_ANSWERS if it != metric]) for each in votes]
+    return MEAN_CHRF if any(count > 3 * doubt for count, doubt in others) else metric
+
+
+def _counted(votes: NoisySum, metrics: Sequence[str]) -> tuple[float, float]:
+    """Return the number of records with one of these main metrics, and its standard deviation."""
+    count = math.fsum(votes.values[METRICS.index(each)] for each in metrics)
+    return count, math.sqrt(len(metrics)) * votes.deviation
 
 
 def _measure_one(
@@ -123,8 +142,7 @@ def _measure_one(
 ) -> Steps[_Measured | None]:
     if records < 2 * doubt:
         return None
-    bound = 1.0
-    if metric not in UP_TO_ONE:
+    if (bound := MAXIMA.get(metric)) is None:
         scales = yield from Scales(budget, records, _Greatest()).magnitudes([0], _BOUND_SHARE)
         if not scales:
             return None
@@ -145,9 +163,9 @@ def _measure_one(
     # Erring upward keeps the intervals from being too narrow.
     variances = (np.maximum(squares.values, 0) + squares.deviation / 2) * math.sqrt(2 * models - 1)
     mean = within(float(means[0]), 0.001, 0.999)
-    if metric in UP_TO_ONE:
+    if metric in MAXIMA:
         variances[:models] = np.minimum(variances[:models], units / 4)
-        exact = mean * (1 - mean) / records
+        exact = bound * bound * mean * (1 - mean) / records
     else:
         # Where the noise hides their spread, errors are taken to vary as much as they are large.
         least = (squares.values[0] - squares.deviation) * math.sqrt(2 * models - 1) / units
@@ -208,9 +226,13 @@ def labels_of(records: Records) -> Names:
 
 
 def by_metric(records: Records, place: int) -> Integers:
-    """Tally each record under its metric."""
+    """Tally each record under its main metric."""
     del place
-    return np.full(len(records), METRICS.index(records.metric) if records.metric else -1)
+    cells = np.full(len(records), METRICS.index(records.metric) if records.metric else -1)
+    for name in reversed(OF_ANSWERS):
+        if name in records.answers:
+            cells[_is_known(records.answers[name])] = METRICS.index(name)
+    return cells
 
 
 def to_means(
@@ -233,12 +255,18 @@ def to_squares(
 
 
 def _values(records: Records, metric: str, bound: float, groups: int) -> Iterator[Floats]:
-    if records.metric == metric and len(records):
+    if (values := records.answers.get(metric)) is not None:
+        yield (values[_is_known(values)] / bound).clip(0, 1)
+    elif records.metric == metric and len(records):
         yield (
             _within_groups(records.values, groups)
             if groups
             else (records.values / bound).clip(0, 1)
         )
+
+
+def _is_known(values: Floats) -> npt.NDArray[np.bool_]:
+    return np.asarray(np.isfinite(values).all(axis=1))
 
 
 def _within_groups(people: Floats, groups: int) -> Floats:

@@ -30,7 +30,7 @@ from shoal.node.identity.identity import Identity
 from shoal.proto import inspect_pb2
 from shoal.proto.inspect_pb2 import MaskedScore
 from shoal.recipe.run_plan import CHECKPOINTS, Span
-from shoal.training.scores import Score, from_totals, totals_of
+from shoal.training.scores import OF_ANSWERS, Score, from_totals, totals_of
 
 # The database key of everything that a restart must not change.
 STORED_SUM = "summed validation score"
@@ -141,6 +141,9 @@ class ScoreSum:
             ]
             scores = [final, *(self.candidates[each].score for each in heights)]
             names = set.intersection(*({*totals_of(each)} for each in scores))
+            # Only the last score has these. They are summed only if the whole group offers them,
+            # since the sum over one member with answers in JSON would be that member's own.
+            names |= {each for each in totals_of(final) if each.partition("/")[2] in OF_ANSWERS}
             if all(each.count for each in scores):
                 names.add(BY_COUNT)
             if final.weight.size and final.weight.basis:
@@ -248,7 +251,7 @@ class _Conditions(NamedTuple):
         if self.weighting != BY_COUNT:
             size = weight.size if self.weighting else 1
             scores = [replace(each, count=size, generated=0) for each in scores]
-        numbers = (totals[name] for totals in map(totals_of, scores) for name in self.names)
+        numbers = (each.get(name, 0) for each in map(totals_of, scores) for name in self.names)
         return [0, *(max(-NUMBER_MAX, min(each, NUMBER_MAX)) for each in numbers)]
 
     def unmasked(self, messages: Mapping[bytes, MaskedScore]) -> list[inspect_pb2.Score]:

@@ -6,7 +6,7 @@ from copy import copy
 
 from shoal.node.common.terminal import counted
 from shoal.node.telemetry.status_client import MetricReply, StatusReply
-from shoal.training.scores import EXACT_MATCH, MEAN_F1
+from shoal.training.scores import EXACT_MATCH, FIELD_F1, MEAN_CHRF, MEAN_F1, OWN_SCORE, VALID_JSON
 
 # The stages of the final evaluation, as `Validation.stage` in inspect.proto describes them.
 SCORING, COLLECTING, COLLECTED, EXCHANGED = "scoring", "collecting", "collected", "exchanged"
@@ -37,6 +37,8 @@ def metric_title(name: str) -> str:
     """Return a metric's name as it is usually written."""
     titles = {"macro_f1": "macro F1", "micro_f1": "micro F1", "chrf": "chrF"}
     titles |= {"pearson": "Pearson", "spearman": "Spearman", "exact_match": "exact match"}
+    titles |= {FIELD_F1: "field F1", VALID_JSON: "valid JSON", MEAN_CHRF: "mean chrF"}
+    titles |= {OWN_SCORE: "own score"}
     titles |= {"mean_spearman": "mean Spearman of members", MEAN_F1: "mean macro F1 of members"}
     titles |= {"ndcg_at_10": "nDCG@10", "mrr_at_10": "MRR@10", "recall_at_10": "recall@10"}
     titles |= {each: each.upper() for each in ("f1", "bleu", "wer", "cer", "rmse", "mae")}
@@ -56,7 +58,7 @@ def worst_labels(metrics: Mapping[str, float]) -> str:
 
 
 def in_answers(metrics: Mapping[str, float], answers: int) -> str:
-    """Return the sample size of a language model's exact match, to follow its number of tokens."""
+    """Return the number of a language model's scored answers, to follow its number of tokens."""
     if not (answers and EXACT_MATCH in metrics):
         return ""
     return f" in {counted(answers, 'answer')}"

@@ -9,8 +9,9 @@ from sklearn.metrics import roc_auc_score
 from shoal.analysis.chance import Key
 from shoal.analysis.private.mechanism import Mechanism
 from shoal.analysis.query import drive
+from shoal.analysis.scoring.fits import Scored
 from shoal.analysis.scoring.private import evaluate_privately, guarantee_of
-from shoal.analysis.scoring.records import NO_RECORDS, Records, records_of_labels
+from shoal.analysis.scoring.records import NO_RECORDS, Records, records_of, records_of_labels
 from shoal.analysis.scoring.request import HIDDEN, ONLY_EXACT, OPEN, Scoring
 from shoal.analysis.scoring.result import BETTER, Evaluation, ModelId
 from shoal.analysis.scoring.text import evaluation_lines
@@ -94,3 +95,30 @@ def test_labels_are_those_that_stand_out_at_some_site():
     common = [["a"]] * 20 + [["b", "c"]] * 30 + [["rare"]] * 3
     records = [*map(records_of_labels, (common, [["d"]] * 20, []))]
     assert evaluated(records, models=(), task="text-classification").labels == ("a", "b", "c", "d")
+
+
+def answered(is_json, count=1500):
+    """Return records whose answers have a field F1 of 0.5 and 0.75, and a chrF of 40 and 60."""
+    values = {"loss": [2.0, 1.0], "mean_chrf": [40, 60], "field_f1": [0.5, 0.75]}
+    fractions = {
+        name: np.tile([(it, 1.0) for it in each], (count, 1, 1)) for name, each in values.items()
+    }
+    fractions["field_f1"][round(is_json * count) :] = 0
+    return Records.from_bytes(records_of(Scored(fractions, [*range(count)])).to_bytes())
+
+
+@pytest.mark.parametrize("by_site", [False, True])
+@pytest.mark.parametrize(
+    ("shares", "metric", "values"),
+    [
+        ((1, 1, 0.999), "field_f1", [0.5, 0.75]),
+        ((1, 1, 0), "mean_chrf", [40, 60]),
+        ((0, 0, 0), "mean_chrf", [40, 60]),
+    ],
+)
+def test_the_main_metric_of_answers_covers_all_sites(shares, metric, values, by_site):
+    result = evaluated([*map(answered, shares)], by_site=by_site)
+    (found,) = result.pooled.metrics
+    assert (found.name, found.verdicts, len(result.by_site)) == (metric, (BETTER,), 3 * by_site)
+    assert [each.value for each in found.values] == pytest.approx(values, rel=0.03)
+    assert result.pooled.records == pytest.approx(4500, rel=0.03)

@@ -29,7 +29,7 @@ from benchmarks.federated.pretrained import (
     TokenClassifier,
     entities,
 )
-from benchmarks.federated.results import Results, key_of
+from benchmarks.federated.results import Results, key_of, methods_of
 from benchmarks.federated.rows import FOUNDER, LATE, ROWS, TOGETHER, Row, Workload
 from benchmarks.federated.table import table
 from benchmarks.federated.text_tasks import Regression
@@ -297,7 +297,8 @@ def test_the_recorded_trials_suffice(row, tmp_path, monkeypatch):
     data = divided([Example("text", "label", "")], [], [])
     baselines = Baselines(Experiment(row.workload, data, tmp_path), recorded)
     assert baselines.pooled(0)["rate"] in RATES
-    assert baselines.fedavg(row.split, 0)["damped"] == (row.workload.name == "pairs")
+    if "fedavg" in methods_of(row):
+        assert baselines.fedavg(row.split, 0)["damped"] == (row.workload.name == "pairs")
 
 
 def test_a_line_that_is_still_being_written_is_not_read(tmp_path):

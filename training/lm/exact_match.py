@@ -1,7 +1,8 @@
 """The share of short answers that a model gets exactly right, such as labels or letters.
 
 Greedy decoding produces an answer if each of its tokens is the most likely one after those before
-it. The forward pass of the loss therefore gives this metric too, and nothing is generated.
+it. The forward pass of the loss therefore gives this metric too, and nothing is generated. That
+suits the evaluations during training; a full one generates its answers (examiner.py).
 """
 
 from collections.abc import Sequence

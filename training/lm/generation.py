@@ -1,20 +1,22 @@
-"""Text generation in training: sample answers, replay and the solo baseline."""
+"""Text generation in training: sample answers, scored answers, replay and the solo baseline."""
 
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from itertools import accumulate
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 
 from shoal.training.data.conversations import Message, Question
 from shoal.training.errors import TrainingError, fall_back, one_line
 from shoal.training.lm.chat_template import PLAIN_CHAT_STOP, TemplateRefusal, plain_chat
-from shoal.training.lm.model import LanguageModel
 from shoal.training.lm.tokenizer import Tokenizer, common_length
 from shoal.training.models.inspection import evaluating
+
+if TYPE_CHECKING:
+    from shoal.training.lm.model import LanguageModel
 
 ANSWER_TOKENS = 32
 # After this many seconds, sample answers end as soon as they are as long as their references.
@@ -87,13 +89,16 @@ def continued(
     purpose: str = "sample answers",
     mode: Callable[[torch.nn.Module], AbstractContextManager[None]] = evaluating,
     is_enough: Callable[[int], bool] = lambda tokens: False,
+    ends: Sequence[int] | None = None,
+    settings: Mapping[str, object] | None = None,
 ) -> list[list[int]]:
     """Return up to `limit` generated tokens for each prompt, including the stop token.
 
     The result is [] for an empty prompt, and for all prompts if the model cannot generate text.
     Tokens are sampled with torch's global random state, or chosen greedily if `temperature` is 0.
     `is_enough` gets the number of tokens so far, and may end all prompts early. `mode` holds the
-    module in evaluation mode.
+    module in evaluation mode. `ends` has the stop tokens, by default all special ones. `settings`
+    override the model's generation_config.json.
     """
     length = max(map(len, prompts), default=0)
     nothing: list[list[int]] = [[] for _ in prompts]
@@ -102,7 +107,10 @@ def continued(
     # The common prefix, such as the system message, must leave each prompt its last token.
     starts = [each[:-1] for each in prompts if each]
     prefix = starts[0][: common_length(starts)]
-    ends = sorted({*tokenizer.special, *tokenizer.document_end})
+    if not model.skips_padding_within(length + limit):
+        prefix = []
+    if ends is None:
+        ends = sorted({*tokenizer.special, *tokenizer.document_end})
     padding = next(iter(tokenizer.document_end), 0)
     input_ids = torch.full((len(prompts), length), padding)
     mask = torch.zeros((len(prompts), length), dtype=torch.long)
@@ -118,6 +126,7 @@ def continued(
         if temperature > 0
         else {"temperature": None}
     )
+    options |= settings or {}
     module: Any = model.module
 
     def stops(tokens: torch.Tensor, *_: object, **__: object) -> torch.Tensor:
@@ -129,14 +138,14 @@ def continued(
             input_ids, mask = input_ids.to(model.device), mask.to(model.device)
             if prefix:
                 shared = torch.tensor([prefix], device=model.device)
-                options |= _state_after(module, shared, len(prompts))
+                options |= _state_after(model, shared, len(prompts))
             output = module.generate(
                 input_ids=input_ids,
                 attention_mask=mask,
                 max_new_tokens=limit,
                 do_sample=temperature > 0,
                 num_beams=1,
-                eos_token_id=ends,
+                eos_token_id=[*ends] or None,
                 pad_token_id=padding,
                 stopping_criteria=[stops],
                 **options,
@@ -152,12 +161,14 @@ def continued(
     return results
 
 
-def _state_after(module: Any, prefix: torch.Tensor, count: int) -> dict[str, Any]:
+def _state_after(model: LanguageModel, prefix: torch.Tensor, count: int) -> dict[str, Any]:
     """Return the arguments with which `generate` reuses the KV cache of `prefix` in `count` rows,
     or {} if the model has no such cache."""
     from transformers.cache_utils import DynamicCache, LinearAttentionCacheLayerMixin
 
-    state = getattr(module(input_ids=prefix), "cache", None)
+    # The logits of a long prefix would take gigabytes.
+    fewest = {"logits_to_keep": 1} if model.selects_logits else {}
+    state = getattr(model.module(input_ids=prefix, **fewest), "cache", None)
     if not isinstance(state, DynamicCache):
         return {}
     # The state of a recurrent layer cannot be repeated.

@@ -2,8 +2,9 @@
 
 import inspect
 import math
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from dataclasses import replace
 from functools import cached_property
 from typing import Any, cast
 
@@ -13,6 +14,7 @@ import torch
 from shoal.training.device import to_device
 from shoal.training.lm.activations import TokenActivations
 from shoal.training.lm.exact_match import matches_in, with_exact_match
+from shoal.training.lm.examiner import Examiner
 from shoal.training.lm.masking import mask
 from shoal.training.lm.output_loss import (
     adding_gradient,
@@ -22,6 +24,7 @@ from shoal.training.lm.output_loss import (
 )
 from shoal.training.lm.packing import Packed, SoftLabels
 from shoal.training.lm.shared_prefixes import attention_mask, has_shared, without_repeated_prefixes
+from shoal.training.lm.turns import Turn
 from shoal.training.lm.unpacking import unpacked
 from shoal.training.models.config import IGNORE_INDEX, MASKED_SUFFIX
 from shoal.training.models.flat_model import FlatModel
@@ -98,7 +101,10 @@ class LanguageModel(FlatModel):
         return total * parts / max(1, count)
 
     @torch.no_grad()
-    def score(self, batches: Iterable[Batch]) -> Score:
+    def score(
+        self, batches: Iterable[Batch], turns: Sequence[Turn] = (), examiner: Examiner | None = None
+    ) -> Score:
+        """With an examiner, the model also answers `turns`, which takes much longer."""
         total, count, random = 0.0, 0, np.random.default_rng(MASK_SEED)
         matches: list[bool] = []
         self._probe_output()
@@ -113,7 +119,10 @@ class LanguageModel(FlatModel):
                 tokens = batch[:, 1:].numel()
                 total += tokens * float(self.loss(batch, random))
                 count += tokens
-        return with_exact_match(Score(finite({"loss": total / max(1, count)}), count), matches)
+        score = Score(finite({"loss": total / max(1, count)}), count)
+        if examiner is not None and (answered := examiner.score(turns)) is not None:
+            return replace(answered, means={**answered.means, **score.means}, count=count)
+        return with_exact_match(score, matches)
 
     def token_loss(
         self, batches: Iterable[Batch], random: np.random.Generator
@@ -303,6 +312,23 @@ class LanguageModel(FlatModel):
         except Exception:  # The model's code may raise anything.
             return False
         return is_close(shared[0, 6:], alone[0, 3:])
+
+    def skips_padding_within(self, length: int) -> bool:
+        """Whether masked tokens in the middle of so long a sequence have no effect."""
+        return length <= self._window and self.shares_prefixes
+
+    @cached_property
+    def ignores_padding(self) -> bool:
+        """Whether masked tokens before a text have no effect. Some recurrent models read them."""
+        padded = torch.tensor([[4, 5, 1, 2, 3]]) % max(1, self.vocabulary_size)
+        inputs = {
+            "attention_mask": torch.tensor([[0, 0, 1, 1, 1]]),
+            "position_ids": torch.tensor([[0, 0, 0, 1, 2]]),
+        }
+        try:
+            return is_close(self.logits(padded, **inputs)[0, 2:], self.logits(padded[:, 2:])[0])
+        except Exception:  # The model's code may raise anything.
+            return False
 
 
 def _nonzero(flags: torch.Tensor) -> torch.Tensor:

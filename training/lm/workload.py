@@ -1,10 +1,11 @@
 """The workload of causal and masked language models."""
 
+import heapq
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import cached_property
-from itertools import chain
+from itertools import chain, islice
 from pathlib import Path
 from typing import Any
 
@@ -12,12 +13,13 @@ import numpy as np
 import torch
 
 from shoal.recipe.choose import Choices, LanguageFacts, for_language_model, for_own_code
-from shoal.training.data.conversations import Document, Question, record_of
+from shoal.training.data.conversations import Conversation, Document, Question, record_of
 from shoal.training.data.documents import FileDocuments, ReadProgress
 from shoal.training.errors import TrainingError, fall_back
 from shoal.training.items import Item
 from shoal.training.lm import generation, label_answers, plan, sizing
 from shoal.training.lm.activations import TokenActivations
+from shoal.training.lm.answer_metrics import Scorer, ScorerError, load_scorer
 from shoal.training.lm.build import (
     adapted_model,
     build_model,
@@ -27,8 +29,9 @@ from shoal.training.lm.build import (
 )
 from shoal.training.lm.checkpoint import load_checkpoint
 from shoal.training.lm.corpus import Corpus, batches, documents_of, load, trained_documents
-from shoal.training.lm.encoding import FIRST, TARGET, DocumentEncoder
+from shoal.training.lm.encoding import FIRST, TARGET, DocumentEncoder, Encoded
 from shoal.training.lm.evaluation import document_batches, validation_batches
+from shoal.training.lm.examiner import Examiner
 from shoal.training.lm.model import Batch, LanguageModel
 from shoal.training.lm.preview import describe, preview
 from shoal.training.lm.records import TextGradients
@@ -40,6 +43,7 @@ from shoal.training.lm.step_memory import prefers_float32_base
 from shoal.training.lm.summary import Summary
 from shoal.training.lm.tokenizer import Tokenizer, load_tokenizer
 from shoal.training.lm.trial import require_learning
+from shoal.training.lm.turns import Turn, sampled_turns, turns_in
 from shoal.training.models.activation_cache import ActivationCache
 from shoal.training.models.adapters import adapted_scale
 from shoal.training.models.build import count
@@ -63,6 +67,10 @@ EPOCH_STEPS = 16
 LARGE_PARAMETERS = 50_000_000
 # The context for evaluating a model that belongs to no node on this machine.
 EVALUATION_SEQUENCE = 512
+# An evaluation job scores this many records with conversations, and this many answers of each.
+ANSWERED_RECORDS_MAX, RECORD_TURNS_MAX = 500, 16
+# `shoal evaluate` answers this many turns.
+SOURCE_TURNS_MAX = 2000
 
 
 class LanguageWorkload(Workload):
@@ -84,6 +92,10 @@ class LanguageWorkload(Workload):
         """The model's tokenizer."""
         directory = self.settings.tokenizer
         return load_tokenizer(Path(directory) if directory else None, self.settings.model)
+
+    @cached_property
+    def _own_scorer(self) -> Scorer | None:
+        return load_scorer(self.settings.scorer)
 
     @classmethod
     def plan(cls, request: ModelRequest) -> Proposal:
@@ -192,6 +204,8 @@ class LanguageWorkload(Workload):
 
     def prepare(self, model: LanguageModel, data: Corpus, members: Sequence[str] = ()) -> Feed:
         settings, sequence = self.settings, self.settings.sequence
+        # A wrong name should not wait for the end of the run.
+        _ = self._own_scorer
         sizing.require_context(sequence, model.context_length)
         data.require(sequence=sequence, vocabulary_size=model.vocabulary_size)
         model.in_one_row = settings.attention.startswith("flash")
@@ -303,7 +317,7 @@ class LanguageWorkload(Workload):
 
     def validation_batches(self, data: Corpus, *, full: bool = False) -> Iterator[Batch]:
         batches, sequence = self.settings.eval_batches, self.settings.sequence
-        full = full or self.is_sample_complete(data)
+        full = full or self._fits_sample(data)
         return validation_batches(
             data, batches=batches, batch=self._batch, sequence=sequence, full=full
         )
@@ -313,7 +327,37 @@ class LanguageWorkload(Workload):
     ) -> ScreeningLoss | None:
         return model.token_loss(self._screened(data, random), random)
 
+    def evaluate(self, model: LanguageModel, data: Corpus, *, full: bool = False) -> Score:
+        if not (full and data.marks and self._has_answers(data)):
+            return super().evaluate(model, data, full=full)
+        held_out = Encoded(data.held_out, data.marks[1])
+        turns = sampled_turns(held_out, len(self.tokenizer.begin), model.context_length)
+        examiner = self._examiner(model)
+        try:
+            return model.score(self.validation_batches(data, full=True), turns, examiner)
+        except ScorerError as error:
+            # The other members wait for this score.
+            fall_back(f"the validation metrics lack train.scorer: {error}")
+            examiner.scorer = None
+            return model.score(self.validation_batches(data, full=True), turns, examiner)
+
+    def _has_answers(self, data: Corpus) -> bool:
+        return bool(data.summary.conversations) and not (self._masked or self.settings.shard_base)
+
+    def _examiner(self, model: LanguageModel) -> Examiner:
+        return Examiner(model, self.tokenizer, self._own_scorer)
+
+    def _turns(self, model: LanguageModel, documents: Iterable[Document], most: int) -> list[Turn]:
+        if self._masked:
+            return []
+        chats = [each for each in documents if isinstance(each, Conversation)]
+        encoded = DocumentEncoder(self.tokenizer).encode(chats)
+        return [*islice(turns_in(encoded, len(self.tokenizer.begin), model.context_length), most)]
+
     def is_sample_complete(self, data: Corpus) -> bool:
+        return self._fits_sample(data) and not self._has_answers(data)
+
+    def _fits_sample(self, data: Corpus) -> bool:
         sampled = self.settings.eval_batches * self._batch * self.settings.sequence
         # Older meshes keep their sample, so that their stored losses remain comparable.
         return self.settings.recipe.fine_tunes and len(data.held_out) <= sampled
@@ -345,15 +389,37 @@ class LanguageWorkload(Workload):
             items += (_item(each) for each, (tokens, _) in encoded if len(tokens) > 1)
         return items, sum(encoder.refused.values())
 
+    def records_to_score(self, records: Sequence[list[Item]]) -> Sequence[list[Item]]:
+        chats, texts = list[list[Item]](), list[list[Item]]()
+        for record in records:
+            has_answers = any(isinstance(each.content, Conversation) for each in record)
+            (chats if has_answers else texts).append(record)
+        return chats[:ANSWERED_RECORDS_MAX] + texts[: self.scored_max]
+
     def scorer(self, module: Any, device: torch.device) -> LanguageModel:
         model = LanguageModel(module, device)
         model.chunks_loss = True
         return model
 
     def score_items(self, model: LanguageModel, contents: Sequence[Document]) -> Score:
+        (score,) = self.score_each(model, [contents], apart=True)
+        return score
+
+    def score_each(
+        self, model: LanguageModel, units: Sequence[Sequence[Document]], *, apart: bool
+    ) -> Iterator[Score]:
+        turns = [self._turns(model, each, RECORD_TURNS_MAX) for each in units]
+        examiner = self._examiner(model)
+        if not apart:
+            examiner.ask(chain.from_iterable(turns))
         # The length must not depend on a site's settings, or its losses could not be pooled.
         encoder = DocumentEncoder(self.tokenizer, one_stream=self._masked)
-        return model.score(document_batches(contents, encoder, _usual_sequence(model)))
+        for contents, own in zip(units, turns, strict=True):
+            if apart:
+                examiner = self._examiner(model)
+            yield model.score(
+                document_batches(contents, encoder, _usual_sequence(model)), own, examiner
+            )
 
     @property
     def privacy_obstacle(self) -> str:
@@ -393,7 +459,11 @@ class LanguageWorkload(Workload):
             )
         encoder = DocumentEncoder(self.tokenizer, one_stream=self._masked)
         module.eval()
-        score = model.score(document_batches(documents, encoder, sequence))
+        chats = (it for it in documents_of(source, for_test=True) if isinstance(it, Conversation))
+        # A file may be sorted, so its first conversations would be no fair sample.
+        sample = heapq.nsmallest(SOURCE_TURNS_MAX, chats, key=lambda each: _item(each).whole)
+        turns, examiner = self._turns(model, sample, SOURCE_TURNS_MAX), self._examiner(model)
+        score = model.score(document_batches(documents, encoder, sequence), turns, examiner)
         skipped = dict(documents.report.left_out) if isinstance(documents, FileDocuments) else {}
         skipped |= {f"{number:,} conversations": why for why, number in encoder.refused.items()}
         if not score.count:

@@ -19,7 +19,7 @@ from shoal.training.lora import require_base
 from shoal.training.privacy.settings import SHARD_TOKENS
 
 # The settings that describe this machine, which a job takes from its node.
-OF_MACHINE = ("device", "threads", "nice", "token_cache", "attention", "compile")
+OF_MACHINE = ("device", "threads", "nice", "token_cache", "attention", "compile", "scorer")
 
 
 def check_model(site: Site, job: Job, dataset: Dataset, options: Mapping[str, object]) -> DataCheck:

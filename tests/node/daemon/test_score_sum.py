@@ -14,6 +14,7 @@ from shoal.node.identity.identity import Identity
 from shoal.node.telemetry.status_client import STATUSES, StatusReply
 from shoal.proto.inspect_pb2 import MaskedScore
 from shoal.recipe.run_plan import Span
+from shoal.training.lm.answer_metrics import score_answers
 from shoal.training.scores import LabelCounts, Score, combine, regression_score
 
 SCORES = [Score({"loss": 1 / n, "accuracy": n / 10}, 10 * n) for n in range(1, 5)]
@@ -233,3 +234,19 @@ def test_an_invalid_summand_gives_no_result(mesh, change):
     exchange(mesh, mesh[:3], turns=1)
     mesh[2].sum.message.masked = change(mesh[2].sum.message.masked)
     assert exchange(mesh) == [None] * 4
+
+
+@pytest.mark.parametrize("last", ["[4]", "four"])
+def test_the_metrics_of_answers_are_summed_only_if_all_members_have_them(mesh, last):
+    answers = [[("[1, 2]", "[1]"), ("a", "a")], [("[", "[2]")], [("[3]", "[3]")], [("[4]", last)]]
+    for member, pairs in zip(mesh, answers, strict=True):
+        # The samples of earlier checkpoints have no answers.
+        member.scored(1)
+        own = score_answers(pairs)
+        member.score = Score({**own.means, "loss": 1.0}, 10, generated=own.generated)
+    whole = dict(score_answers([pair for pairs in answers for pair in pairs]), loss=1.0)
+    if last == "four":
+        del whole["field_f1"], whole["valid_json"]
+    (total, _), *_ = exchange(mesh)
+    assert dict(total) == pytest.approx(whole) and total.generated == 5
+    assert [*total][:2] == ["loss", next(iter(whole))] and len(mesh[0].sum.totals(ROOT)) == 2

@@ -25,7 +25,9 @@ from shoal.training.settings import SessionConfig
 WEIGHTS_FILE = "alone.safetensors"
 
 
-def train_alone(job: Path, source: str, place: Path) -> tuple[TrainingSession, set[int]]:
+def train_alone(
+    job: Path, source: str, place: Path, scorer: str
+) -> tuple[TrainingSession, set[int]]:
     """Return a session with the best weights, which `place` keeps, and the hashes of its rows.
 
     Raises UserError or TrainingError.
@@ -35,7 +37,7 @@ def train_alone(job: Path, source: str, place: Path) -> tuple[TrainingSession, s
     genesis, _ = load_document(job / "genesis")
     require_alone(genesis)
     # Nothing is shared, so the size of the data needs no protection.
-    own = {"data": source, "processes": 1, "shard_base": False, "public_size": 0}
+    own = {"data": source, "processes": 1, "shard_base": False, "public_size": 0, "scorer": scorer}
     config = SessionConfig.from_json({**worker_configuration(load_settings(job), genesis), **own})
     workload, data = read_data(config)
     size = workload.size(data)
@@ -52,7 +54,7 @@ def train_alone(job: Path, source: str, place: Path) -> tuple[TrainingSession, s
 
 
 def _best_weights(session: TrainingSession, genesis: Genesis, size: int) -> torch.Tensor:
-    """Follow the recipe as the only member. Like a mesh, keep the best of a few checkpoints."""
+    """Follow the recipe as the only member. Like a mesh, keep the best checkpoint on a sample."""
     mesh, recipe = genesis.parameters, genesis.recipe
     view = MeshView(
         me=b"",
@@ -79,7 +81,7 @@ def _best_weights(session: TrainingSession, genesis: Genesis, size: int) -> torc
         share = view.rounds / mesh.rounds if recipe.is_exact and mesh.rounds else 0
         if (due := int(CHECKPOINTS * (share or tokens / view.span.end))) > scored:
             weights, scored = session.model.flat.detach().to("cpu", copy=True), due
-            if (loss := session.evaluate(weights, full=True)["loss"]) < lowest:
+            if (loss := session.evaluate(weights)["loss"]) < lowest:
                 best, lowest = weights, loss
     assert best is not None, "the last round is always scored"
     return best

@@ -19,17 +19,20 @@ from shoal.node.common.errors import UserError
 from shoal.node.settings.hub import local_data
 from shoal.node.storage.genesis import Genesis, parse_document
 from shoal.serving.open_model import open_checkpoint
+from shoal.tables.table import Floats
 from shoal.training.device import pick_device
 from shoal.training.items import Item, keys_of, read_keys
 from shoal.training.models.flat_model import FlatModel
 from shoal.training.models.inspection import evaluating
-from shoal.training.scores import MOMENTS, SIZE, Score, batched, totals_of
+from shoal.training.scores import EXACT_MATCH, MOMENTS, OF_ANSWERS, SIZE, Score, batched, totals_of
 from shoal.training.settings import WorkloadSettings
 from shoal.training.workload import Workload
 from shoal.training.workloads import workload_of
 
 # Any other metric is not a ratio of sums, so its mean over the records gets another name.
-_RATIOS = {"loss", "accuracy", "exact_match", "rmse", "mae", "wer", "cer"}
+_RATIOS = {"loss", "accuracy", "exact_match", "rmse", "mae", "wer", "cer", *OF_ANSWERS}
+# These depend on what a record's answers are, so some records may lack them.
+_PARTIAL = {EXACT_MATCH, *OF_ANSWERS}
 # A numerator and a denominator for each metric.
 Fractions = dict[str, tuple[float, float]]
 
@@ -54,9 +57,9 @@ def score_checkpoints(
     read = [each.test_items(source) for each in readers]
     common = set.intersection(*({it.whole for it in items} for items, _ in read))
     unusable = max(skipped + sum(it.whole not in common for it in items) for items, skipped in read)
-    solo = None
+    solo, scorer, apart = None, _own_scorer(site, checked, sources), bool(job.proposal.epsilon)
     if alone:
-        solo, keys = train_alone(site.place(sources[0]), source, site.place(job))
+        solo, keys = train_alone(site.place(sources[0]), source, site.place(job), scorer)
         trained |= keys
     records: dict[int, list[Item]] = {}
     usable = [each for each in read[0][0] if each.whole in common]
@@ -64,26 +67,51 @@ def score_checkpoints(
     seen = {each.record for each in usable if {each.inputs, each.record} & trained}
     for item in (each for each in usable if each.record not in seen):
         records.setdefault(item.record, []).append(item)
-    chosen = [own for _, own in sorted(records.items())[: readers[0].scored_max]]
+    chosen = readers[0].records_to_score([own for _, own in sorted(records.items())])
     # In a private evaluation, a record must have a value of its own.
-    groups = batched(chosen, 1 if job.proposal.epsilon else readers[0].scored_together)
+    groups = batched(chosen, 1 if apart else readers[0].scored_together)
     units = [[it.whole for own in group for it in own] for group in groups]
-    found = [_fractions(solo.workload, solo.model, read[0][0], units)] if solo else []
+    found = [_fractions(solo.workload, solo.model, read[0][0], units, apart=apart)] if solo else []
     del solo
     device = pick_device(checked.settings.get("train.device", site.settings.train.device))
     for number, (folder, (items, _)) in enumerate(zip(folders, read, strict=True)):
         base = checked.settings.get(f"base.{number}")
-        workload, module = open_checkpoint(folder, Path(base) if base else None, compact=True)
-        found.append(_fractions(workload, workload.scorer(module, device), items, units))
+        workload, module = open_checkpoint(
+            folder, Path(base) if base else None, compact=True, scorer=scorer
+        )
+        found.append(
+            _fractions(workload, workload.scorer(module, device), items, units, apart=apart)
+        )
         del workload, module
-    rows = [*zip(*found, strict=True)]
-    names = set.intersection(*({*each} for row in rows for each in row)) if rows else set()
     return Scored(
-        {name: np.array([[each[name] for each in row] for row in rows]) for name in sorted(names)},
+        stacked([*zip(*found, strict=True)]),
         [hash_of(sorted(each.whole for each in own)) for own in chosen],
         sum(each.record in seen for each in usable),
         unusable,
     )
+
+
+def stacked(units: Sequence[Sequence[Fractions]]) -> dict[str, Floats]:
+    """Return each metric's fractions with the shape [units, models, 2].
+
+    A unit that lacks one of the `_PARTIAL` metrics for any model adds nothing to it for all models.
+    """
+    if not units:
+        return {}
+    held = [set.intersection(*({*each} for each in unit)) for unit in units]
+    names = set.intersection(*held) | (set.union(*held) & _PARTIAL)
+    arrays = {name: np.zeros((len(units), len(units[0]), 2)) for name in sorted(names)}
+    for at, unit in enumerate(units):
+        for name in names & held[at]:
+            arrays[name][at] = [each[name] for each in unit]
+    return arrays
+
+
+def _own_scorer(site: Site, checked: DataCheck, sources: Sequence[Job]) -> str:
+    """Return the scorer that this site has named: for this job, for a model's, or for its node."""
+    checks = (checked, *filter(None, map(site.data_check, reversed(sources))))
+    named = (each.settings.get("train.scorer") for each in checks)
+    return str(next(filter(None, named), site.settings.train.scorer))
 
 
 def _reader(genesis: Genesis, folder: Path) -> Workload:
@@ -120,11 +148,17 @@ def _trained(
 
 
 def _fractions(
-    workload: Workload, model: FlatModel, items: Iterable[Item], units: Iterable[Sequence[int]]
+    workload: Workload,
+    model: FlatModel,
+    items: Iterable[Item],
+    units: Iterable[Sequence[int]],
+    *,
+    apart: bool,
 ) -> list[Fractions]:
     contents = {each.whole: each.content for each in items}
     with evaluating(model.module):
-        scores = (workload.score_items(model, [contents[it] for it in unit]) for unit in units)
+        of_units = [[contents[each] for each in unit] for unit in units]
+        scores = workload.score_each(model, of_units, apart=apart)
         return [fractions_of(each, has_labels=workload.counts_labels) for each in scores]
 
 

@@ -19,7 +19,7 @@ from typing import Any
 from shoal.analysis.chance import Key
 from shoal.analysis.errors import AnalysisError
 from shoal.analysis.private.mechanism import Mechanism
-from shoal.analysis.scoring.estimates import scores_of, totals_of
+from shoal.analysis.scoring.estimates import of_most_records, scores_of, totals_of
 from shoal.analysis.scoring.fits import Fitted, Scored, hash_of, score_fits
 from shoal.analysis.scoring.private import guarantee_of
 from shoal.analysis.scoring.protocol import Scorer
@@ -144,7 +144,7 @@ def _findings(scored: Scored, names: Sequence[str]) -> Findings:
         notes.append(f"{scored.unusable:,} rows cannot be scored by every model")
     if not scored.records:
         raise UserError("; ".join(["the dataset has no held-out rows", *notes]))
-    totals = totals_of(scored.fractions, len(scored.records))
+    totals = totals_of(of_most_records(scored.fractions), len(scored.records))
     rest = {"notes": tuple(notes), "records": tuple(scored.records)}
     return Findings(0, (*names,), scores_of(totals), totals, is_partial=scored.unusable > 0, **rest)  # type: ignore[arg-type]
 
