@@ -3,18 +3,15 @@
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from functools import cached_property
 from itertools import groupby
-from typing import TYPE_CHECKING
 
 from shoal.training.data.conversations import ASSISTANT, Conversation
 from shoal.training.lm.answer_metrics import Scorer, score_answers
 from shoal.training.lm.chat_template import PLAIN_CHAT_STOP, TemplateRefusal, render_with_spans
 from shoal.training.lm.generation import MESSAGE, continued
+from shoal.training.lm.model import LanguageModel
 from shoal.training.lm.tokenizer import Tokenizer
 from shoal.training.lm.turns import TURN_TOKENS_MAX, Turn
 from shoal.training.scores import Score
-
-if TYPE_CHECKING:
-    from shoal.training.lm.model import LanguageModel
 
 # A batch has at most this many turns, and no more tokens than the longest turn may have alone.
 BATCH_TURNS = 64

@@ -5,18 +5,16 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from itertools import accumulate
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 
 from shoal.training.data.conversations import Message, Question
 from shoal.training.errors import TrainingError, fall_back, one_line
 from shoal.training.lm.chat_template import PLAIN_CHAT_STOP, TemplateRefusal, plain_chat
+from shoal.training.lm.model import LanguageModel
 from shoal.training.lm.tokenizer import Tokenizer, common_length
 from shoal.training.models.inspection import evaluating
-
-if TYPE_CHECKING:
-    from shoal.training.lm.model import LanguageModel
 
 ANSWER_TOKENS = 32
 # After this many seconds, sample answers end as soon as they are as long as their references.

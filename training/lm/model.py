@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
 from functools import cached_property
-from typing import Any, cast
+from typing import Any, Protocol, cast
 
 import numpy as np
 import torch
@@ -14,7 +14,6 @@ import torch
 from shoal.training.device import to_device
 from shoal.training.lm.activations import TokenActivations
 from shoal.training.lm.exact_match import matches_in, with_exact_match
-from shoal.training.lm.examiner import Examiner
 from shoal.training.lm.masking import mask
 from shoal.training.lm.output_loss import (
     adding_gradient,
@@ -46,6 +45,13 @@ Batch = torch.Tensor | Packed
 LENGTH_MULTIPLE = 16
 # The position ids of a probe.
 _TWO_DOCUMENTS = torch.tensor([[0, 1, 2, 3, 0, 1, 2, 3]])
+
+
+class Examining(Protocol):
+    """What has a model generate answers, and scores them (examiner.py)."""
+
+    def score(self, turns: Sequence[Turn]) -> Score | None:
+        """Return the metrics of the answers, or None if there are none."""
 
 
 class LanguageModel(FlatModel):
@@ -102,7 +108,10 @@ class LanguageModel(FlatModel):
 
     @torch.no_grad()
     def score(
-        self, batches: Iterable[Batch], turns: Sequence[Turn] = (), examiner: Examiner | None = None
+        self,
+        batches: Iterable[Batch],
+        turns: Sequence[Turn] = (),
+        examiner: Examining | None = None,
     ) -> Score:
         """With an examiner, the model also answers `turns`, which takes much longer."""
         total, count, random = 0.0, 0, np.random.default_rng(MASK_SEED)
