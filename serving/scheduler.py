@@ -293,6 +293,9 @@ def _prepare(served: Served, parsed: Request, seed: int) -> list[tuple[list[int]
         prompts = [
             model.encode(prompt) if isinstance(prompt, str) else prompt for prompt in parsed.prompt
         ]
+    if parsed.requested_schema is not None and served.engine is None:
+        # A streamed response could no longer report this.
+        model.prepare_constraints()
     return [
         (
             prompt,

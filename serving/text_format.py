@@ -124,6 +124,9 @@ class TextFormat:
             )
         return self.context_tokens - len(prompt)
 
+    def prepare_constraints(self) -> None:
+        """Raise RequestError if `stream` could not follow a grammar. Thread-safe."""
+
     def stream(self, prompt: Sequence[int], sampling: Sampling) -> Stream:
         """Return the pieces that follow `prompt`; raises RequestError, since that needs torch."""
         raise _no_torch()

@@ -72,6 +72,10 @@ class TextModel(TextFormat):
             )
         return self._stream(list(prompt), sampling)
 
+    def prepare_constraints(self) -> None:
+        """See TextFormat."""
+        _ = self._vocabulary
+
     @cached_property
     def _vocabulary(self) -> Vocabulary:
         return Vocabulary(self._tokenizer.definition(), self.settings.ends)
