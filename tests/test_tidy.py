@@ -77,6 +77,7 @@ CORE_FLOORS = {
     "aggregation": ({"weighting", "strategies"}, {"sums"}, {"sliced"}, {"rules"}),
     "training": (
         {"errors", "task"},
+        {"base_size", "weight_names"},
         {"data", "device", "lora", "process", "scores", "task_name"},
         {"models"},
         {"optim", "client", "own_rates"},
