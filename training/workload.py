@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence, Sized
 from dataclasses import dataclass, field
 from pathlib import Path
 from statistics import fmean
-from typing import Any, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 import numpy as np
 import torch
@@ -29,6 +29,9 @@ from shoal.training.privacy.record_gradients import RecordGradients
 from shoal.training.privacy.settings import Privacy
 from shoal.training.scores import Score, ScreeningLoss
 from shoal.training.settings import Defaults, Machine, TrainingOptions, WorkloadSettings
+
+if TYPE_CHECKING:
+    from shoal.training.recitation import Reciter
 
 SCREENED_BATCHES = 4
 
@@ -267,6 +270,10 @@ class Workload(ABC):
         With `apart`, not even the rounding errors of one unit may depend on another.
         """
         return (self.score_items(model, each) for each in units)
+
+    def reciter(self, module: Any, device: torch.device) -> Reciter:
+        """Return an opened checkpoint that generates text, for the test of recitation.py."""
+        raise TrainingError("this model does not generate text")
 
     # Differential privacy.
 
