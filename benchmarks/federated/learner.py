@@ -96,7 +96,7 @@ class Learner(ABC):
 
     def value(self, rows: np.ndarray) -> float:
         """Return the metric of scored examples."""
-        numerator, denominator, _ = rows.mean(axis=0)
+        numerator, denominator = rows.mean(axis=0)[:2]
         ratio = float(numerator / denominator) if denominator else 0.0
         return float(np.sqrt(ratio)) if self.metric == "RMSE" else ratio
 
