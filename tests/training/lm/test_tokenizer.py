@@ -100,3 +100,7 @@ def test_no_tokenizer_is_one_line(tmp_path: Path, content: str | None, message: 
         (tmp_path / "tokenizer.json").write_text(content)
     with pytest.raises(TrainingError, match=rf"tokenizer\.json: {message}"):
         load_tokenizer(tmp_path)
+
+
+def test_outputs_beyond_the_bytes_are_left_out_of_the_text() -> None:
+    assert ByteTokenizer().decode([104, 300, 105]) == "hi"

@@ -16,6 +16,7 @@ from shoal.training.lora import base_files, require_base
 from shoal.training.models import build
 from shoal.training.models.config import as_trained
 from shoal.training.models.frozen import frozen_bytes, loading_bytes
+from shoal.training.models.sharded_base import shard_base
 from shoal.training.weight_names import INDEX, WHOLE
 from tests.training.base_models import adapters_of
 
@@ -103,6 +104,39 @@ def test_a_forward_pass_keeps_no_converted_experts(tmp_path: Path, kind) -> None
         logits = module(TOKENS[:1, :2]).logits
     # Views of the stored weights are counted too. Float32 would take seven times as much.
     assert logits.requires_grad and tensors.held < 2 * stored
+
+
+@pytest.mark.filterwarnings("ignore:There is a performance drop")
+@pytest.mark.parametrize("kind", ["gpt2", "qwen3_moe"])
+def test_each_record_has_its_own_gradient_for_differential_privacy(tmp_path: Path, kind) -> None:
+    own, targets = LAYOUTS[kind]
+    config, lora = saved(tmp_path, kind, **own), adapters_of(tmp_path, target_modules=targets)
+    module = adapted_model(config, lora, tmp_path, 0, to_train=True, bits=4)
+    _, expected = logits_and_gradients(module)
+    values = {name: it.detach() for name, it in module.named_parameters() if it.requires_grad}
+
+    def loss(values, tokens):
+        logits = torch.func.functional_call(module, values, tokens[None], {"use_cache": False})[0]
+        return logits.square().mean()
+
+    found = torch.func.vmap(torch.func.grad(loss), in_dims=(None, 0))(values, TOKENS)
+    assert distance(torch.cat([each.mean(0).flatten() for each in found.values()]), expected) < 1e-4
+
+
+@pytest.mark.parametrize("kind", ["gpt2", "qwen3_moe"])
+def test_stored_weights_can_be_sharded(tmp_path: Path, kind) -> None:
+    from torch.testing._internal.distributed.fake_pg import FakeStore
+
+    own, targets = LAYOUTS[kind]
+    config, lora = saved(tmp_path, kind, **own), adapters_of(tmp_path, target_modules=targets)
+    module = adapted_model(config, lora, tmp_path, 0, to_train=True)
+    expected = logits_and_gradients(module)
+    torch.distributed.init_process_group("fake", rank=0, world_size=1, store=FakeStore())
+    try:
+        shard_base(module, torch.device("cpu"))
+        torch.testing.assert_close(logits_and_gradients(module), expected)
+    finally:
+        torch.distributed.destroy_process_group()
 
 
 def test_loading_holds_one_unquantised_tensor_at_a_time(tmp_path: Path, monkeypatch) -> None:
@@ -208,6 +242,26 @@ def test_experts_that_were_published_quantised_are_read(tmp_path: Path, method) 
     experts = module.get_submodule("model.layers.0.mlp.experts")
     assert distance(experts.down_proj, expected["model.layers.0.mlp.experts.down_proj"]) < 0.15
     assert logits_and_gradients(module)[1].abs().sum() > 0
+
+
+def test_experts_in_mxfp4_are_read(tmp_path: Path) -> None:
+    config = saved(tmp_path, "gpt_oss", **EXPERTS)
+    tensors = {name: each.clone() for name, each in load_file(tmp_path / WHOLE).items()}
+    for name in [each for each in tensors if each.endswith("_proj")]:
+        experts, inputs, outputs = tensors.pop(name).shape
+        blocks = experts, outputs, inputs // 32
+        tensors[f"{name}_blocks"] = torch.randint(256, (*blocks, 16), dtype=torch.uint8)
+        tensors[f"{name}_scales"] = torch.full(blocks, 120, dtype=torch.uint8)
+    save_file(tensors, tmp_path / WHOLE)
+    with_config(tmp_path, quantization_config={"quant_method": "mxfp4"})
+    published = transformers.AutoModelForCausalLM.from_pretrained(
+        tmp_path, quantization_config=transformers.Mxfp4Config(dequantize=True)
+    )
+    name = "model.layers.1.mlp.experts"
+    expected = published.get_submodule(name).gate_up_proj.float()
+    for bits, error in ((16, 1e-6), (4, 0.15)):
+        found = load_frozen(config, tmp_path, bits).get_submodule(name).gate_up_proj
+        assert distance(found, expected) < error
 
 
 def test_a_format_that_cannot_be_dequantised_is_named(tmp_path: Path) -> None:

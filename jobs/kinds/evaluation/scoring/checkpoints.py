@@ -77,7 +77,7 @@ def score_checkpoints(
     for number, (folder, (items, _)) in enumerate(zip(folders, read, strict=True)):
         base = checked.settings.get(f"base.{number}")
         workload, module = open_checkpoint(
-            folder, Path(base) if base else None, compact=True, scorer=scorer
+            folder, Path(base) if base else None, compact=True, may_quantise=True, scorer=scorer
         )
         found.append(
             _fractions(workload, workload.scorer(module, device), items, units, apart=apart)
