@@ -31,6 +31,10 @@ class Tokenizer(Protocol):
         """Return the text of `tokens`, including special ones."""
         ...
 
+    def definition(self) -> str:
+        """Return the content of its tokenizer.json."""
+        ...
+
 
 @dataclass(frozen=True, slots=True)
 class Likelihood:
@@ -119,6 +123,9 @@ class TextFormat:
                 code=TOO_LONG,
             )
         return self.context_tokens - len(prompt)
+
+    def prepare_constraints(self) -> None:
+        """Raise RequestError if `stream` could not follow a grammar. Thread-safe."""
 
     def stream(self, prompt: Sequence[int], sampling: Sampling) -> Stream:
         """Return the pieces that follow `prompt`; raises RequestError, since that needs torch."""
