@@ -2,10 +2,11 @@
 
 import inspect
 import math
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from dataclasses import replace
 from functools import cached_property
-from typing import Any, cast
+from typing import Any, Protocol, cast
 
 import numpy as np
 import torch
@@ -22,6 +23,7 @@ from shoal.training.lm.output_loss import (
 )
 from shoal.training.lm.packing import Packed, SoftLabels
 from shoal.training.lm.shared_prefixes import attention_mask, has_shared, without_repeated_prefixes
+from shoal.training.lm.turns import Turn
 from shoal.training.lm.unpacking import unpacked
 from shoal.training.models.config import IGNORE_INDEX, MASKED_SUFFIX, MULTIMODAL
 from shoal.training.models.flat_model import FlatModel
@@ -43,6 +45,13 @@ Batch = torch.Tensor | Packed
 LENGTH_MULTIPLE = 16
 # The position ids of a probe.
 _TWO_DOCUMENTS = torch.tensor([[0, 1, 2, 3, 0, 1, 2, 3]])
+
+
+class Examining(Protocol):
+    """What has a model generate answers, and scores them (examiner.py)."""
+
+    def score(self, turns: Sequence[Turn]) -> Score | None:
+        """Return the metrics of the answers, or None if there are none."""
 
 
 class LanguageModel(FlatModel):
@@ -98,7 +107,13 @@ class LanguageModel(FlatModel):
         return total * parts / max(1, count)
 
     @torch.no_grad()
-    def score(self, batches: Iterable[Batch]) -> Score:
+    def score(
+        self,
+        batches: Iterable[Batch],
+        turns: Sequence[Turn] = (),
+        examiner: Examining | None = None,
+    ) -> Score:
+        """With an examiner, the model also answers `turns`, which takes much longer."""
         total, count, random = 0.0, 0, np.random.default_rng(MASK_SEED)
         matches: list[bool] = []
         self._probe_output()
@@ -113,7 +128,10 @@ class LanguageModel(FlatModel):
                 tokens = batch[:, 1:].numel()
                 total += tokens * float(self.loss(batch, random))
                 count += tokens
-        return with_exact_match(Score(finite({"loss": total / max(1, count)}), count), matches)
+        score = Score(finite({"loss": total / max(1, count)}), count)
+        if examiner is not None and (answered := examiner.score(turns)) is not None:
+            return replace(answered, means={**answered.means, **score.means}, count=count)
+        return with_exact_match(score, matches)
 
     def token_loss(
         self, batches: Iterable[Batch], random: np.random.Generator
@@ -303,6 +321,23 @@ class LanguageModel(FlatModel):
         except Exception:  # The model's code may raise anything.
             return False
         return is_close(shared[0, 6:], alone[0, 3:])
+
+    def skips_padding_within(self, length: int) -> bool:
+        """Whether masked tokens in the middle of so long a sequence have no effect."""
+        return length <= self._window and self.shares_prefixes
+
+    @cached_property
+    def ignores_padding(self) -> bool:
+        """Whether masked tokens before a text have no effect. Some recurrent models read them."""
+        padded = torch.tensor([[4, 5, 1, 2, 3]]) % max(1, self.vocabulary_size)
+        inputs = {
+            "attention_mask": torch.tensor([[0, 0, 1, 1, 1]]),
+            "position_ids": torch.tensor([[0, 0, 0, 1, 2]]),
+        }
+        try:
+            return is_close(self.logits(padded, **inputs)[0, 2:], self.logits(padded[:, 2:])[0])
+        except Exception:  # The model's code may raise anything.
+            return False
 
 
 def _nonzero(flags: torch.Tensor) -> torch.Tensor:
