@@ -22,6 +22,7 @@ import shoal
 from benchmarks.federated.processes import Process
 from shoal.node.common.free_ports import free_ports
 from shoal.node.telemetry.status_client import fetch_status
+from shoal.training.lm.build import outline
 from shoal.training.lm.tokenizer import ByteTokenizer
 from shoal.training.weight_names import INDEX
 
@@ -53,8 +54,7 @@ def shapes_of(config: Any) -> dict[str, tuple[int, ...]]:
     """Return the tensors in a model's files, where each expert has its own."""
     from transformers.core_model_loading import revert_weight_conversion
 
-    with torch.device("meta"):
-        model = transformers.Qwen3MoeForCausalLM(config)  # type: ignore[no-untyped-call]
+    model: Any = outline(config.to_dict())
     tensors = revert_weight_conversion(model, model.state_dict())
     return {name: tuple(each.shape) for name, each in tensors.items()}
 

@@ -27,7 +27,6 @@ from shoal.training.client.tensor_names import named_tensors, saved_name, unwrap
 from shoal.training.lm.plan import with_tokenizer
 from shoal.training.lm.tokenizer_files import has_tokenizer, model_files
 from shoal.training.lora import require_base
-from shoal.training.models.build import QUANTIZATION
 from shoal.training.models.config import (
     ADAPTER_CONFIG,
     ADAPTER_WEIGHTS,
@@ -38,6 +37,7 @@ from shoal.training.models.config import (
     name_in_files,
 )
 from shoal.training.user.program_workload import class_of
+from shoal.training.weight_names import QUANTIZATION
 
 Model = torch.nn.Module | Mapping[str, Any] | str | Path
 # Files that `pipeline` needs for images, audio and text generation.

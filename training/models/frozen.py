@@ -181,7 +181,7 @@ def _store(layer: Any, names: list[str], bits: int, device: torch.device) -> Non
         layer.__class__ = PackedLinear
     else:
         mixin = FrozenExperts if has_usual_experts(layer) else WidenedWeights
-        layer.__class__ = with_mixin(type(layer), mixin)
+        layer.__class__ = with_mixin(layer.__class__, mixin)
     layer.start_storing(layouts)
 
 
@@ -211,7 +211,7 @@ def packing_on_arrival(outline: torch.nn.Module, bits: int, device: torch.device
         vars(result).update(vars(values), **{_PACKED: quantised.pack(values, bits, device)})
         return result
 
-    with register_module_parameter_registration_hook(packed):
+    with register_module_parameter_registration_hook(packed):  # type: ignore[arg-type]
         yield
 
 

@@ -45,8 +45,8 @@ def pretrained_tensors(directory: Path, unchanged: Mapping[str, torch.dtype]) ->
     tensors = {}
     for path in weight_paths(directory):
         try:
-            read = safe_open(path, "pt", backend="pread")
-            mapped = safe_open(path, "pt") if unchanged else read
+            read: Any = safe_open(path, "pt", backend="pread")
+            mapped: Any = safe_open(path, "pt") if unchanged else read
         except (OSError, SafetensorError) as error:
             raise TrainingError(f"{path}: not a safetensors file: {error}") from None
         for name in read.keys():  # noqa: SIM118 - it is no dictionary

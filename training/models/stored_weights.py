@@ -154,7 +154,7 @@ def adapting(module: torch.nn.Module) -> Iterator[None]:
         yield
     wrapper: Any
     for wrapper in module.modules():
-        name = getattr(wrapper, "parameter_name", None)
+        name = getattr(wrapper, "parameter_name", "")
         layer = wrapper.get_base_layer() if name and hasattr(wrapper, "base_layer") else None
         if isinstance(layer, StoredWeights) and name in layer.layouts:
             layer.adapters[name] = wrapper
