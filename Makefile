@@ -24,7 +24,7 @@ PYTEST = $(BIN)/python -m pytest -n 4 --dist loadfile --no-loadscope-reorder --d
 # The installation compiles no bytecode, so each module must be allowed to cache its own.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help install install-dev proto proto-check configuration format check test test-slow test-all lowest fuzz sim sim-members sim-consensus sim-long mutants chaos demo docs bench detector compose-test damaged-files clean
+.PHONY: help install install-dev proto proto-check configuration format check test test-slow test-all lowest fuzz sim sim-members sim-consensus sim-long mutants chaos demo docs bench detector compose-test damaged-files architectures clean
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /|/' | awk -F'|' '{printf "  %-14s %s\n", $$1, $$2}'
@@ -124,6 +124,9 @@ compose-test: ## test the mesh of docker-compose.yml (skipped without a containe
 
 damaged-files: install-dev ## damage each file of a node, start it, and write what happens into docs/operate.md
 	PYTHONPATH=. $(BIN)/python scripts/damaged_files.py
+
+architectures: install-dev ## train and export a tiny model of each class of transformers, and write docs/architectures.md
+	$(BIN)/python -m tests.architectures.page
 
 clean: ## remove runs/ and all generated files except the virtual environment
 	rm -rf runs site build dist src/*.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis

@@ -112,7 +112,7 @@ nav:
       - Privacy: reference/privacy.md
       - Screening: reference/screening.md
       - Strategies and exact rounds: reference/rounds.md
-      - Tested architectures: architectures.md
+      - Architectures: architectures.md
       - Run logs and trackers: tracking.md
       - Diagnostics: doctor.md
       - Checkpoint format: verify.md

@@ -16,7 +16,7 @@ import torch
 
 from shoal.node.common.errors import UserError
 from shoal.node.common.progress import report_progress
-from shoal.serving.export.stored_weights import StoredWeights
+from shoal.serving.export.file_weights import FileWeights
 from shoal.serving.model_files import read_configuration, tensors_of
 from shoal.training.lm.build import outline
 from shoal.training.lora import INDEX, WHOLE, Lora
@@ -44,7 +44,7 @@ class TrainedModel:
     def __init__(self, config: Mapping[str, Any], lora: Lora, base: Path, checkpoint: Path) -> None:
         self.config, self.base = config, base
         self.module = outline(config).float()
-        self.weights = StoredWeights(outline(config), base)
+        self.weights = FileWeights(outline(config), base)
         slots = _slots_to_fill(self.module, self.weights, base)
         with torch.device("meta"):
             add_adapters(self.module, lora)
@@ -89,7 +89,7 @@ def write_merged(trained: TrainedModel, directory: Path) -> None:
         shutil.copyfile(file, directory / file.name)
     if not (directory / WHOLE).exists():
         shutil.copyfile(trained.base / INDEX, directory / INDEX)
-    written = StoredWeights(outline(trained.config), directory)
+    written = FileWeights(outline(trained.config), directory)
     for done, name in enumerate(trained.updates):
         report_progress("merging the adapters", done, len(trained.updates))
         for rows in written.blocks(name):
@@ -105,7 +105,7 @@ def require_same_model(trained: TrainedModel, directory: Path) -> None:
     """
     report_progress("checking the export")
     module = outline(read_configuration(directory)).float()
-    weights = StoredWeights(module, directory)
+    weights = FileWeights(module, directory)
     _fill(_slots_to_fill(module, weights, directory), weights.read)
     outputs = defaultdict[str, deque[torch.Tensor]](deque)
 
@@ -141,7 +141,7 @@ def _differs(where: str) -> UserError:
     )
 
 
-def _slots_to_fill(module: torch.nn.Module, weights: StoredWeights, directory: Path) -> list[Slot]:
+def _slots_to_fill(module: torch.nn.Module, weights: FileWeights, directory: Path) -> list[Slot]:
     """Compute an outline's tensors that are not stored, and return the places of the others."""
     for name, each in module.named_parameters():
         if each.requires_grad and name not in weights:

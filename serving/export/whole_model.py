@@ -24,7 +24,7 @@ from shoal.training.lm.document_tokens import KEY as DOCUMENT_TOKENS
 from shoal.training.lora import require_base
 from shoal.training.models.adapters import merged_parameters
 from shoal.training.models.build import silence_loading
-from shoal.training.models.config import ADAPTER_WEIGHTS, with_dtype
+from shoal.training.models.config import ADAPTER_WEIGHTS, GENERATION_CONFIG, with_dtype
 from shoal.training.user.program_workload import class_of
 from shoal.training.workloads import describe, with_known_loss
 
@@ -45,9 +45,6 @@ def write_whole(
     config, lora = read_configuration(checkpoint), adapters_of(checkpoint)
     files = json.loads((checkpoint / "genesis.json").read_bytes())["tokenizer"]
     with appearing_whole(directory) as made:
-        for name in ("config.json", *files):
-            (made / name).parent.mkdir(exist_ok=True)
-            shutil.copyfile(checkpoint / name, made / name)
         if lora is not None and _changes_only_its_base(checkpoint, config):
             base = require_base(lora, base)
             trained = TrainedModel(config, lora, base, checkpoint)
@@ -56,6 +53,9 @@ def write_whole(
             require_same_model(trained, made)
         else:
             _write_module(open_checkpoint(checkpoint, base)[1], config, made)
+        for name in files:
+            (made / name).parent.mkdir(exist_ok=True)
+            shutil.copyfile(checkpoint / name, made / name)
         if lora is not None and base is not None:
             for file in chain.from_iterable(map(base.glob, BASE_FILES)):
                 if file.is_file() and file.name not in files:
@@ -77,27 +77,23 @@ def _changes_only_its_base(checkpoint: Path, config: Mapping[str, Any]) -> bool:
 
 def _write_module(module: Any, config: Mapping[str, Any], directory: Path) -> None:
     """Write a model that is trained in float32, wholly or in part, and so fits into memory."""
+    report_progress("writing the model")
+    silence_loading()
     saved = module.state_dict().keys()
     buffers = (each for each in module.named_buffers() if each[0] in saved)
     trained = {name: each.detach() for name, each in chain(merged_parameters(module), buffers)}
-    stored = trained
     if describe(config).unit == "tokens":
-        from transformers.core_model_loading import revert_weight_conversion
-
-        # Other programs know only the published names, such as those of single experts.
-        stored = revert_weight_conversion(module, trained)
+        # This restores the published names, such as those of single experts.
+        module.save_pretrained(directory, max_shard_size=SHARD_BYTES)
         if module.config.model_type != config["model_type"]:
             # The mesh has only the text part of a multimodal model.
             own = {name: each for name, each in config.items() if name == DOCUMENT_TOKENS}
-            config = {**module.config.to_dict(), **own, "architectures": [type(module).__name__]}
-            _write_config(directory, config)
-    report_progress("writing the model")
-    save_torch_state_dict(
-        {name: each.clone() for name, each in stored.items()},
-        directory,
-        max_shard_size=SHARD_BYTES,
-        metadata={"format": "pt"},
-    )
+            config = read_configuration(directory) | own
+        (directory / GENERATION_CONFIG).unlink(missing_ok=True)
+    else:
+        copies = {name: each.clone() for name, each in trained.items()}
+        save_torch_state_dict(copies, directory, max_shard_size=SHARD_BYTES)
+    _write_config(directory, config)
     if class_of(config) is type(module):
         _require_same_tensors(type(module), trained, directory)
 
@@ -107,7 +103,6 @@ def _require_same_tensors(
 ) -> None:
     """Raise UserError unless transformers finds the trained values in a directory."""
     report_progress("checking the export")
-    silence_loading()
     loaded = model_class.from_pretrained(directory, dtype=torch.float32, local_files_only=True)
     found = loaded.state_dict()
     for name, each in trained.items():

@@ -105,6 +105,13 @@ SPECIAL: dict[str, dict[str, Any]] = {
     | {"num_hidden_layers": 3, "layers_block_type": ["mamba", *["hybrid"] * 2]},
     "zamba2": DOUBLE_WIDTH | {"mamba_headdim": WIDTH, "hybrid_layer_ids": [1]},
 }
+# The types that tests try, by kind. Each has something that the others lack.
+VARIED = {
+    "causal": "bert bitnet bloom deepseek_v3 deepseek_v4 falcon gemma2 gemma3 gemma4 gpt2 gpt_neox "
+    "gpt_oss jamba llama4 mamba marian mixtral nemotron_h opt phi3 qwen3_next zamba2",
+    "image-text": "blip-2 llama4 mistral3 mllama qwen3_vl qwen3_vl_moe",
+    "masked": "albert deberta-v2 modernbert roberta",
+}
 
 
 def tiny_config(model_type: str, *, masked: bool = False) -> dict[str, Any]:

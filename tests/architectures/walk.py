@@ -1,8 +1,4 @@
-"""Take a tiny model of each type of transformers into a mesh, train it, and export it.
-
-`python -m tests.architectures.walk` walks all types and writes docs/architectures.md. It remembers
-what has passed until a library or Shoal's source changes. With names, it walks only those types.
-"""
+"""Take a tiny model of transformers into a mesh, train it, and export it."""
 
 import json
 import tempfile
@@ -53,11 +49,12 @@ ROUNDING, LEARNED = 2e-4, 2e-3
 
 
 class Status(StrEnum):
-    """How a model's walk has ended. A model that comes out wrong raises an error instead."""
+    """How a model's walk has ended. `walk` raises an error for one that comes out wrong."""
 
     WORKS = "works"
     REFUSED = "refused"
     NOT_BUILT = "not built"
+    WRONG = "wrong"
 
 
 class Outcome(NamedTuple):
@@ -210,6 +207,7 @@ def walk(model, *, lora):
     with tempfile.TemporaryDirectory() as place, offline(), warnings.catch_warnings():
         # Shoal says which of its optimisations a model lacks.
         warnings.simplefilter("ignore", FallbackWarning)
+        warnings.filterwarnings("ignore", "fan_in_fan_out")
         return _walk(Path(place), model, lora=lora)
 
 
@@ -221,7 +219,7 @@ def _walk(place, model, *, lora):
         return Outcome(Status.NOT_BUILT, one_line(error))
     text = write_text(place)
     try:
-        node = create(place / "mesh", base, text, lora=lora, task=None)
+        node = create(place / "mesh", base, text, lora=lora)
     except UserError as error:
         assert not (place / "mesh").exists()
         return Outcome(Status.REFUSED, str(error).replace(str(base), "MODEL"))
@@ -236,7 +234,7 @@ def _walk(place, model, *, lora):
     exported = published(place / "out")
     assert type(exported) is type(original)
     assert difference(logits_of(exported), expected) <= ROUNDING, "the export"
-    _require_same_otherwise(base, place / "out", lora=lora)
+    _require_same_otherwise(base, place / "out")
     if model.kind != "masked":
         _require_untouched(original, exported)
         _require_served(checkpoint, base, exported)
@@ -248,7 +246,7 @@ def _walk(place, model, *, lora):
     return Outcome(Status.WORKS)
 
 
-def _require_same_otherwise(base, export, *, lora):
+def _require_same_otherwise(base, export):
     """Compare the tensors' names and shapes, the tokenizer, and where generation stops."""
 
     def facts(directory):

@@ -35,6 +35,15 @@ ELSEWHERE = {
     "make bench": "minutes; benchmarks/RESULTS.md is what it wrote",
     "make docs": "tests/docs/test_site.py builds the site in the same way",
     "make compose-test": "needs a container engine; it is itself the test",
+    **dict.fromkeys(
+        (
+            "vllm serve runs/whole --served-model-name triage",
+            "vllm serve base/ --enable-lora --lora-modules triage=CHECKPOINT",
+            "ollama create triage -f runs/Modelfile",
+            "ollama run triage",
+        ),
+        "another program, which no test runs; tests/architectures loads what it would read",
+    ),
     "make lowest": "CI, before this suite",
     **dict.fromkeys(
         (

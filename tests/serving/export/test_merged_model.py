@@ -7,7 +7,7 @@ import torch
 
 from shoal.node.common.errors import UserError
 from shoal.node.settings.presets import Preset
-from shoal.serving.export import merged_model, stored_weights
+from shoal.serving.export import file_weights, merged_model
 from shoal.serving.export.whole_model import write_whole
 from shoal.training.models.adapters import Update
 from tests.architectures.walk import (
@@ -53,8 +53,8 @@ def test_only_the_adapted_values_change(tmp_path, monkeypatch, model, targets):
     base, checkpoint = tuned(tmp_path, model, targets)
     (base / "preprocessor_config.json").write_text("{}")
     monkeypatch.setattr("shoal.training.models.unread_weights.BLOCK_VALUES", 300)
-    sizes, read = [], stored_weights._read
-    monkeypatch.setattr(stored_weights, "_read", lambda it: sizes.append(it.shape) or read(it))
+    sizes, read = [], file_weights._read
+    monkeypatch.setattr(file_weights, "_read", lambda it: sizes.append(it.shape) or read(it))
     write_whole(checkpoint, out := tmp_path / "out", base=base, trust=None)
 
     assert {each.name for each in base.iterdir()} <= {each.name for each in out.iterdir()}
@@ -82,7 +82,7 @@ def refusal(checkpoint, base, directory):
 
 def test_a_tensor_that_was_not_written_is_found(multimodal, tmp_path, monkeypatch):
     base, checkpoint = multimodal
-    monkeypatch.setattr(stored_weights, "_write", lambda *_: None)
+    monkeypatch.setattr(file_weights, "_write", lambda *_: None)
     assert "differs from the trained one in the tensor" in refusal(checkpoint, base, tmp_path)
 
 
@@ -98,7 +98,7 @@ def test_a_change_outside_the_adapted_layers_is_found(multimodal, tmp_path, monk
 
     def write_wrongly(trained, directory):
         merged_model.write_merged(trained, directory)
-        written = stored_weights.StoredWeights(published(base), directory)
+        written = file_weights.FileWeights(published(base), directory)
         written.write("lm_head.weight", slice(None), 1.01 * written.read("lm_head.weight"))
 
     monkeypatch.setattr("shoal.serving.export.whole_model.write_merged", write_wrongly)

@@ -17,7 +17,7 @@ from shoal.training.session import TrainingSession
 from shoal.training.settings import SessionConfig, WorkloadSettings
 from shoal.training.task import Cursor
 from shoal.training.workload import ModelRequest
-from tests.node.architectures import CAUSAL, TINY
+from tests.architectures.tiny import tiny_config
 from tests.training.base_models import adapters_of, write_base
 from tests.training.worker_process import TINY_MODEL, tiny_settings
 
@@ -33,8 +33,7 @@ CORPUS = Corpus("chats", TOKENS, TOKENS[:CHATS], marks=(MARKS, MARKS[:CHATS]))
 
 def tuned(directory, name="llama", layers=(1,), **options):
     """Return a workload, a model with nonzero adapters, and its prepared data."""
-    config = {"model_type": name, **TINY, **CAUSAL[name][1]}
-    config = {key: value for key, value in config.items() if value is not None}
+    config = tiny_config(name)
     module = write_base(directory, config).module
     table = {"rank": 2, "alpha": 4, "layers": list(layers)}
     request = ModelRequest(base=directory, base_name="tiny", lora=table)

@@ -10,7 +10,7 @@ from shoal.training.lm.model import LanguageModel
 from shoal.training.lm.packing import packed
 from shoal.training.lm.shared_prefixes import LENGTH, without_repeated_prefixes
 from shoal.training.models.config import IGNORE_INDEX
-from tests.node.architectures import CAUSAL, TINY
+from tests.architectures.tiny import tiny_config
 
 SYSTEM = [7, 8, 9, 10, 11]
 
@@ -41,8 +41,7 @@ def loss_and_gradient(model, batch, *, shares):
 
 @pytest.mark.parametrize("name", ["llama", "gpt2", "qwen2", "qwen3", "gemma2", "gpt_neox", "phi3"])
 def test_loss_and_gradient_are_those_of_whole_documents(name):
-    config = {"model_type": name, **TINY, **CAUSAL[name][1]}
-    model = LanguageModel(build_model({k: v for k, v in config.items() if v is not None}, 0))
+    model = LanguageModel(build_model(tiny_config(name), 0))
     assert model.separates and model.shares_prefixes
     model.module.eval()
     draw = np.random.default_rng(0)
@@ -59,8 +58,7 @@ def test_loss_and_gradient_are_those_of_whole_documents(name):
 
 @pytest.mark.parametrize("name", ["bloom", "mamba"])
 def test_models_that_cannot_are_found_out(name):
-    config = {"model_type": name, **TINY, **CAUSAL[name][1]}
-    assert not LanguageModel(build_model(config, 0)).shares_prefixes
+    assert not LanguageModel(build_model(tiny_config(name), 0)).shares_prefixes
 
 
 def test_each_token_to_learn_still_follows_the_same_text():
@@ -97,7 +95,9 @@ def test_nothing_is_learned_twice_where_a_sequence_has_nothing_to_learn():
 
 @pytest.mark.parametrize("name", ["llama", "gpt2"])
 def test_padding_changes_nothing_even_if_a_document_fills_the_context(name):
-    config = {"model_type": name, **TINY, **CAUSAL[name][1], "max_position_embeddings": 20}
+    config = tiny_config(name) | {
+        "n_positions" if name == "gpt2" else "max_position_embeddings": 20
+    }
     model = LanguageModel(build_model(config, 0))
     model.module.eval()
     tokens, marks = np.arange(3, 24, dtype=np.uint16), np.array([FIRST, *[TARGET] * 20], np.uint8)

@@ -11,12 +11,11 @@ from shoal.training.lm.model import LanguageModel
 from shoal.training.lm.packing import Window, packed_windows
 from shoal.training.lm.unpacking import PADDING_SHARE, unpacked
 from shoal.training.models.config import IGNORE_INDEX
-from tests.node.architectures import CAUSAL, TINY
+from tests.architectures.tiny import VARIED, tiny_config
 
 
 def model_of(name):
-    config = {"model_type": name, **TINY, **CAUSAL[name][1]}
-    model = LanguageModel(build_model({k: v for k, v in config.items() if v is not None}, 0))
+    model = LanguageModel(build_model(tiny_config(name), 0))
     model.module.eval()
     return model
 
@@ -38,7 +37,7 @@ def gradient_of(model, loss):
     return model.gradient.clone()
 
 
-@pytest.mark.parametrize("name", CAUSAL)
+@pytest.mark.parametrize("name", VARIED["causal"].split())
 @pytest.mark.slow
 def test_loss_and_gradient_are_those_of_the_documents_alone(name):
     model, (documents, batch) = model_of(name), conversations([6, 20, 5, 7], 48)

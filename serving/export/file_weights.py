@@ -45,7 +45,7 @@ class _Source:
     parts: dict[str, list[Stored]] = field(default_factory=lambda: defaultdict(list))
 
 
-class StoredWeights:
+class FileWeights:
     """The tensors of an outline in a directory, by their names in the module."""
 
     def __init__(self, module: Any, directory: Path) -> None:
