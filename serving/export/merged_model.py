@@ -19,7 +19,7 @@ from shoal.node.common.progress import report_progress
 from shoal.serving.export.file_weights import FileWeights
 from shoal.serving.model_files import read_configuration, tensors_of
 from shoal.training.lm.build import outline
-from shoal.training.lora import INDEX, WHOLE, Lora
+from shoal.training.lora import Lora
 from shoal.training.models.adapters import add_adapters, updates_of
 from shoal.training.models.config import ADAPTER_WEIGHTS
 from shoal.training.models.flat_model import shared_tensors
@@ -32,6 +32,7 @@ from shoal.training.models.unread_weights import (
     slots_of,
 )
 from shoal.training.models.weights_file import load_weights
+from shoal.training.weight_names import INDEX, WHOLE
 
 # Rounding changes a weight by at most half of its type's epsilon. A layer's output may change by
 # this many epsilons, since its terms can cancel each other.

@@ -8,6 +8,7 @@ from typing import Any
 
 import torch
 
+from shoal.training.base_size import BaseSize
 from shoal.training.errors import TrainingError
 from shoal.training.lm.document_tokens import KEY as DOCUMENT_TOKENS
 from shoal.training.lm.document_tokens import DocumentTokens
@@ -29,8 +30,10 @@ from shoal.training.models.config import (
     default_config,
     is_masked_lm,
 )
+from shoal.training.models.frozen import BITS, frozen_bytes, loading_bytes
 from shoal.training.models.inspection import layers_of
 from shoal.training.privacy.plan import ADAPTERS, LAST_SHARE
+from shoal.training.weight_names import weight_bytes
 from shoal.training.workload import ModelRequest
 
 
@@ -62,6 +65,15 @@ def with_tokenizer(
             "the tokenizer has no [MASK] or <mask>; set mask_token_id in the model configuration"
         )
     return model, tokenizer, files
+
+
+def base_size(outline: torch.nn.Module, directory: Path) -> BaseSize:
+    """Return what other members should know before they download a base; raises TrainingError."""
+    memory = {
+        f"in_{bits}_bits": frozen_bytes(outline, bits) + loading_bytes(outline, bits)
+        for bits in BITS
+    }
+    return BaseSize(files=weight_bytes(directory), **memory)
 
 
 def with_model_class(config: Mapping[str, Any], request: ModelRequest) -> dict[str, Any]:
