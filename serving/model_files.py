@@ -16,8 +16,8 @@ from shoal.node.common.errors import DamagedError, UserError
 from shoal.node.storage.base_model import no_checkpoint
 from shoal.training.lm.document_tokens import DocumentTokens
 from shoal.training.lm.generation_settings import GenerationSettings, read_generation_settings
-from shoal.training.models.config import ADAPTER_CONFIG, ADAPTER_WEIGHTS, MODEL_WEIGHTS
-from shoal.training.weight_names import INDEX
+from shoal.training.models.config import ADAPTER_CONFIG, ADAPTER_WEIGHTS
+from shoal.training.weight_names import weight_names
 
 NORM: Mapping[str, Any] = {"rms_norm_eps": 1e-6}
 # The defaults that transformers' classes use for settings missing from a configuration.
@@ -183,11 +183,7 @@ def read_tensors(
 
 def tensors_of(directory: Path) -> dict[str, Stored]:
     """The tensors of a model in one file or several."""
-    index = directory / INDEX
-    # transformers also prefers the single file.
-    if (directory / MODEL_WEIGHTS).is_file() or not index.is_file():
-        return tensors_in(directory / MODEL_WEIGHTS)
-    names = sorted(set(json.loads(index.read_bytes())["weight_map"].values()))
+    names = weight_names(directory)
     return {name: each for file in names for name, each in tensors_in(directory / file).items()}
 
 

@@ -19,9 +19,18 @@ MEMORIES = (KEYS_AND_VALUES, "state")
 def remembers_keys_and_values(module: torch.nn.Module) -> bool:
     """Whether the model's only state is a KV cache, so that it can resume after any prefix."""
     config: Any = module.config
-    return KEYS_AND_VALUES in inspect.signature(module.forward).parameters and all(
-        isinstance(layer, DynamicLayer) for layer in DynamicCache(config=config).layers
+    takes_cache = KEYS_AND_VALUES in inspect.signature(module.forward).parameters
+    return (
+        takes_cache
+        and _can_remember(module)
+        and all(isinstance(layer, DynamicLayer) for layer in DynamicCache(config=config).layers)
     )
+
+
+def _can_remember(module: torch.nn.Module) -> bool:
+    """Whether transformers can make a cache for the model, which needs its number of layers."""
+    config: Any = module.config
+    return hasattr(config.get_text_config(decoder=True), "num_hidden_layers")
 
 
 class Reading:
@@ -32,9 +41,12 @@ class Reading:
         own state. Such a model should get the whole prompt in one part, since some (Mamba) can only
         resume one token at a time.
         """
-        self._module = module
+        self._module, self._remembers = module, _can_remember(module)
         self._memory: dict[str, Any] = {} if cache is None else {KEYS_AND_VALUES: cache}
         self._forgotten: list[int] = []
+        # Some models with their own state would otherwise count from zero in each part.
+        arguments = inspect.signature(module.forward).parameters
+        self._takes_positions, self._length = cache is None and "position_ids" in arguments, 0
 
     @torch.inference_mode()
     def read(self, tokens: Sequence[int], last: int = 1) -> torch.Tensor:
@@ -42,9 +54,11 @@ class Reading:
         continue the text so far."""
         device = next(self._module.parameters()).device
         input_ids = [*self._forgotten, *tokens]
-        output = self._module(
-            input_ids=torch.tensor([input_ids], device=device), use_cache=True, **self._memory
-        )
+        inputs = {"input_ids": torch.tensor([input_ids], device=device), **self._memory}
+        if self._memory and self._takes_positions:
+            inputs["position_ids"] = self._length + torch.arange(len(tokens), device=device)[None]
+        self._length += len(tokens)
+        output = self._module(**inputs, use_cache=self._remembers)
         found = {name: getattr(output, name, None) for name in MEMORIES}
         self._memory = {name: memory for name, memory in found.items() if memory is not None}
         self._forgotten = [] if self._memory else input_ids

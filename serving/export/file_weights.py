@@ -81,8 +81,9 @@ class FileWeights:
 
     def blocks(self, name: str) -> list[slice]:
         """Return the blocks of rows in which a tensor can be written."""
-        is_divisible = self._parts(self._stored_as[name], slice(0, 1)) is not None
-        return blocks_of(self._shapes[name]) if is_divisible else [slice(None)]
+        shape = self._shapes[name]
+        is_divisible = shape and self._parts(self._stored_as[name], slice(0, 1)) is not None
+        return blocks_of(shape) if is_divisible else [slice(None)]
 
     def read(self, name: str, rows: slice = slice(None)) -> torch.Tensor:
         """Return some rows of a tensor, in its stored type."""
@@ -108,9 +109,14 @@ class FileWeights:
         positions = self._convert(source, parts, lambda it: pieces[it].view(it.shape))[name]
         # The same stored tensor may also hold other tensors of the module.
         flat = torch.cat([_read(each).flatten().float() for each in stored])
-        flat[positions] = values
+        flat[positions] = values.float()
         for each, piece in zip(stored, flat.split(sizes), strict=True):
             _write(each, piece)
+
+    def write_whole(self, name: str, values: torch.Tensor) -> None:
+        """Overwrite a tensor."""
+        for rows in self.blocks(name):
+            self.write(name, rows, values[rows] if values.dim() else values)
 
     def _parts(self, name: str, rows: slice) -> Parts | None:
         """Return the parts of the files with just these rows; None if a conversion mixes rows."""

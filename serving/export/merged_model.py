@@ -5,7 +5,9 @@ base's files, names and types, and keeps whatever Shoal does not load. No step h
 or even a whole stack of experts, in memory.
 """
 
+import json
 import shutil
+import tempfile
 from collections import defaultdict, deque
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -16,12 +18,13 @@ import torch
 
 from shoal.node.common.errors import UserError
 from shoal.node.common.progress import report_progress
+from shoal.serving.export.dequantised import write_dequantised
 from shoal.serving.export.file_weights import FileWeights
-from shoal.serving.model_files import read_configuration, tensors_of
+from shoal.serving.model_files import read_configuration
 from shoal.training.lm.build import outline
 from shoal.training.lora import Lora
 from shoal.training.models.adapters import add_adapters, updates_of
-from shoal.training.models.config import ADAPTER_WEIGHTS
+from shoal.training.models.config import ADAPTER_WEIGHTS, with_dtype
 from shoal.training.models.flat_model import shared_tensors
 from shoal.training.models.inspection import CPU_ROUNDING, is_close
 from shoal.training.models.unread_weights import (
@@ -32,7 +35,15 @@ from shoal.training.models.unread_weights import (
     slots_of,
 )
 from shoal.training.models.weights_file import load_weights
-from shoal.training.weight_names import INDEX, WHOLE
+from shoal.training.weight_names import (
+    CONFIG,
+    INDEX,
+    OWN_NAME,
+    WHOLE,
+    entry_file,
+    published_quantisation,
+    weight_names,
+)
 
 # Rounding changes a weight by at most half of its type's epsilon. A layer's output may change by
 # this many epsilons, since its terms can cancel each other.
@@ -76,20 +87,41 @@ class TrainedModel:
         return self.weights.read(name, rows)
 
 
+def export_merged(
+    config: Mapping[str, Any], lora: Lora, base: Path, checkpoint: Path, directory: Path
+) -> None:
+    """Write the merged model into a directory and check it; raises UserError or TrainingError."""
+    with tempfile.TemporaryDirectory(dir=directory.parent) as scratch:
+        if published_quantisation(base):
+            report_progress("dequantising the base model")
+            write_dequantised(config, base, Path(scratch))
+            base = Path(scratch)
+        trained = TrainedModel(config, lora, base, checkpoint)
+        write_merged(trained, directory)
+        require_same_model(trained, directory)
+
+
+def write_configuration(directory: Path, config: Mapping[str, Any]) -> None:
+    """Write a model's config.json."""
+    (directory / CONFIG).write_text(json.dumps(config, indent=2) + "\n", encoding="utf-8")
+
+
 def write_merged(trained: TrainedModel, directory: Path) -> None:
-    """Write the weight files of the merged model; raises UserError."""
+    """Write the weights and the configuration of the merged model; raises UserError."""
     for name in trained.updates:
         if others := trained.weights.tied_to(name):
             raise UserError(
                 f"the adapter of {name} cannot be merged, since the base model also uses that "
                 f"tensor as {others[0]}; load the checkpoint with peft instead"
             )
-    files = sorted({each.file for each in tensors_of(trained.base).values()})
-    for done, file in enumerate(files):
+    entry = entry_file(trained.base)
+    files = sorted({entry, *weight_names(trained.base)})
+    for done, name in enumerate(files):
         report_progress("copying the base model", done, len(files))
-        shutil.copyfile(file, directory / file.name)
-    if not (directory / WHOLE).exists():
-        shutil.copyfile(trained.base / INDEX, directory / INDEX)
+        (directory / name).parent.mkdir(parents=True, exist_ok=True)
+        shutil.copyfile(trained.base / name, directory / name)
+    own_name = {} if entry in (WHOLE, INDEX) else {OWN_NAME: entry}
+    write_configuration(directory, with_dtype(trained.config, trained.precision) | own_name)
     written = FileWeights(outline(trained.config), directory)
     for done, name in enumerate(trained.updates):
         report_progress("merging the adapters", done, len(trained.updates))

@@ -17,18 +17,18 @@ from shoal.node.storage.history import history_of, write_history
 from shoal.node.storage.proofs import prove
 from shoal.node.verify.verify import Proof
 from shoal.serving.export.average import appearing_whole, require_new
-from shoal.serving.export.merged_model import TrainedModel, require_same_model, write_merged
+from shoal.serving.export.dequantised import SHARD_BYTES
+from shoal.serving.export.merged_model import export_merged, write_configuration
 from shoal.serving.model_files import read_configuration, tensors_in
 from shoal.serving.open_model import open_checkpoint
 from shoal.training.lm.document_tokens import KEY as DOCUMENT_TOKENS
 from shoal.training.lora import require_base
 from shoal.training.models.adapters import merged_parameters
 from shoal.training.models.build import silence_loading
-from shoal.training.models.config import ADAPTER_WEIGHTS, GENERATION_CONFIG, with_dtype
+from shoal.training.models.config import ADAPTER_WEIGHTS, GENERATION_CONFIG
 from shoal.training.user.program_workload import class_of
 from shoal.training.workloads import describe, with_known_loss
 
-SHARD_BYTES = 1 << 31
 # The files of a base model that the mesh does not hold: how it reads images and sound, and terms.
 BASE_FILES = ("*processor_config.json", "LICENSE*", "NOTICE*")
 
@@ -46,11 +46,7 @@ def write_whole(
     files = json.loads((checkpoint / "genesis.json").read_bytes())["tokenizer"]
     with appearing_whole(directory) as made:
         if lora is not None and _changes_only_its_base(checkpoint, config):
-            base = require_base(lora, base)
-            trained = TrainedModel(config, lora, base, checkpoint)
-            _write_config(made, with_dtype(config, trained.precision))
-            write_merged(trained, made)
-            require_same_model(trained, made)
+            export_merged(config, lora, require_base(lora, base), checkpoint, made)
         else:
             _write_module(open_checkpoint(checkpoint, base)[1], config, made)
         for name in files:
@@ -93,7 +89,7 @@ def _write_module(module: Any, config: Mapping[str, Any], directory: Path) -> No
     else:
         copies = {name: each.clone() for name, each in trained.items()}
         save_torch_state_dict(copies, directory, max_shard_size=SHARD_BYTES)
-    _write_config(directory, config)
+    write_configuration(directory, config)
     if class_of(config) is type(module):
         _require_same_tensors(type(module), trained, directory)
 
@@ -111,7 +107,3 @@ def _require_same_tensors(
                 f"transformers does not load the trained values of {name} from the export, so "
                 "nothing was exported; open the checkpoint with shoal.load instead"
             )
-
-
-def _write_config(directory: Path, config: Mapping[str, Any]) -> None:
-    (directory / "config.json").write_text(json.dumps(config, indent=2) + "\n", encoding="utf-8")

@@ -52,6 +52,7 @@ IMAGE_TOKENS = {"vocabulary_map": {"<image>": 290, "<|extra_200|>": 291, "IMGIMG
 DOUBLE_WIDTH = {"attention_head_dim": WIDTH, "attention_hidden_size": 2 * WIDTH}
 SPECIAL: dict[str, dict[str, Any]] = {
     "apertus1p5": {"image_token_offset": 200, "audio_token_offset": 200 + WIDTH},
+    "bamba": {"attn_layer_indices": [1]},
     "chameleon": IMAGE_TOKENS,
     "cohere_compass_text": {"rope_parameters": {"full_attention": VIDEO_ROPE["rope_parameters"]}},
     "dbrx": {"attn_config": {"kv_n_heads": 1, "rope_theta": 10_000.0, "clip_qkv": 8.0}},
@@ -71,6 +72,8 @@ SPECIAL: dict[str, dict[str, Any]] = {
     "glm4v_text": VIDEO_ROPE,
     "glm_ocr_text": VIDEO_ROPE,
     "granite4_vision": {"deepstack_layer_map": [[-1, 0]], "downsample_rate": "1/2"},
+    "granitemoehybrid": {"layer_types": ["linear_attention", "full_attention"]},
+    "hrm_text": {"num_hidden_layers": 1, "num_layers_per_stack": None},
     "hunyuan_vl_text": VIDEO_ROPE | {"head_dim": HEAD},
     "hunyuan_v1_dense": {"head_dim": HEAD},
     "hunyuan_v1_moe": {"head_dim": HEAD},

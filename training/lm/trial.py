@@ -1,9 +1,13 @@
 """A trial step before a mesh is created, which rejects models that cannot be trained."""
 
+from collections.abc import Mapping
+from typing import Any
+
 import numpy as np
 import torch
 
 from shoal.training.errors import TrainingError, one_line
+from shoal.training.lm.build import build_model
 from shoal.training.lm.model import LanguageModel
 
 # Tokens needed to detect whether a model sees later ones.
@@ -44,3 +48,18 @@ def _sees_ahead(model: LanguageModel, window: torch.Tensor) -> bool:
     changed = torch.cat((window[:, :-1], window[:, :1]), dim=1)
     one, other = (model.logits(tokens)[:, :-1] for tokens in (window, changed))
     return float((one - other).abs().max()) > ROUNDING * float(one.abs().max())
+
+
+def require_shareable(module: torch.nn.Module, config: Mapping[str, Any]) -> None:
+    """Raise TrainingError if a pretrained model has integers that its configuration does not give.
+
+    A mesh holds only real numbers, so every other member would have other values there.
+    """
+    integers = {name: it for name, it in module.state_dict().items() if not it.is_floating_point()}
+    new = build_model(config, seed=0, is_placeholder=True).state_dict() if integers else {}
+    for name, each in integers.items():
+        if not name.endswith("num_batches_tracked") and not torch.equal(each, new[name]):
+            raise TrainingError(
+                f"{type(module).__name__} has the table of integers {name}, which a mesh cannot "
+                "share; train adapters with --lora"
+            )

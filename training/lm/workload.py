@@ -41,7 +41,7 @@ from shoal.training.lm.step_memory import prefers_float32_base
 from shoal.training.lm.summary import Summary
 from shoal.training.lm.text_part import other_parts
 from shoal.training.lm.tokenizer import Tokenizer, load_tokenizer
-from shoal.training.lm.trial import require_learning
+from shoal.training.lm.trial import require_learning, require_shareable
 from shoal.training.models.activation_cache import ActivationCache
 from shoal.training.models.adapters import adapted_scale
 from shoal.training.models.build import count, require_size
@@ -126,6 +126,8 @@ class LanguageWorkload(Workload):
     def check(self, model: LanguageModel, data: Sequence[Corpus]) -> None:
         sequence = sizing.fitting_sequence(self.settings, model.context_length)
         require_learning(model, sequence)
+        if self.settings.lora is None and self._pretrained is not None:
+            require_shareable(model.module, self.settings.model)
         for corpus in data:
             corpus.require(sequence=sequence, vocabulary_size=model.vocabulary_size)
 

@@ -31,6 +31,8 @@ STORAGE_DTYPE = torch.bfloat16
 BITS = (16, 8, 4)
 # The most values that `convert_to_float32` converts, 1 GiB in float32.
 READY_VALUES = 1 << 28
+# A matrix of up to this many values stays in float32. Some models read such weights directly.
+COEFFICIENTS = 64
 # A CPU converts this many weights at a time. They stay in its cache, whereas a copy of a whole
 # large layer needs new pages from the system, which costs more than the product.
 CONVERTED_VALUES = 1 << 20
@@ -130,6 +132,7 @@ def _matrices(module: torch.nn.Module) -> dict[torch.nn.Module, list[str]]:
             names = [name for name, each in own.items() if each.dim() in (2, 3)]
         else:
             continue
+        names = [name for name in names if own[name].numel() > COEFFICIENTS]
         if names and layer not in bypassed:
             found[layer] = names
     return found

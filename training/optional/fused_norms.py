@@ -9,6 +9,8 @@ from typing import Any
 
 import torch
 
+from shoal.training.models.inspection import is_frozen
+
 
 def fuse_norms(module: torch.nn.Module) -> None:
     """Speed up the frozen layers that compute a plain RMSNorm."""
@@ -19,7 +21,8 @@ def fuse_norms(module: torch.nn.Module) -> None:
 
 def _is_plain_and_frozen(layer: Any) -> bool:
     """Each architecture has its own class, and some add a gate or an offset, so this is tested."""
-    if any(each.requires_grad for each in layer.parameters()):
+    # A layer without parameters may have an unused weight of any size.
+    if not is_frozen(layer):
         return False
     try:
         # The small row shows how the layer uses its epsilon.

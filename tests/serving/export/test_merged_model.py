@@ -4,21 +4,27 @@ import json
 
 import pytest
 import torch
+import transformers
+from safetensors.torch import save_file
 
 from shoal.node.common.errors import UserError
 from shoal.node.settings.presets import Preset
 from shoal.serving.export import file_weights, merged_model
+from shoal.serving.export.merged_model import write_merged
 from shoal.serving.export.whole_model import write_whole
-from shoal.training.models.adapters import Update
+from shoal.training.models.adapters import Update, merged_parameters
 from tests.architectures.walk import (
     Model,
     create,
+    difference,
+    logits_of,
     published,
     tensors_in,
     train,
     write_base,
     write_text,
 )
+from tests.training.models.test_large_bases import FORMATS, with_config
 
 peft = pytest.importorskip("peft", reason="the extra `lora` is not installed")
 
@@ -73,6 +79,47 @@ def test_only_the_adapted_values_change(tmp_path, monkeypatch, model, targets):
     torch.testing.assert_close(found, expected, rtol=2**-8, atol=1e-7)
 
 
+@pytest.mark.parametrize("method", ["bitsandbytes", "fp8", "compressed-tensors"])
+def test_a_quantised_base_comes_out_in_bfloat16(tmp_path, monkeypatch, method):
+    if method != "fp8":
+        pytest.importorskip(method.replace("-", "_"), reason="that extra is not installed")
+    model = Model("causal", "llama" if method == "bitsandbytes" else "qwen3_moe")
+    sizes = dict.fromkeys(("hidden_size", "intermediate_size", "moe_intermediate_size"), 64)
+    base = write_base(tmp_path / "base", model, torch.bfloat16, head_dim=32, **sizes)
+    names = tensors_in(base).keys()
+    if method == "bitsandbytes":
+        settings = transformers.BitsAndBytesConfig(load_in_4bit=True)
+        transformers.AutoModelForCausalLM.from_pretrained(
+            base, quantization_config=settings, device_map="cpu"
+        ).save_pretrained(base)
+    else:
+        quantise, settings = FORMATS[method]
+        tensors = {}
+        for name, each in tensors_in(base).items():
+            tensors |= quantise(name, each) if "_proj." in name else {name: each.clone()}
+        save_file(tensors, base / "model.safetensors")
+        with_config(base, quantization_config={"quant_method": method, **settings})
+    text = write_text(tmp_path)
+    module, checkpoint = train(create(tmp_path / "mesh", base, text, lora=True), base, text)
+    monkeypatch.setattr("shoal.serving.export.dequantised.SHARD_BYTES", 50_000)
+    write_whole(checkpoint, out := tmp_path / "out", base=base, trust=None)
+    assert {name: each.dtype for name, each in tensors_in(out).items()} == dict.fromkeys(
+        names, torch.bfloat16
+    )
+    found, expected = published(out).state_dict(), dict(merged_parameters(module))
+    torch.testing.assert_close(found, expected, rtol=2**-8, atol=1e-7)
+
+
+def test_weight_files_keep_unusual_names(tmp_path):
+    base, text = write_base(tmp_path / "base", Model("causal", "llama")), write_text(tmp_path)
+    (base / "model.safetensors").rename(base / "weights.safetensors")
+    with_config(base, transformers_weights="weights.safetensors")
+    module, checkpoint = train(create(tmp_path / "mesh", base, text, lora=True), base, text)
+    write_whole(checkpoint, out := tmp_path / "out", base=base, trust=None)
+    assert (out / "weights.safetensors").is_file()
+    assert difference(logits_of(published(out)), logits_of(module)) < 1e-4
+
+
 def refusal(checkpoint, base, directory):
     with pytest.raises(UserError) as refused:
         write_whole(checkpoint, directory / "out", base=base, trust=None)
@@ -97,11 +144,11 @@ def test_a_change_outside_the_adapted_layers_is_found(multimodal, tmp_path, monk
     base, checkpoint = multimodal
 
     def write_wrongly(trained, directory):
-        merged_model.write_merged(trained, directory)
+        write_merged(trained, directory)
         written = file_weights.FileWeights(published(base), directory)
         written.write("lm_head.weight", slice(None), 1.01 * written.read("lm_head.weight"))
 
-    monkeypatch.setattr("shoal.serving.export.whole_model.write_merged", write_wrongly)
+    monkeypatch.setattr(merged_model, "write_merged", write_wrongly)
     assert "differs from the trained one in its logits" in refusal(checkpoint, base, tmp_path)
 
 
