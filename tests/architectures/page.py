@@ -5,6 +5,7 @@ model types as arguments, or with --again for those that do not work, it keeps t
 """
 
 import argparse
+import gc
 import re
 import sys
 import traceback
@@ -79,6 +80,9 @@ def _row(model, outcomes):
 
 
 def _outcome(model, *, lora):
+    # The garbage collector would otherwise search the library's modules again and again.
+    gc.collect()
+    gc.freeze()
     try:
         return walk(model, lora=lora)
     except Exception as error:
