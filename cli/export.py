@@ -33,8 +33,8 @@ def export(
         Path | None,
         typer.Option(
             metavar="DIR",
-            help="Write a complete model for from_pretrained to this directory, instead of a "
-            "GGUF file.",
+            help="Write a complete model for from_pretrained or vLLM to this directory, instead "
+            "of a GGUF file.",
         ),
     ] = None,
     onnx: Annotated[
