@@ -105,12 +105,12 @@ class FileWeights:
             return
         sizes = [math.prod(each.shape) for each in stored]
         numbers = torch.arange(sum(sizes), dtype=torch.int32)
-        pieces = dict(zip(stored, numbers.split(sizes), strict=True))
+        pieces = dict(zip(stored, torch.split(numbers, sizes), strict=True))
         positions = self._convert(source, parts, lambda it: pieces[it].view(it.shape))[name]
         # The same stored tensor may also hold other tensors of the module.
         flat = torch.cat([_read(each).flatten().float() for each in stored])
         flat[positions] = values.float()
-        for each, piece in zip(stored, flat.split(sizes), strict=True):
+        for each, piece in zip(stored, torch.split(flat, sizes), strict=True):
             _write(each, piece)
 
     def write_whole(self, name: str, values: torch.Tensor) -> None:

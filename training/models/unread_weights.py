@@ -11,6 +11,8 @@ import torch
 from torch.nn import functional
 from torch.utils._pytree import tree_map_only
 
+from shoal.training.device import CPU
+
 # This many values are read at a time, 64 MiB in float32.
 BLOCK_VALUES = 1 << 24
 PROBE_TOKENS = 12
@@ -30,7 +32,7 @@ class Unread(torch.Tensor):
 
     def __new__(cls, like: torch.Tensor, reader: Reader) -> Self:
         """Take the shape and the type of `like`."""
-        self: Self = cls._make_wrapper_subclass(cls, like.shape, dtype=like.dtype, device="cpu")
+        self: Self = cls._make_wrapper_subclass(cls, like.shape, dtype=like.dtype, device=CPU)
         self.reader = reader
         return self
 
