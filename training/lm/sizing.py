@@ -102,8 +102,9 @@ def fit_memory(
         savings |= {name: value for name, value in saving.items() if name not in chosen}
         try:
             needed = step_bytes(settings.model_copy(update=step | savings))
-        except RuntimeError, TrainingError:
-            # The model's code needs real tensor values, or does not support this saving.
+        except Exception:
+            # The model's code needs real tensor values, or does not support this saving. If it
+            # cannot train at all, the trial step says why.
             return fit_base(settings, machine, sequence=sequence)
         if needed <= available:
             return Defaults({"sequence": sequence}, savings, needed)
