@@ -46,7 +46,10 @@ class _Source:
 
 
 class FileWeights:
-    """The tensors of an outline in a directory, by their names in the module."""
+    """The tensors of an outline in a directory, by their names in the module.
+
+    Some conversions look at the outline, so it must not be changed afterwards.
+    """
 
     def __init__(self, module: Any, directory: Path) -> None:
         self._module = module

@@ -137,8 +137,8 @@ def require_same_model(trained: TrainedModel, directory: Path) -> None:
     then passes on the trained model's output. After that, the logits must be equal.
     """
     report_progress("checking the export")
-    module = outline(read_configuration(directory)).float()
-    weights = FileWeights(module, directory)
+    config = read_configuration(directory)
+    module, weights = outline(config).float(), FileWeights(outline(config), directory)
     _fill(_slots_to_fill(module, weights, directory), weights.read)
     outputs = defaultdict[str, deque[torch.Tensor]](deque)
 

@@ -1,7 +1,8 @@
 """Walk the models of transformers, and write the outcomes to docs/architectures.md.
 
 `python -m tests.architectures.page` walks all of them, and fails if one comes out wrong. With
-model types as arguments, or with --again for those that do not work, it keeps the other rows.
+model types as arguments, or with --again for those that were wrong or not tried, it keeps the other
+rows.
 """
 
 import argparse
@@ -33,8 +34,8 @@ A model *works* if, after two steps:
 
 *Not built* means that transformers could not build the test's tiny configuration, so that the class is untested.
 
-| Kind | Classes | Work | Refused | Not built | Wrong |
-|---|---|---|---|---|---|
+| Kind | Classes | Work | Refused | Not built | Not tried | Wrong |
+|---|---|---|---|---|---|---|
 {counts}
 
 A class counts as working only if it works in both ways. The tests of [built-in tasks](tasks.md) cover BERT, RoBERTa, DistilBERT, T5, FLAN-T5, BART, Marian, Whisper, ViT and ResNet.
@@ -96,14 +97,17 @@ def main():
     parser.add_argument("--again", action="store_true")
     options = parser.parse_args()
     known = read_page() if options.types or options.again else {}
-    rows = {model: known[model] for model in all_models() if model in known}
-    for model in all_models():
-        is_open = options.again and model in rows and _worst(rows[model]).status != Status.WORKS
-        if model not in rows or is_open or model.model_type in options.types:
-            rows[model] = (_outcome(model, lora=True), _outcome(model, lora=False))
-            print(model, *_worst(rows[model]), flush=True)
-            ordered = {each: rows[each] for each in all_models() if each in rows}
-            PAGE.write_text(page_of(ordered), encoding="utf-8")
+    rows = {model: known.get(model, (Outcome(Status.PENDING),) * 2) for model in all_models()}
+    chosen = [
+        model for name in options.types for model in rows if name in (model.model_type, str(model))
+    ]
+    if options.again or not options.types:
+        is_open = (Status.PENDING, Status.WRONG)
+        chosen += [it for it in rows if _worst(rows[it]).status in is_open and it not in chosen]
+    for model in chosen:
+        rows[model] = (_outcome(model, lora=True), _outcome(model, lora=False))
+        print(model, *_worst(rows[model]), flush=True)
+        PAGE.write_text(page_of(rows), encoding="utf-8")
     return any(_worst(each).status == Status.WRONG for each in rows.values())
 
 

@@ -84,6 +84,7 @@ SPECIAL: dict[str, dict[str, Any]] = {
     "mimo_v2_flash": {"num_key_value_heads": 1},
     "ministral": {"head_dim": HEAD},
     "mobilebert": {"true_hidden_size": WIDTH, "intra_bottleneck_size": WIDTH},
+    "moshi": {"sliding_window": 64},
     "nemotron": {"num_key_value_heads": HEADS},
     "paddleocr_vl_text": VIDEO_ROPE,
     "perceiver": {"d_latents": WIDTH, "num_latents": 8, "num_self_attends_per_block": 1},

@@ -54,6 +54,7 @@ class Status(StrEnum):
     WORKS = "works"
     REFUSED = "refused"
     NOT_BUILT = "not built"
+    PENDING = "not tried"
     WRONG = "wrong"
 
 

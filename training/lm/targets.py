@@ -9,6 +9,7 @@ import torch
 from torch.nn import functional
 
 from shoal.training.errors import TrainingError
+from shoal.training.models.config import ADAPTER_MATRICES, ADAPTER_PART, ADAPTER_PREFIX
 from shoal.training.models.inspection import bypassed_layers, output_layer
 
 
@@ -32,7 +33,8 @@ def usual_targets(module: torch.nn.Module, other_parts: Collection[str]) -> list
     }
     examples = {type(each): each for each in linear.values()}
     plain = {kind for kind, each in examples.items() if kind is Conv1D or _is_plain(each)}
-    return _short_names(module, {name for name, each in linear.items() if type(each) in plain})
+    wanted = {name for name, each in linear.items() if type(each) in plain}
+    return _short_names(module, wanted - _lost_by_peft(module, wanted))
 
 
 def within_text(
@@ -72,6 +74,23 @@ def _is_plain(layer: Any) -> bool:
             return torch.allclose(layer(inputs), expected, atol=1e-3 * float(expected.std()))
         except Exception:  # The model's code may raise anything.
             return False
+
+
+def _lost_by_peft(module: torch.nn.Module, layers: Collection[str]) -> set[str]:
+    """Return the layers whose adapters peft would rename when it loads them, and then not find."""
+    keys = {f"{ADAPTER_PREFIX}{name}{ADAPTER_MATRICES[0]}": name for name in layers}
+    try:
+        from peft import LoraConfig
+        from peft.utils import transformers_weight_conversion as conversion
+
+        found = conversion.convert_peft_adapter_state_dict_for_transformers(
+            module, LoraConfig(), dict.fromkeys(keys, torch.empty(1, 1))
+        )
+    except ImportError:
+        # Adding the adapters says how to install peft.
+        return set()
+    loaded = {ADAPTER_PART.sub("", key).removeprefix(ADAPTER_PREFIX) for key in found}
+    return {name for key, name in keys.items() if key.removeprefix(ADAPTER_PREFIX) not in loaded}
 
 
 def _short_names(module: torch.nn.Module, wanted: Collection[str]) -> list[str]:
