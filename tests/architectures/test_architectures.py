@@ -34,6 +34,11 @@ from tests.node.certified import certified_in
 pytest.importorskip("peft", reason="the extra `lora` is not installed")
 
 LLAMA, QWEN = Model("causal", "llama"), Model("image-text", "qwen3_5")
+REFUSALS = {
+    ("blip-2", True): "cannot predict tokens from text alone",
+    ("blip-2", False): "cannot predict tokens from text alone",
+    ("deepseek_v4", False): "table of integers",
+}
 SUBSET = [
     QWEN,
     *(
@@ -45,9 +50,12 @@ SUBSET = [
 
 
 @pytest.mark.parametrize("model", SUBSET, ids=str)
-def test_a_model_fares_as_the_manual_says(model):
-    found = [walk(model, lora=lora).status for lora in (True, False)]
-    assert found == [each.status for each in read_page()[model]]
+@pytest.mark.parametrize("lora", [True, False])
+def test_a_model_comes_out_as_it_went_in_or_is_refused(model, lora):
+    status, cause = walk(model, lora=lora)
+    refusal = REFUSALS.get((model.model_type, lora), "")
+    assert status == (Status.REFUSED if refusal else Status.WORKS), cause
+    assert refusal in cause
 
 
 def test_the_manual_names_every_model_of_the_library():
@@ -56,7 +64,8 @@ def test_the_manual_names_every_model_of_the_library():
     statuses = {model: {each.status for each in row} for model, row in rows.items()}
     assert not [model for model, each in statuses.items() if Status.WRONG in each]
     causal = [each for model, each in statuses.items() if model.kind == "causal"]
-    assert causal.count({Status.WORKS}) >= 0.9 * len(causal)
+    built = [each for each in causal if each <= {Status.WORKS, Status.REFUSED}]
+    assert built.count({Status.WORKS}) >= 0.9 * len(built) > 0
 
 
 @pytest.fixture

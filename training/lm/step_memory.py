@@ -18,7 +18,7 @@ from shoal.training.errors import TrainingError
 from shoal.training.lm.build import outline
 from shoal.training.lm.model import LanguageModel
 from shoal.training.models.adapters import add_adapters
-from shoal.training.models.frozen import STORAGE_DTYPE, convert_to_float32, freeze, loading_bytes
+from shoal.training.models.frozen import convert_to_float32, freeze, loading_bytes
 from shoal.training.models.inspection import layers_of
 from shoal.training.settings import WorkloadSettings
 
@@ -69,7 +69,7 @@ def step_bytes(settings: WorkloadSettings) -> int:
         module, loading = outline(settings.model), 0
         if lora is not None:
             loading = loading_bytes(module, settings.base_bits) if is_cpu(settings.device) else 0
-            module = module.to(STORAGE_DTYPE)
+            module = module.bfloat16()
             freeze(module, bits=settings.base_bits, device=META)
             with META:
                 add_adapters(module, lora)

@@ -91,7 +91,8 @@ class FlatModel(ABC):
     ) -> None:
         """See `shared_tensors`. Unless `sends_kept` is set, deltas omit the kept tensors."""
         self.device = device or torch.device("cpu")
-        self.module = module.to(self.device, None if is_compact(module) else torch.float32).train()
+        # Unlike `to`, `float` leaves complex tensors alone.
+        self.module = (module if is_compact(module) else module.float()).to(self.device).train()
         # Whether the loss is computed with bfloat16 products.
         self.in_bfloat16 = self.device.type in ACCELERATORS and multiplies_bfloat16(self.device)
         # Set during the steps on a GPU that has float16 instead (optim/loss_scaling.py).

@@ -88,8 +88,9 @@ def context_length(module: torch.nn.Module) -> int | None:
     A table of positions may start with unused rows: RoBERTa's up to that of the padding token,
     OPT's first two.
     """
-    declared = getattr(text_config(module), "max_position_embeddings", None)
-    limits = [] if declared is None else [int(declared)]
+    names = ("max_position_embeddings", "max_seq_len")
+    declared = (getattr(text_config(module), name, None) for name in names)
+    limits = [int(each) for each in declared if each is not None][:1]
     others = _other_models(module)
     for name, table in _text_stack(module).named_modules():
         if isinstance(table, torch.nn.Embedding) and POSITIONS.search(name) and table not in others:
