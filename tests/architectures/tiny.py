@@ -1,5 +1,6 @@
 """A tiny configuration for any model type of transformers, made by shrinking its default one."""
 
+import json
 import re
 from typing import Any
 
@@ -123,7 +124,7 @@ def tiny_config(model_type: str, *, masked: bool = False) -> dict[str, Any]:
     config = _shrunk(transformers.AutoConfig.for_model(model_type).to_dict())
     if masked and "is_decoder" in config:
         config["is_decoder"] = False
-    return config | {"model_type": model_type}
+    return json.loads(json.dumps(config | {"model_type": model_type}))
 
 
 def _shrunk(config: dict[str, Any]) -> dict[str, Any]:
