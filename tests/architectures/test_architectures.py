@@ -122,7 +122,7 @@ def refuse(tmp_path, base, text):
 
 
 def test_a_model_that_would_lose_a_part_is_refused_by_name(tmp_path, text):
-    base = write_base(tmp_path / "base", LLAMA)
+    base = write_base(tmp_path / "base", LLAMA, tie_word_embeddings=True)
     config = transformers.AutoConfig.from_pretrained(base)
     transformers.LlamaForSequenceClassification(config).save_pretrained(base)
     assert "score.weight" in refuse(tmp_path, base, text)

@@ -70,7 +70,9 @@ class ModelFactory:
         # A value takes at least a bit, so that only a model that is really this large passes.
         if count(outline) > 8 * weight_bytes(directory):
             require_size(count(outline))
-        config = copy.deepcopy(self.config)
+        # An auto class may build only the text part of a multimodal configuration.
+        is_whole = type(outline.config) is type(self.config)
+        config = copy.deepcopy(self.config if is_whole else self.config.get_text_config())
         if (quantisation := dequantising_config(directory)) is not None:
             setattr(config, QUANTIZATION, quantisation)
         unchanged = dict.fromkeys(outline.state_dict() if is_mapped else (), dtype)

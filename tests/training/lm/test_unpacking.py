@@ -14,8 +14,8 @@ from shoal.training.models.config import IGNORE_INDEX
 from tests.architectures.tiny import VARIED, tiny_config
 
 
-def model_of(name):
-    model = LanguageModel(build_model(tiny_config(name), 0))
+def model_of(name, **changes):
+    model = LanguageModel(build_model(tiny_config(name) | changes, 0))
     model.module.eval()
     return model
 
@@ -54,7 +54,8 @@ def test_loss_and_gradient_are_those_of_the_documents_alone(name):
 
 @pytest.mark.parametrize("name", ["biogpt", "falcon", "granitemoehybrid", "opt"])
 def test_a_model_that_derives_no_mask_gets_one_and_needs_one_pass(name):
-    model, (_, batch) = model_of(name), conversations([6, 20, 5, 7], 48)
+    changes = {"layer_types": ["full_attention"] * 2} if name == "granitemoehybrid" else {}
+    model, (_, batch) = model_of(name, **changes), conversations([6, 20, 5, 7], 48)
     model.derives_mask = False
     assert model.separates
     passes = []
