@@ -110,12 +110,17 @@ def freeze(module: torch.nn.Module, *, bits: int = 16, device: torch.device | No
             layer.__class__ = FrozenEmbedding
         else:
             # Subclasses may compute in another way.
-            layer.register_forward_hook(lambda layer, inputs, rows: rows.float())
+            layer.register_forward_hook(_in_float32)
     for layer, names in matrices.items():
         if type(layer) is torch.nn.Linear and layer not in to_pack:
             layer.__class__ = FrozenLinear
         else:
             _store(layer, names, bits if layer in to_pack else 16, device or CPU)
+
+
+def _in_float32(layer: torch.nn.Module, inputs: object, rows: Any) -> Any:
+    """Widen the rows that an embedding returns, which may come with their positions."""
+    return (rows[0].float(), *rows[1:]) if isinstance(rows, tuple) else rows.float()
 
 
 def _matrices(module: torch.nn.Module) -> dict[torch.nn.Module, list[str]]:
