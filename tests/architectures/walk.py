@@ -200,6 +200,8 @@ def train(node, base, text):
     order = RoundOrder(round=1, steps=2, tokens_done=0, tokens_per_step=32)
     session.run_round(order, torch.empty(session.parameters), lambda: None)
     trained = Anchor.from_weights(anchor.schema, session.model.flat.detach())
+    # The shared model rounds to fixed point, which tiny weights show.
+    session.model.flat.copy_(trained.to_weights())
     return session.model.module, certified_in(node, trained)
 
 
@@ -223,7 +225,7 @@ def _walk(place, model, *, lora):
         node = create(place / "mesh", base, text, lora=lora)
     except UserError as error:
         assert not (place / "mesh").exists()
-        return Outcome(Status.REFUSED, str(error).replace(str(base), "MODEL"))
+        return Outcome(Status.REFUSED, str(error).replace(f"{place}/", ""))
     if not lora:
         # Before any training, the mesh has the model that it was given.
         untrained = open_model(certified_in(node, height=2))[0].module

@@ -50,12 +50,8 @@ from shoal.training.lm.step_memory import prefers_float32_base
 from shoal.training.lm.summary import Summary
 from shoal.training.lm.text_part import other_parts
 from shoal.training.lm.tokenizer import Tokenizer, load_tokenizer
-<<<<<<< HEAD
 from shoal.training.lm.trial import require_learning, require_shareable
-=======
-from shoal.training.lm.trial import require_learning
 from shoal.training.lm.turns import Turn, sampled_turns, turns_in
->>>>>>> models
 from shoal.training.models.activation_cache import ActivationCache
 from shoal.training.models.adapters import adapted_scale
 from shoal.training.models.build import count, require_size
