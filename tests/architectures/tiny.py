@@ -1,5 +1,6 @@
 """A tiny configuration for any model type of transformers, made by shrinking its default one."""
 
+import json
 import re
 from typing import Any
 
@@ -52,6 +53,7 @@ IMAGE_TOKENS = {"vocabulary_map": {"<image>": 290, "<|extra_200|>": 291, "IMGIMG
 DOUBLE_WIDTH = {"attention_head_dim": WIDTH, "attention_hidden_size": 2 * WIDTH}
 SPECIAL: dict[str, dict[str, Any]] = {
     "apertus1p5": {"image_token_offset": 200, "audio_token_offset": 200 + WIDTH},
+    "bamba": {"attn_layer_indices": [1]},
     "chameleon": IMAGE_TOKENS,
     "cohere_compass_text": {"rope_parameters": {"full_attention": VIDEO_ROPE["rope_parameters"]}},
     "dbrx": {"attn_config": {"kv_n_heads": 1, "rope_theta": 10_000.0, "clip_qkv": 8.0}},
@@ -71,6 +73,8 @@ SPECIAL: dict[str, dict[str, Any]] = {
     "glm4v_text": VIDEO_ROPE,
     "glm_ocr_text": VIDEO_ROPE,
     "granite4_vision": {"deepstack_layer_map": [[-1, 0]], "downsample_rate": "1/2"},
+    "granitemoehybrid": {"layer_types": ["linear_attention", "full_attention"]},
+    "hrm_text": {"num_hidden_layers": 1, "num_layers_per_stack": None},
     "hunyuan_vl_text": VIDEO_ROPE | {"head_dim": HEAD},
     "hunyuan_v1_dense": {"head_dim": HEAD},
     "hunyuan_v1_moe": {"head_dim": HEAD},
@@ -81,6 +85,7 @@ SPECIAL: dict[str, dict[str, Any]] = {
     "mimo_v2_flash": {"num_key_value_heads": 1},
     "ministral": {"head_dim": HEAD},
     "mobilebert": {"true_hidden_size": WIDTH, "intra_bottleneck_size": WIDTH},
+    "moshi": {"sliding_window": 64},
     "nemotron": {"num_key_value_heads": HEADS},
     "paddleocr_vl_text": VIDEO_ROPE,
     "perceiver": {"d_latents": WIDTH, "num_latents": 8, "num_self_attends_per_block": 1},
@@ -94,6 +99,7 @@ SPECIAL: dict[str, dict[str, Any]] = {
         "indexer_budget": 8,
         "indexer_compress_ratio": 2,
     },
+    "recurrent_gemma": {"num_hidden_layers": 3},
     "reformer": {
         "axial_pos_embds": False,
         "attn_layers": ["local", "local"],
@@ -105,6 +111,13 @@ SPECIAL: dict[str, dict[str, Any]] = {
     | {"num_hidden_layers": 3, "layers_block_type": ["mamba", *["hybrid"] * 2]},
     "zamba2": DOUBLE_WIDTH | {"mamba_headdim": WIDTH, "hybrid_layer_ids": [1]},
 }
+# The types that tests try, by kind. Each has something that the others lack.
+VARIED = {
+    "causal": "bert bitnet bloom deepseek_v3 deepseek_v4 falcon gemma2 gemma3 gemma4 gpt2 gpt_neox "
+    "gpt_oss jamba llama4 mamba marian mixtral nemotron_h opt phi3 qwen3_next zamba2",
+    "image-text": "blip-2 llama4 mistral3 mllama qwen3_vl qwen3_vl_moe",
+    "masked": "albert deberta-v2 modernbert roberta",
+}
 
 
 def tiny_config(model_type: str, *, masked: bool = False) -> dict[str, Any]:
@@ -112,7 +125,7 @@ def tiny_config(model_type: str, *, masked: bool = False) -> dict[str, Any]:
     config = _shrunk(transformers.AutoConfig.for_model(model_type).to_dict())
     if masked and "is_decoder" in config:
         config["is_decoder"] = False
-    return config | {"model_type": model_type}
+    return json.loads(json.dumps(config | {"model_type": model_type}))
 
 
 def _shrunk(config: dict[str, Any]) -> dict[str, Any]:

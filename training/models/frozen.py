@@ -31,6 +31,8 @@ STORAGE_DTYPE = torch.bfloat16
 BITS = (16, 8, 4)
 # The most values that `convert_to_float32` converts, 1 GiB in float32.
 READY_VALUES = 1 << 28
+# A matrix of up to this many values stays in float32. Some models read such weights directly.
+COEFFICIENTS = 64
 # A CPU converts this many weights at a time. They stay in its cache, whereas a copy of a whole
 # large layer needs new pages from the system, which costs more than the product.
 CONVERTED_VALUES = 1 << 20
@@ -108,12 +110,17 @@ def freeze(module: torch.nn.Module, *, bits: int = 16, device: torch.device | No
             layer.__class__ = FrozenEmbedding
         else:
             # Subclasses may compute in another way.
-            layer.register_forward_hook(lambda layer, inputs, rows: rows.float())
+            layer.register_forward_hook(_in_float32)
     for layer, names in matrices.items():
         if type(layer) is torch.nn.Linear and layer not in to_pack:
             layer.__class__ = FrozenLinear
         else:
             _store(layer, names, bits if layer in to_pack else 16, device or CPU)
+
+
+def _in_float32(layer: torch.nn.Module, inputs: object, rows: Any) -> Any:
+    """Widen the rows that an embedding returns, which may come with their positions."""
+    return (rows[0].float(), *rows[1:]) if isinstance(rows, tuple) else rows.float()
 
 
 def _matrices(module: torch.nn.Module) -> dict[torch.nn.Module, list[str]]:
@@ -130,6 +137,7 @@ def _matrices(module: torch.nn.Module) -> dict[torch.nn.Module, list[str]]:
             names = [name for name, each in own.items() if each.dim() in (2, 3)]
         else:
             continue
+        names = [name for name in names if own[name].numel() > COEFFICIENTS]
         if names and layer not in bypassed:
             found[layer] = names
     return found
