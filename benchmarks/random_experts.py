@@ -54,7 +54,7 @@ def shapes_of(config: Any) -> dict[str, tuple[int, ...]]:
     """Return the tensors in a model's files, where each expert has its own."""
     from transformers.core_model_loading import revert_weight_conversion
 
-    model: Any = outline(config.to_dict())
+    model: Any = outline(json.loads(config.to_json_string()))
     tensors = revert_weight_conversion(model, model.state_dict())
     return {name: tuple(each.shape) for name, each in tensors.items()}
 
