@@ -14,7 +14,8 @@ from benchmarks.federated.text_tasks import PairClassifier, Regression
 
 MEMBERS = 4
 IID, DIRICHLET, BY_GROUP = "iid", "dirichlet:0.1", "label"
-TOGETHER, FOUNDER, LATE, JOB = "together", "founder", "late", "job"
+TOGETHER, FOUNDER, LATE = "together", "founder", "late"
+JOB = "job"
 MINILM = "sentence-transformers/all-MiniLM-L6-v2"
 SMOLLM = "HuggingFaceTB/SmolLM2-135M-Instruct"
 
