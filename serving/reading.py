@@ -19,6 +19,8 @@ MEMORIES = (KEYS_AND_VALUES, "state")
 def remembers_keys_and_values(module: torch.nn.Module) -> bool:
     """Whether the model's only state is a KV cache, so that it can resume after any prefix."""
     config: Any = module.config
+    if not getattr(module, "_supports_default_dynamic_cache", lambda: True)():
+        return False
     takes_cache = KEYS_AND_VALUES in inspect.signature(module.forward).parameters
     return (
         takes_cache

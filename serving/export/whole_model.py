@@ -101,6 +101,10 @@ def _require_same_tensors(
     report_progress("checking the export")
     loaded = model_class.from_pretrained(directory, dtype=torch.float32, local_files_only=True)
     found = loaded.state_dict()
+    for name, layer in loaded.named_modules():
+        # Some classes clear the padding token's embedding whenever they are loaded.
+        if (row := getattr(layer, "padding_idx", None)) is not None and f"{name}.weight" in trained:
+            found[f"{name}.weight"][row] = trained[f"{name}.weight"][row]
     for name, each in trained.items():
         if name not in found or not torch.equal(found[name], each.to(found[name].dtype)):
             raise UserError(

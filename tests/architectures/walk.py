@@ -158,7 +158,9 @@ def logits_of(module):
     """Return a model's logits for the same tokens. A few models draw random numbers."""
     torch.manual_seed(0)
     options = {"use_cache": False} if module.can_generate() else {}
-    return module.eval()(input_ids=TOKENS, **options).logits
+    # Without the padding token, whose tied embedding some classes clear when they are loaded.
+    logits = module.eval()(input_ids=TOKENS, **options).logits[..., 1:]
+    return logits.masked_fill(logits == torch.finfo(logits.dtype).min, 0)
 
 
 def difference(logits, expected):
@@ -273,7 +275,9 @@ def _require_untouched(original, exported):
         return
     logits_of(original).sum().backward()
     for name, each in original.named_parameters():
-        if each.grad is None and each.requires_grad and ".experts." not in name:
+        # Text also uses idle experts, and the indexers that select tokens without a gradient.
+        is_for_text = ".experts." in name or ".indexer." in name
+        if each.grad is None and each.requires_grad and not is_for_text:
             # The shared model has a resolution of 2^-24.
             torch.testing.assert_close(
                 exported.get_parameter(name), each, rtol=0, atol=1e-6, msg=name

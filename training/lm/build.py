@@ -14,6 +14,7 @@ from shoal.training.models.adapters import add_adapters
 from shoal.training.models.build import ModelFactory, count, seeded
 from shoal.training.models.config import ADAPTER_CONFIG, MASKED_SUFFIX, MULTIMODAL, is_masked_lm
 from shoal.training.models.frozen import STORAGE_DTYPE, freeze, packing_on_arrival
+from shoal.training.models.unread_weights import compute_missing
 from shoal.training.weight_names import published_quantisation, weight_bytes
 
 
@@ -81,8 +82,21 @@ def load_frozen(
     device = device or torch.device("cpu")
     with packing_on_arrival(outline(config), bits, device) if bits < 16 else nullcontext():
         module = load_model(config, directory, STORAGE_DTYPE, is_mapped=bits == 16)
+    _recompute_tables(module, config)
     freeze(module, bits=bits, device=device)
     return module
+
+
+def _recompute_tables(module: torch.nn.Module, config: Mapping[str, Any]) -> None:
+    """Restore computed tables, such as those of positions, that loading has rounded."""
+    stored = module.state_dict().keys()
+    buffers = {name: each for name, each in module.named_buffers() if name not in stored}
+    rounded = [name for name, it in buffers.items() if it.dtype == STORAGE_DTYPE and it.dim() > 1]
+    if rounded:
+        exact = outline(config).float()
+        compute_missing(exact, stored.__contains__)
+        for name in rounded:
+            buffers[name].data = exact.get_buffer(name)
 
 
 def adapted_model(

@@ -90,7 +90,7 @@ def context_length(module: torch.nn.Module) -> int | None:
     """
     names = ("max_position_embeddings", "max_seq_len")
     declared = (getattr(text_config(module), name, None) for name in names)
-    limits = [int(each) for each in declared if each is not None][:1]
+    limits = [int(each) for each in declared if each is not None and each > 0][:1]
     others = _other_models(module)
     for name, table in _text_stack(module).named_modules():
         if isinstance(table, torch.nn.Embedding) and POSITIONS.search(name) and table not in others:

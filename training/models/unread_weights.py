@@ -139,4 +139,5 @@ def probe_logits(module: Any) -> torch.Tensor:
         tokens = torch.randint(size // 4, size // 2 + 1, (1, PROBE_TOKENS))
         options = {"use_cache": False} if module.can_generate() else {}
         logits: torch.Tensor = module.eval()(input_ids=tokens, **options).logits
-    return logits
+    # Some models rule out image tokens with the lowest number, which would dwarf all others.
+    return logits.masked_fill(logits == torch.finfo(logits.dtype).min, 0)
