@@ -106,6 +106,7 @@ SPECIAL: dict[str, dict[str, Any]] = {
         "num_hidden_layers": 2,
     },
     "step3p5": {"sliding_window": 8},
+    "xlstm": {"hidden_size": 128, "embedding_dim": 128},
     "xmod": {"default_language": "en_XX"},
     "zamba": DOUBLE_WIDTH
     | {"num_hidden_layers": 3, "layers_block_type": ["mamba", *["hybrid"] * 2]},
