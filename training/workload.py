@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence, Sized
 from dataclasses import dataclass, field
 from pathlib import Path
 from statistics import fmean
-from typing import Any, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 import numpy as np
 import torch
@@ -29,6 +29,9 @@ from shoal.training.privacy.record_gradients import RecordGradients
 from shoal.training.privacy.settings import Privacy
 from shoal.training.scores import Score, ScreeningLoss
 from shoal.training.settings import Defaults, Machine, TrainingOptions, WorkloadSettings
+
+if TYPE_CHECKING:
+    from shoal.training.recitation import Reciter
 
 SCREENED_BATCHES = 4
 
@@ -244,6 +247,13 @@ class Workload(ABC):
         """Return the items that `evaluate_source` scores, and the number of unusable rows."""
         raise AssertionError("only Shoal's own data formats have items")
 
+    def records_to_score(self, records: Sequence[list[Item]]) -> Sequence[list[Item]]:
+        """Return as many of the first records as are affordable.
+
+        For differential privacy, a further record may displace at most one other.
+        """
+        return records[: self.scored_max]
+
     def scorer(self, module: Any, device: torch.device) -> FlatModel:
         """Return the model for an opened checkpoint."""
         raise AssertionError("only Shoal's own data formats have items")
@@ -251,6 +261,19 @@ class Workload(ABC):
     def score_items(self, model: Any, contents: Sequence[Any]) -> Score:
         """Score the contents of some items."""
         raise AssertionError("only Shoal's own data formats have items")
+
+    def score_each(
+        self, model: Any, units: Sequence[Sequence[Any]], *, apart: bool
+    ) -> Iterable[Score]:
+        """Return `score_items` of each unit.
+
+        With `apart`, not even the rounding errors of one unit may depend on another.
+        """
+        return (self.score_items(model, each) for each in units)
+
+    def reciter(self, module: Any, device: torch.device) -> Reciter:
+        """Return an opened checkpoint that generates text, for the test of recitation.py."""
+        raise TrainingError("this model does not generate text")
 
     # Differential privacy.
 

@@ -96,7 +96,7 @@ class Learner(ABC):
 
     def value(self, rows: np.ndarray) -> float:
         """Return the metric of scored examples."""
-        numerator, denominator, _ = rows.mean(axis=0)
+        numerator, denominator = rows.mean(axis=0)[:2]
         ratio = float(numerator / denominator) if denominator else 0.0
         return float(np.sqrt(ratio)) if self.metric == "RMSE" else ratio
 
@@ -108,13 +108,25 @@ class Learner(ABC):
         if self.metric == "accuracy":
             accuracy = self.value(rows)
             return float(np.sqrt(accuracy * (1 - accuracy) / len(rows)))
-        draws = np.random.default_rng(0).integers(len(rows), size=(BOOTSTRAP_SAMPLES, len(rows)))
-        return float(np.std([self.value(rows[each]) for each in draws], ddof=1))
+        return float(np.std([self.value(rows[each]) for each in _resampled(len(rows))], ddof=1))
+
+    def paired_error(self, one: np.ndarray, other: np.ndarray) -> float:
+        """Return the standard error of the difference of two values on the same examples."""
+        differences = [self.value(one[it]) - self.value(other[it]) for it in _resampled(len(one))]
+        return float(np.std(differences, ddof=1))
+
+    def details(self, rows: np.ndarray) -> dict[str, Any]:
+        """Return further fields of the result on scored examples."""
+        return {}
 
     def badness(self, value: float) -> float:
         """Order values of the metric so that the best is the smallest; NaN is the worst."""
         is_error = self.metric in ("loss", "RMSE")
         return np.inf if np.isnan(value) else value if is_error else -value
+
+
+def _resampled(count: int) -> np.ndarray:
+    return np.random.default_rng(0).integers(count, size=(BOOTSTRAP_SAMPLES, count))
 
 
 def batches(encoded: Sequence[Tensors], size: int, generator: random.Random) -> Iterator[Tensors]:

@@ -47,6 +47,10 @@ class DataCheck(NamedTuple):
     # For an analysis: the hash of its table, and what it reveals together with other jobs.
     fingerprint: str = ""
     overlaps: Sequence[str] = ()
+    # For text that is trained on with other operators: the identifiers that were found, and that
+    # no later ones may be trained on without a choice (identifiers.py).
+    identifiers: str = ""
+    guards_identifiers: bool = False
 
 
 @dataclass(frozen=True)
@@ -60,6 +64,8 @@ class Site:
     allows_exact: bool = False
     # The other jobs that the operator accepts with this command.
     accepting: Sequence[Job] = ()
+    # Whether checking a job may download its base model.
+    downloads: bool = True
 
     @classmethod
     def load(cls, directory: Path) -> Self:

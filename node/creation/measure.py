@@ -30,6 +30,7 @@ from shoal.training.optim.local_steps import LocalTrainer
 from shoal.training.optim.schedule import Schedule
 from shoal.training.optional import seam
 from shoal.training.privacy.settings import SHARED_DATA_CONFLICT
+from shoal.training.settings import Defaults
 from shoal.training.task import Cursor
 from shoal.training.workload import Data, Workload
 from shoal.training.workloads import describe, for_new_mesh
@@ -51,8 +52,15 @@ def measure(request: MeshRequest) -> tuple[Measurements, Anchor]:
     data = [by_source[source] for source in chosen.sources]
     if request.privacy is not None and any(each.is_shared for each in data):
         raise TrainingError(SHARED_DATA_CONFLICT)
-    report_progress("creating the initial weights")
-    model: Any = workload.build(request.seed)
+    sizes = [
+        workload.size(it) // (sum(it is other for other in data) if it.is_shared else 1)
+        for it in data
+    ]
+    if request.privacy is not None:
+        public = announced_sizes(sizes, Disclosed(request.privacy), parameters)[0]
+        workload.settings = workload.settings.model_copy(update={"public_size": public})
+    train = node_defaults(workload, [*by_source.values()], request.nodes, ends=parameters.ends)
+    model = _built(workload, train, request.seed)
     require_memory(model.size)
     planned, _ = with_request(request, choices, is_pretrained, _trainable(model))
     anchor = first_anchor(model, is_exact=planned.recipe.is_exact)
@@ -63,14 +71,6 @@ def measure(request: MeshRequest) -> tuple[Measurements, Anchor]:
     workload.check(model, data)
     if chosen.base is not None and describe(config).generates_text:
         _require_servable(chosen.base, config, model.vocabulary_size)
-    sizes = [
-        workload.size(it) // (sum(it is other for other in data) if it.is_shared else 1)
-        for it in data
-    ]
-    if request.privacy is not None:
-        public = announced_sizes(sizes, Disclosed(request.privacy), parameters)[0]
-        workload.settings = workload.settings.model_copy(update={"public_size": public})
-    train = node_defaults(workload, [*by_source.values()], request.nodes, ends=parameters.ends)
     workload.settings = workload.settings.model_copy(update=train.settings)
     choices = workload.fit_choices(choices, model, [*by_source.values()])
     measured = Measurements(
@@ -97,6 +97,14 @@ def measure(request: MeshRequest) -> tuple[Measurements, Anchor]:
         scales = {parameters.muon_scale, request.mesh.get("muon_scale", 0.0)}
         measured = replace(measured, step_seconds=step_seconds(workload, model, data[0], scales))
     return measured, anchor
+
+
+def _built(workload: Workload, train: Defaults, seed: int) -> Any:
+    """Build the model, whose base may only fit into the memory in the bits chosen for the node."""
+    report_progress("creating the initial weights")
+    if bits := train.savings.get("base_bits"):
+        workload.settings = workload.settings.model_copy(update={"base_bits": bits})
+    return workload.build(seed)
 
 
 def _trainable(model: FlatModel) -> int:

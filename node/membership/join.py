@@ -16,13 +16,14 @@ import structlog
 
 from shoal.consensus.ledger.invitations import JOINING, Invitation
 from shoal.node.common.errors import UserError
-from shoal.node.common.memory import gib, require_memory
+from shoal.node.common.memory import gib, needed_bytes, require_memory
 from shoal.node.common.owner import make_private
 from shoal.node.common.progress import report_progress
 from shoal.node.common.proxy import Proxy
 from shoal.node.creation.machine import reading_progress, this_machine, workload_values
 from shoal.node.identity.identity import Identity, short
 from shoal.node.membership.contact_mesh import FetchedMesh, fetch_mesh, write_mesh
+from shoal.node.membership.identifier_choice import TO_CHOOSE, NeedsChoice, choice_of
 from shoal.node.membership.invitations import keep_invitation
 from shoal.node.membership.retries import from_any_contact
 from shoal.node.settings.hub import PREFIX, local_data
@@ -30,6 +31,7 @@ from shoal.node.settings.node_settings import TrainSettings, load_settings, writ
 from shoal.node.settings.presets import Preset, with_preset
 from shoal.node.settings.strategies import installed_strategy
 from shoal.node.storage.genesis import Genesis
+from shoal.training.base_size import BaseSize
 from shoal.training.errors import TrainingError
 from shoal.training.settings import TrainingOptions
 from shoal.training.workloads import Suggestion, suggest, suggest_for_program
@@ -67,7 +69,7 @@ def require_options(genesis: Genesis, chosen: Mapping[str, Any], *, of: str = "m
     has_program = bool(chosen.get("train.program"))
     if genesis.lora is not None and not chosen.get("train.base") and not has_program:
         name = genesis.lora.base
-        needs.append(f"fine-tunes the model {name}")
+        needs.append(f"fine-tunes the model {name}{_size_of_base(genesis)}")
         # A local directory on the creator's machine cannot be suggested here.
         options["--base"] = f"{PREFIX}{name}" if "/" in name else ""
     if ":" in (task := genesis.workload.task) and not chosen.get("train.task"):
@@ -84,6 +86,16 @@ def require_options(genesis: Genesis, chosen: Mapping[str, Any], *, of: str = "m
             )
     if options:
         raise MissingOptionsError(f"this {of} {' and '.join(needs)}", options)
+
+
+def _size_of_base(genesis: Genesis) -> str:
+    if (size := BaseSize.of(genesis.model_config)) is None:
+        return ""
+    rest = needed_bytes(genesis.schema.weights.layout.total)
+    return (
+        f" ({gib(size.files)} of disk space; at least {gib(rest + size.in_16_bits)} of memory, or "
+        f"{gib(rest + size.in_4_bits)} in 4 bits)"
+    )
 
 
 async def join_mesh(
@@ -189,7 +201,7 @@ def training_settings(
 
     With `with_data`, also return a summary of the data as the mesh's task reads it.
     The data can be read once `directory` has the tokenizer. Raises UserError if the model cannot be
-    trained here or the data is unusable.
+    trained here or the data is unusable, and NeedsChoice if it has identifiers.
     """
     train = train_settings(chosen)
     if not genesis.has_run:
@@ -198,7 +210,10 @@ def training_settings(
     if not train.enabled or genesis.workload.runs_user_code:
         return {}, ()
     has_data = with_data and not train.data.startswith("builtin")
-    found = suggestion(genesis, train, directory, suggest, with_data=has_data)
+    finds = not choice_of(train.data)
+    found = suggestion(genesis, train, directory, suggest, with_data=has_data, finds=finds)
+    if found.identifiers:
+        raise NeedsChoice(train.data, found.identifiers, f"pass {TO_CHOOSE}")
     if found.savings and with_data:
         log.info("training.memory", step=gib(found.step_bytes), **found.savings)
     return found.dotted, tuple(found.summary)
@@ -216,8 +231,12 @@ def suggestion(
     suggest: Suggest = suggest,
     *,
     with_data: bool,
+    finds: bool = False,
 ) -> Suggestion:
-    """Load a mesh's workload on this machine, and perhaps its data; raises UserError."""
+    """Load a mesh's workload on this machine, and perhaps its data; raises UserError.
+
+    With `finds`, the data is also searched for identifiers.
+    """
     if train.program or genesis.workload.needs_program:
         return suggest_for_program(genesis.model_config, genesis.recipe, train)
     options = train.model_dump(include={*TrainingOptions.model_fields}, exclude_unset=True)
@@ -227,6 +246,7 @@ def suggestion(
         "source": source if with_data else None,
         "machine": this_machine(1),
         "ends": genesis.parameters.ends,
+        "finds_identifiers": finds,
     }
     report_progress("choosing the training settings")
     try:

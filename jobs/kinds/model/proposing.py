@@ -20,6 +20,7 @@ from shoal.jobs.kinds.model.protection import obstacle_to_masks, stated_choice, 
 from shoal.jobs.kinds.model.publishing import publish_model
 from shoal.node.common.errors import UserError
 from shoal.node.creation.request import MeshRequest, request_with
+from shoal.node.membership.identifier_choice import for_user_code
 from shoal.node.storage.enclosing_node import JOBS
 
 if TYPE_CHECKING:
@@ -101,7 +102,8 @@ def own_request(
     policy = policy_for(site.settings.policy, dataset).model_dump(exclude_defaults=True)
     flags = {f"train.{name}": each for name, each in machine.items()}
     flags |= {f"policy.{name}": each for name, each in policy.items()}
-    request = replace(request, nodes=1, data=dataset.source, flags={**flags, **request.flags})
+    source = for_user_code(dataset.source) if ":" in (request.task or "") else dataset.source
+    request = replace(request, nodes=1, data=source, flags={**flags, **request.flags})
     stated = stated_choice(request, secure_aggregation)
     is_secure, _ = choice(len(ask.sites), stated, partial(obstacle_to_masks, request.strategy))
     return with_protection(request, is_secure=is_secure)
