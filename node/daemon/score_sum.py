@@ -37,6 +37,9 @@ STORED_SUM = "summed validation score"
 # After its own offer, a node waits this long for slower members before it chooses a group without
 # them.
 PATIENCE_S = 45.0
+# Generating answers can take minutes, so one that is still scoring gets this many times as long as
+# this node took, up to a limit.
+SLOWER, EXTRA_MAX_S = 4, 300.0
 NONCE_BYTES = 32
 # The full score of the last checkpoint, whose height members may not agree on yet.
 FINAL = ScoreKey(0, True)
@@ -162,8 +165,12 @@ class ScoreSum:
         members: Collection[bytes],
         replies: Mapping[bytes, MaskedScore],
         now_s: float,
+        scoring_since_s: float | None = None,
     ) -> None:
-        """Take the steps that the current messages of the reachable peers allow."""
+        """Take the steps that the current messages of the reachable peers allow.
+
+        scoring_since_s: when this node began to score, if a peer says that it still does.
+        """
         if self.totals(root):
             return
         replies = {peer: each for peer, each in replies.items() if peer in members}
@@ -178,7 +185,9 @@ class ScoreSum:
         groups = [tuple(each.group) for each in offers.values()]
         if self._me in offers:
             self._offered_s = now_s if self._offered_s is None else self._offered_s
-            is_due = replies.keys() <= messages.keys() or now_s >= self._offered_s + PATIENCE_S
+            took_s = 0.0 if scoring_since_s is None else self._offered_s - scoring_since_s
+            due_s = self._offered_s + PATIENCE_S + min(SLOWER * took_s, EXTRA_MAX_S)
+            is_due = replies.keys() <= messages.keys() or now_s >= due_s
             # If several members could choose, they might mask their scores for different groups.
             groups += [tuple(sorted(offers))] if is_due and self._me == min(offers) else []
         group = next((each for each in groups if _hides_members(each, members)), ())

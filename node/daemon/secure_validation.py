@@ -136,8 +136,10 @@ class SecureValidation:
                 await self.sum.offer(root, final if may_offer else None, stored)
         replies = await self._own.replies(state.links.connected)
         messages = {peer: each.masked_score for peer, each in replies.items()}
+        are_scoring = any(each.validation.stage == SCORING for each in replies.values())
+        since_s = self._ended_s if are_scoring else None
         async with self._lock:
-            await self.sum.advance(root, final, members, messages, now)
+            await self.sum.advance(root, final, members, messages, now, since_s)
         is_scoring = state.validation.stage == SCORING
         for peer, each in replies.items():
             has_decided, stage = each.masked_score.root == root, each.validation.stage

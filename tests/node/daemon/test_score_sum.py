@@ -126,6 +126,15 @@ def test_a_slow_member_is_left_out_after_a_wait_and_still_learns_the_sum(mesh):
     assert json.loads(mesh[3].stored)[3] == [], "it has masked nothing"
 
 
+def test_a_member_that_still_scores_gets_more_time_the_longer_scoring_takes(mesh):
+    exchange(mesh, mesh[:3])
+    first, ids = mesh[0], {each.id for each in mesh}
+    replies = {each.id: each.status().masked_score for each in mesh[1:]}
+    for now_s, has_masked in ((PATIENCE_S + 199, False), (PATIENCE_S + 200, True)):
+        asyncio.run(first.sum.advance(ROOT, first.score, ids, replies, now_s, -50.0))
+        assert bool(first.sum.message.masked) == has_masked
+
+
 @pytest.mark.parametrize("is_online", [True, False])
 def test_nobody_waits_for_a_member_that_will_not_score(mesh, is_online):
     mesh[3].score = None
