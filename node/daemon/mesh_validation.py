@@ -358,6 +358,9 @@ class MeshValidation:
         state, train = self._state, self._state.settings.train
         if not train.enabled or train.program or state.has_failed:
             return 0
+        # A process that ends after the last round fails no round, but gives no score either.
+        if state.trainer is not None and state.trainer.has_failed:
+            return 0
         missing = (h for h in self._wanted(last) if not self._has_full(state.node_id, h))
         return next((height for height in missing if self._directory(height).is_dir()), 0)
 

@@ -141,7 +141,7 @@ class Recorder:
 
 
 @asynccontextmanager
-async def recording(
+async def recorded_run(
     state: NodeState, boot: int, trackers: Mapping[str, Tracker]
 ) -> AsyncIterator[Recorder]:
     """Record a run; its last row has the reason for the end: "stopped", or the error."""

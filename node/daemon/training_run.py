@@ -26,7 +26,7 @@ from shoal.node.daemon.model_card import keep_model_card
 from shoal.node.daemon.node_state import NodeState
 from shoal.node.daemon.publisher import Publisher
 from shoal.node.daemon.questions import ANSWERS, Questions
-from shoal.node.daemon.recorder import recording
+from shoal.node.daemon.recorder import recorded_run
 from shoal.node.daemon.restores import Restores
 from shoal.node.daemon.rounds.kinds import loop_of
 from shoal.node.daemon.rounds.loop import Hooks
@@ -158,7 +158,7 @@ class TrainingRun:
     @asynccontextmanager
     async def recorded(self, trackers: Mapping[str, Tracker]) -> AsyncIterator[None]:
         """Write the run log and feed the trackers meanwhile."""
-        async with recording(self._state, self._database.boots, trackers) as recorder:
+        async with recorded_run(self._state, self._database.boots, trackers) as recorder:
             self._rows.readers.append(recorder.tell)
             yield
 

@@ -99,6 +99,7 @@ SPECIAL: dict[str, dict[str, Any]] = {
         "indexer_budget": 8,
         "indexer_compress_ratio": 2,
     },
+    "mobilebert": {"embedding_size": WIDTH // 2},
     "recurrent_gemma": {"num_hidden_layers": 3},
     "reformer": {
         "axial_pos_embds": False,

@@ -16,6 +16,7 @@ from shoal.node.membership.governance import approve_parameters
 from shoal.node.membership.issue_invitation import risk_of_forgetting
 from shoal.node.settings.node_settings import TrainSettings
 from shoal.node.telemetry.mesh_state import mesh_state
+from shoal.node.telemetry.validation_text import SCORING
 from tests.support.mesh import MadeUpTraining, create_small_mesh, running, until
 from tests.training.tasks import tiny
 
@@ -120,6 +121,27 @@ def test_the_run_also_ends_for_a_member_whose_training_has_failed(tmp_path):
 
     reply = asyncio.run(story())
     assert reply.privacy.done and reply.training.state == "failed: out of memory"
+
+
+def test_the_run_ends_if_the_training_process_dies_while_it_scores_the_result(tmp_path):
+    homes = create(tmp_path, 2)
+
+    async def story():
+        async with running(homes, rounds=0) as nodes:
+            training, evaluate = nodes[0].training, nodes[0].training.evaluate
+
+            async def die_in_full(tag, weights, *, full=False):
+                if full:
+                    training.has_failed = True
+                    raise TrainingFailed("out of memory")
+                return await evaluate(tag, weights)
+
+            training.evaluate = die_in_full
+            await finish(nodes)
+            await until(lambda: training.has_failed, nodes)
+            await until(lambda: nodes[0].node.status().validation.stage != SCORING, nodes)
+
+    asyncio.run(story())
 
 
 def test_each_secure_sum_has_one_step_and_a_member_that_missed_some_ends_too(tmp_path):

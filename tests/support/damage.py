@@ -16,7 +16,7 @@ from shoal.cli.main import main
 from shoal.node.common.errors import UserError
 from shoal.node.common.refusal import kept_in
 from shoal.node.daemon.daemon import open_node
-from shoal.node.daemon.recorder import recording
+from shoal.node.daemon.recorder import recorded_run
 from shoal.node.identity.key_backup import export_key, import_key
 from shoal.node.membership.issue_invitation import next_number
 from shoal.node.settings.node_settings import keep_settings, load_settings
@@ -42,7 +42,7 @@ def make_node(place: Path) -> tuple[Path, Path]:
 
     async def story() -> None:
         async with running([directory], rounds=0, retention__keep_every=2) as nodes:
-            async with recording(nodes[0].node.state, 1, {}):
+            async with recorded_run(nodes[0].node.state, 1, {}):
                 await until_rebuilt(nodes, CHECKPOINTS)
             keep_settings(directory)
             export_key(directory, place / "copy.pem", PASSPHRASE)
@@ -118,7 +118,7 @@ def start(directory: Path) -> str:
     async def work() -> None:
         opened = await open_node(load_settings(directory, {"train.enabled": False}))
         try:
-            async with recording(opened.node.state, opened.database.boots, {}):
+            async with recorded_run(opened.node.state, opened.database.boots, {}):
                 pass
         finally:
             await opened.database.close()

@@ -11,7 +11,7 @@ from structlog.testing import capture_logs
 from shoal.node.common.counters import Meters
 from shoal.node.daemon import recorder
 from shoal.node.daemon.node_state import NodeState
-from shoal.node.daemon.recorder import Recorder, recording
+from shoal.node.daemon.recorder import Recorder, recorded_run
 from shoal.node.identity.identity import Identity
 from shoal.node.telemetry.run_events import Evaluated, Row, Tracker
 from shoal.node.telemetry.run_store import Run, read_run, runs_of
@@ -54,7 +54,7 @@ async def run_of_two(directories: list[Path], run: int, trackers: dict[str, Any]
     """Two nodes make four rounds and a checkpoint; returns what the first one kept of it."""
     async with running(directories, rounds=4 * run) as nodes:
         state = nodes[0].node.state
-        async with recording(state, run, trackers) as recorder:
+        async with recorded_run(state, run, trackers) as recorder:
             nodes[0].node.rows.readers.append(recorder.tell)
             await until(lambda: len(state.facts.evaluations) > 0, nodes)
             await until(lambda: state.facts.state == "finished", nodes)
