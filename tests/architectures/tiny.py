@@ -84,7 +84,11 @@ SPECIAL: dict[str, dict[str, Any]] = {
     "mamba2": {"num_heads": 4},
     "mimo_v2_flash": {"num_key_value_heads": 1},
     "ministral": {"head_dim": HEAD},
-    "mobilebert": {"true_hidden_size": WIDTH, "intra_bottleneck_size": WIDTH},
+    "mobilebert": {
+        "embedding_size": WIDTH // 2,
+        "true_hidden_size": WIDTH,
+        "intra_bottleneck_size": WIDTH,
+    },
     "moshi": {"sliding_window": 64},
     "nemotron": {"num_key_value_heads": HEADS},
     "paddleocr_vl_text": VIDEO_ROPE,
@@ -99,7 +103,6 @@ SPECIAL: dict[str, dict[str, Any]] = {
         "indexer_budget": 8,
         "indexer_compress_ratio": 2,
     },
-    "mobilebert": {"embedding_size": WIDTH // 2},
     "recurrent_gemma": {"num_hidden_layers": 3},
     "reformer": {
         "axial_pos_embds": False,

@@ -13,7 +13,7 @@ from shoal.node.telemetry.mesh_view import Answer, snapshot
 from tests.node.example_jobs import example_job, example_site, without_model
 from tests.node.example_runs import keep, whole_run
 
-UNDESCRIBED = {"statements": [], "brief": [], "risk": ""}
+UNDESCRIBED = {"statements": [], "brief": [], "risk": "", "identifiers": ""}
 
 
 def test_jobs_are_compared_only_with_those_on_the_same_dataset() -> None:

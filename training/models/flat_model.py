@@ -92,7 +92,9 @@ class FlatModel(ABC):
         """See `shared_tensors`. Unless `sends_kept` is set, deltas omit the kept tensors."""
         self.device = device or torch.device("cpu")
         # Unlike `to`, `float` leaves complex tensors alone.
-        self.module = (module if is_compact(module) else module.float()).to(self.device).train()
+        # The method of transformers would refuse a model that it has dequantised from GGUF.
+        widened = module if is_compact(module) else torch.nn.Module.float(module)
+        self.module = widened.to(self.device).train()
         # Whether the loss is computed with bfloat16 products.
         self.in_bfloat16 = self.device.type in ACCELERATORS and multiplies_bfloat16(self.device)
         # Set during the steps on a GPU that has float16 instead (optim/loss_scaling.py).

@@ -152,12 +152,19 @@ def test_only_a_mesh_that_fine_tunes_trains_in_epochs(tmp_path, by_epochs):
     assert (session.step_tokens < 4 * 48) == by_epochs
 
 
-@pytest.mark.parametrize(("batch", "batches", "evaluations"), [(4, 8, 2), (1, 1, 4)])
+@pytest.mark.parametrize(
+    ("batch", "batches", "has_answers", "evaluations"),
+    # Only a full evaluation generates answers, so it differs from any sample.
+    [(4, 8, False, 2), (1, 1, False, 4), (4, 8, True, 4)],
+)
 def test_a_sample_of_all_validation_data_is_not_scored_again(
-    tmp_path, monkeypatch, batch, batches, evaluations
+    tmp_path, monkeypatch, batch, batches, has_answers, evaluations
 ):
     model = {**TINY_MODEL, "vocab_size": 280}
-    session = session_in(tmp_path, model, batch=batch, eval_batches=batches)
+    rows = (json.dumps({"text": f"What is {n}? It is {n * 7 % 61}."}) for n in range(120))
+    (texts := tmp_path / "texts.jsonl").write_text("\n".join(rows))
+    data = {} if has_answers else {"data": str(texts)}
+    session = session_in(tmp_path, model, batch=batch, eval_batches=batches, **data)
     paths = tmp_path / "1", tmp_path / "2"
     for path in paths:
         train(session)
