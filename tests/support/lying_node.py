@@ -10,8 +10,8 @@ from tests.aggregation.sliced.liars import make_liar
 if __name__ == "__main__":
     create = SlicedSender.__init__
 
-    def lying(sender, *given):
-        create(sender, *given)
+    def lying(sender, *given, **options):
+        create(sender, *given, **options)
         make_liar(sender, lambda: "slice", random.Random(0))
 
     SlicedSender.__init__ = lying
