@@ -139,7 +139,9 @@ def write_base(directory, model, dtype=torch.float32, shard_size="1GB", **change
             tensor.random_(2)
     if module.can_generate():
         module.generation_config.eos_token_id = [2, 3]
-    module.to(dtype).save_pretrained(directory, max_shard_size=shard_size)
+    if dtype != torch.float32:
+        module.to(dtype)
+    module.save_pretrained(directory, max_shard_size=shard_size)
     tokenizer().save_pretrained(directory)
     return directory
 
