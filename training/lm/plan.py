@@ -113,6 +113,11 @@ def plan_adapters(
             )
         raise TrainingError("[lora] modules_to_save applies only to built-in tasks; remove it")
     targets = usual_targets(module, unused)
+    if not (targets or "target_modules" in (request.lora or {})):
+        raise TrainingError(
+            f"{type(module).__name__} has no linear layer whose adapters peft can both save and "
+            "load again; train all weights, without --lora"
+        )
     table = {**USUAL_ADAPTERS, "target_modules": targets, "base": request.base_name}
     total = len([*layers_of(module)])
     if request.privacy is not None and not masked:

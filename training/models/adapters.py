@@ -73,8 +73,9 @@ def merged_parameters(module: torch.nn.Module) -> Iterator[tuple[str, torch.Tens
     """Yield a model's parameters by name and in float32, with any adapters added to their base.
 
     Float32 weights are merged in place. bfloat16 weights are merged into a float32 copy, since
-    merging in place would round the sum.
+    merging in place would round the sum. Raises TrainingError for an adapter of a tied tensor.
     """
+    _require_untied(module)
     unmerged = defaultdict[int, list[Any]](list)
     layer: Any
     for layer in module.modules():
@@ -91,6 +92,20 @@ def merged_parameters(module: torch.nn.Module) -> Iterator[tuple[str, torch.Tens
             for layer in unmerged[id(parameter)]:
                 values += layer.get_delta_weight(*layer.active_adapters).detach()
             yield name.replace(".base_layer.", "."), values
+
+
+def _require_untied(module: torch.nn.Module) -> None:
+    names = defaultdict[int, list[str]](list)
+    for name, each in module.named_parameters(remove_duplicate=False):
+        names[id(each)].append(name)
+    for tied in (each for each in names.values() if len(each) > 1):
+        adapted = [name for name in tied if ".base_layer." in name]
+        if adapted and (others := [name for name in tied if name not in adapted]):
+            raise TrainingError(
+                f"the adapter of {adapted[0].replace('.base_layer', '')} cannot be merged, since "
+                f"the base model also uses that tensor as {others[0]}; load the checkpoint with "
+                "peft instead"
+            )
 
 
 def adapted_scale(module: torch.nn.Module) -> float:

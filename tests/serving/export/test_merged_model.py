@@ -12,6 +12,8 @@ from shoal.node.settings.presets import Preset
 from shoal.serving.export import file_weights, merged_model
 from shoal.serving.export.merged_model import write_merged
 from shoal.serving.export.whole_model import write_whole
+from shoal.serving.open_model import open_checkpoint
+from shoal.training.errors import TrainingError
 from shoal.training.models.adapters import Update, merged_parameters
 from tests.architectures.walk import (
     Model,
@@ -156,3 +158,6 @@ def test_an_adapter_of_a_tied_tensor_is_not_merged_into_both_layers(tmp_path):
     model = Model("causal", "llama")
     base, checkpoint = tuned(tmp_path, model, ["lm_head"], tie_word_embeddings=True)
     assert "also uses that tensor as model.embed_tokens" in refusal(checkpoint, base, tmp_path)
+    # GGUF export and compression merge in memory.
+    with pytest.raises(TrainingError, match=r"also uses that tensor as model\.embed_tokens"):
+        dict(merged_parameters(open_checkpoint(checkpoint, base)[1]))
