@@ -12,6 +12,7 @@ from shoal.serving.evaluate import evaluate
 from shoal.serving.export.whole_model import write_whole
 from shoal.serving.open_model import open_model
 from shoal.training.device import CPU
+from shoal.training.lm.generation import continued
 from shoal.training.models.config import MULTIMODAL
 from tests.architectures.page import read_page
 from tests.architectures.tiny import VARIED
@@ -137,3 +138,11 @@ def test_generation_settings_that_no_server_could_use_are_refused(tmp_path, text
     base = write_base(tmp_path / "base", LLAMA)
     (base / "generation_config.json").write_text(json.dumps({"temperature": "warm"}))
     assert "generation_config.json: temperature must be" in refuse(tmp_path, base, text)
+
+
+def test_a_multimodal_model_answers_batches_of_different_sizes(tmp_path):
+    base = write_base(tmp_path / "base", Model("image-text", "qwen3_vl_moe"))
+    model, tokenizer = open_model(base)
+    prompts = [[*range(70, 80), last] for last in (81, 82, 83)]
+    answers = continued(model, tokenizer, prompts, 3, ends=())
+    assert all(answers) and continued(model, tokenizer, prompts[1:], 3, ends=()) == answers[1:]

@@ -7,7 +7,7 @@ each country writes its numbers, and python-stdnum knows the check digits.
 
 import re
 import tomllib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import cache
 from typing import NamedTuple
 
@@ -21,10 +21,14 @@ from shoal.training.errors import TrainingError
 
 EMAIL, PHONE, CARD, ACCOUNT, NATIONAL_ID = "EMAIL", "PHONE", "CARD", "IBAN", "NATIONAL_ID"
 # Tokens are cached after replacement, so raise the number whenever the rules change.
-VERSION = f"1 {phonenumbers.__version__} {stdnum.__version__}"
+VERSION = f"2 {phonenumbers.__version__} {stdnum.__version__}"
 # The number of characters before a number in which a word may name it.
 CUE_CHARACTERS = 48
+# The most groups of digits in which a number is written.
+GROUPS_MAX = 8
 Patterns = Mapping[str, re.Pattern[str]]
+# The kinds of some identifiers, by their digits.
+Numbers = Mapping[str, str]
 
 # One character for one, so that positions stay: other spaces and dashes, and full-width forms.
 _PLAIN = {
@@ -59,9 +63,11 @@ class Found(NamedTuple):
 
 def _cue(words: str, of_chinese: str) -> re.Pattern[str]:
     """Match the end of a text such as `my phone number is` or `"phone_number": "`."""
-    between = "number|num|no|nr|is|was|at|on|me|us|him|her|them|back|reached"
+    start = r"(?:(?<![a-z])|(?-i:(?<=[a-z])(?=[A-Z])))"
+    between = r"(?:[\W_]*(?:number|num|no|nr|is|was|at|on|or|me|us|him|her|them|back|reached))*"
+    someone = r"(?: [a-z']+){1,3} (?:at|on)"
     return re.compile(
-        rf"(?:(?<![a-z])(?:{words})(?:[\W_]*(?:{between}))*|(?:{of_chinese})[号码是为]*)[\W_]*$",
+        rf"(?:{start}(?:{words})(?:{between}|{someone})|(?:{of_chinese})[号码是为]*)[\W_]*$",
         re.IGNORECASE,
     )
 
@@ -91,6 +97,20 @@ def _is_international(number: str) -> bool:
         return "." not in number and phonenumbers.is_valid_number(parsed)
     length = phonenumbers.is_possible_number_with_reason(parsed)
     return length == phonenumbers.ValidationResult.IS_POSSIBLE
+
+
+def _is_dialled_abroad(number: str) -> bool:
+    # Unlike a plus, two zeros also begin padded codes, so the number must be one that can exist.
+    return phonenumbers.is_possible_number_string(f"+{number[2:]}", None) and (
+        phonenumbers.is_valid_number(phonenumbers.parse(f"+{number[2:]}"))
+    )
+
+
+def _is_north_american(number: str) -> bool:
+    digits = _digits(number)
+    return len(digits) == 10 and phonenumbers.is_valid_number(
+        phonenumbers.PhoneNumber(1, int(digits))
+    )
 
 
 def _is_national(number: str) -> bool:
@@ -130,7 +150,7 @@ class _Rule(NamedTuple):
     cue: re.Pattern[str] | None = None
 
 
-_CARD = _shape(r"\d{13,19}|\d{4}([ -])(?:\d{6}\1\d{4,5}|\d{4}\1\d{4}\1\d{4})")
+_CARD = _shape(r"\d{13,19}|\d{4}(  ?|[.-])(?:\d{6}\1\d{4,5}|\d{4}\1\d{4}\1\d{4})")
 _RULES = (
     _Rule(NATIONAL_ID, _shape(r"\d{17}[\dXx]"), ric.is_valid),
     _Rule(CARD, _shape(r"\d{4}([ -])\d{4}\1\d{4}\1\d{4}\1\d{3}"), _is_card),
@@ -142,6 +162,13 @@ _RULES = (
     ),
     # North America's way of writing a number is used for nothing else.
     _Rule(PHONE, _shape(r"(?:\+?1[ .-]?)?(?:\(\d{3}\)[ -]?\d{3}[ .-]|\d{3}([.-]) ?\d{3}\1)\d{4}")),
+    # Its groups with other separators could also be part of a list of values.
+    _Rule(
+        PHONE,
+        _shape(r"(?<!\d )\(?\d{3}\)?(?: ?[/-] ?| )\d{3}(?: ?- ?| )?\d{4}(?! \d{3})"),
+        _is_north_american,
+    ),
+    _Rule(PHONE, _shape(r"00[1-9]\d{0,2}(?:[ ./-]\d{1,8}){1,5}"), _is_dialled_abroad),
     _Rule(PHONE, _shape(r"\+\d{1,3}(?:[ ./-]?(?:\(\d{1,4}\)|\d)){6,14}"), _is_international),
     _Rule(PHONE, _shape(r"\(?0[1-9]\d{0,4}\)?(?:(?: ?[/-] ?|[ .])\d{2,8}){1,4}"), _is_national),
     _Rule(
@@ -149,18 +176,28 @@ _RULES = (
         _shape(r"\+?\(?\d(?:(?:\) ?|[ ./-]| ?\()?\d){6,14}"),
         _is_no_quantity,
         _cue(
-            r"t[eé]l|t[eé]l[eé](?:ph|f)[oó]n[eo]?|(?:cell)?phone|mobile|cell|fax|call|reach(?:ed)?"
-            "|contact|whatsapp",
+            r"t[eé]l|t[eé]l[eé](?:ph|f)[oó]n[eo]?|(?:cell)?phone|ph|mob(?:ile)?|cell|fax|call"
+            "|reach(?:ed)?|contact|whatsapp",
             "电话|電話|手机|手機",
         ),
     ),
 )
 
 
-def find(text: str, own: Patterns) -> list[Found]:
-    """Return the identifiers in a text in order. Those that overlap are joined."""
+def find(text: str, own: Patterns, known: Numbers | None = None) -> list[Found]:
+    """Return the identifiers in a text in order. Those that overlap are joined.
+
+    A number that is an identifier once is one wherever it stands, in this text or among the `known`
+    ones of the same record.
+    """
     plain = text.translate(_PLAIN) if not text.isascii() and _UNUSUAL.search(text) else text
-    candidates = [*_addresses(plain), *_accounts(plain), *_numbers(plain)]
+    numbers = [*_numbers(plain)]
+    if phones := [each for each in numbers if each.kind == PHONE]:
+        # One phone number says what the next one is, as a word would.
+        numbers += _numbers(_named(plain, phones))
+    if known := {**(known or {}), **numbers_of(plain, numbers)}:
+        numbers += _repeats(plain, known)
+    candidates = [*_addresses(plain), *_accounts(plain), *numbers]
     for kind, pattern in own.items():
         candidates += (Found(*each.span(), kind) for each in pattern.finditer(text) if each[0])
     found: list[Found] = []
@@ -170,6 +207,32 @@ def find(text: str, own: Patterns) -> list[Found]:
         else:
             found.append(each)
     return found
+
+
+def numbers_of(text: str, found: Iterable[Found]) -> Numbers:
+    """Return the numbers among some identifiers of a text."""
+    kinds = (PHONE, CARD, NATIONAL_ID)
+    return {_digits(text[it.start : it.end]): it.kind for it in found if it.kind in kinds}
+
+
+def _named(text: str, phones: Iterable[Found]) -> str:
+    """Return a text of the same length, with the word "phone" in place of each of these."""
+    characters = [*text]
+    for start, end, _ in phones:
+        characters[start:end] = "phone".rjust(end - start)
+    return "".join(characters)
+
+
+def _repeats(text: str, known: Numbers) -> Iterator[Found]:
+    """Find known numbers, however their digits are grouped."""
+    for run in _RUN.finditer(text):
+        groups = [*_DIGITS.finditer(text, *run.span())]
+        for at, first in enumerate(groups):
+            digits = ""
+            for last in groups[at : at + GROUPS_MAX]:
+                digits += last[0]
+                if digits in known:
+                    yield Found(first.start(), last.end(), known[digits])
 
 
 def _addresses(text: str) -> Iterator[Found]:

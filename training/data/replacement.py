@@ -11,7 +11,15 @@ from itertools import chain, pairwise
 from typing import Any, NamedTuple
 
 from shoal.training.data.conversations import Conversation, Document, Message, RecordText, record_of
-from shoal.training.data.identifiers import VERSION, Found, Patterns, find, read_patterns
+from shoal.training.data.identifiers import (
+    VERSION,
+    Found,
+    Numbers,
+    Patterns,
+    find,
+    numbers_of,
+    read_patterns,
+)
 from shoal.training.data.report import IdentifierTally
 
 # How far an identifier may reach into the next piece of a line that was cut.
@@ -37,6 +45,8 @@ class Replacer:
     def __init__(self, patterns: str, tally: IdentifierTally) -> None:
         """`patterns` is the file with the site's own, or ""."""
         self._own, self._tally = read_patterns(patterns) if patterns else {}, tally
+        # The numbers that any message of the current conversation shows to be identifiers.
+        self._known: Numbers = {}
 
     @property
     def identity(self) -> str:
@@ -46,7 +56,7 @@ class Replacer:
     def edits(self, text: str, before: str = "", after: str = "") -> list[Edit]:
         """Return the changes to a text, in order. `before` and `after` continue its line."""
         whole, offset, edits = before + text + after, len(before), []
-        for start, end, kind in identifiers_in(whole, self._own):
+        for start, end, kind in identifiers_in(whole, self._own, self._known):
             if offset <= start < offset + len(text):
                 self._tally.add(kind, whole[start:end])
                 edits.append(Edit(start - offset, min(end - offset, len(text)), f"[{kind}]"))
@@ -76,7 +86,10 @@ class Replacer:
             before = document[-OVERLAP_CHARACTERS:] if is_cut else ""
 
     def _conversation(self, original: Conversation) -> Conversation:
+        contents = "\n".join(each["content"] for each in original.messages)
+        self._known = numbers_of(contents, identifiers_in(contents, {}))
         messages, tools = [*map(self._message, original.messages)], self._value(original.tools)
+        self._known = {}
         if (messages, tools) == (original.messages, original.tools):
             return original
         return original._replace(messages=messages, tools=tools, original=original)
@@ -97,10 +110,10 @@ class Replacer:
         return value
 
 
-def identifiers_in(text: str, own: Patterns) -> list[Found]:
+def identifiers_in(text: str, own: Patterns, known: Numbers | None = None) -> list[Found]:
     """Find identifiers also where JSON has escaped a character in or before them."""
     if "\\" not in text:
-        return find(text, own)
+        return find(text, own, known)
     # The position in `text` of each character that is searched, and of the end.
     parts, origins, done = list[str](), list[int](), 0
     for escape in _ESCAPE.finditer(text):
@@ -108,7 +121,7 @@ def identifiers_in(text: str, own: Patterns) -> list[Found]:
         origins += range(done, escape.start() + 1)
         done = escape.end()
     origins += range(done, len(text) + 1)
-    found = find("".join([*parts, text[done:]]), own)
+    found = find("".join([*parts, text[done:]]), own, known)
     return [Found(origins[start], origins[end], kind) for start, end, kind in found]
 
 

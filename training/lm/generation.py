@@ -152,11 +152,20 @@ def continued(
         # Some trainable models do not support generation.
         fall_back(f"{type(module).__name__} cannot generate {purpose}: {one_line(error)}")
         return nothing
+    finally:
+        _forget_positions(module)
     results = []
     for row, tokens in enumerate(output[:, length:].tolist()):
         last = next((index for index, token in enumerate(tokens) if token in ends), limit)
         results.append(tokens[: last + 1] if prompts[row] else [])
     return results
+
+
+def _forget_positions(module: torch.nn.Module) -> None:
+    """Multimodal models keep each row's offset of positions, and would apply it to later rows."""
+    for each in module.modules():
+        if getattr(each, "rope_deltas", None) is not None:
+            each.rope_deltas = None  # type: ignore[assignment]
 
 
 def _state_after(model: LanguageModel, prefix: torch.Tensor, count: int) -> dict[str, Any]:

@@ -62,6 +62,16 @@ def chats(path, count=40):
         ("", "202\u2011555\u20110143", "", "PHONE"),
         ("call me at ", "555-0143", "", "PHONE"),
         ("phone_number=", "2025550143", "", "PHONE"),
+        ("Wife ", "202 555 0146", "", "PHONE"),
+        ("", "202/555-0161", "", "PHONE"),
+        ("", "202-5550166", "", "PHONE"),
+        ("", "(202) 555 - 0167", "", "PHONE"),
+        ("", "0044 20 7946 0960", "", "PHONE"),
+        ("Mob: ", "07700900123", "", "PHONE"),
+        ("mobilePhone: ", "2025550183", "", "PHONE"),
+        ("Call her daughter on ", "555-0155", "", "PHONE"),
+        ("", "4111.1111.1111.1111", "", "CARD"),
+        ("", "4111  1111  1111  1111", "", "CARD"),
         ("电话是", "2025550143", "。", "PHONE"),
     ],
 )
@@ -75,13 +85,29 @@ def test_an_identifier_is_replaced_and_nothing_else(before, value, after, kind):
         "on 2024-01-02, 01.02.2024, 01/02/24 10:30 or 03-04-2021 12, call 2024-01-02",
         "from 1998-2004, in 2001 2002 2003 2004, at 1700000000 or 1700000000004",
         "$1,234,567.89, 12 345 678 EUR, +1234567.89, +1.234.567.890 and 0.4111111111111111",
-        "WBC 4500-11000, platelets 250 300 1200, BP 120/80, 0.5 0.25 0.125, red cells 4500000",
+        "WBC 4500-11000, platelets 250 300 1200 900, BP 120/80, 0.5 0.25 0.125, red cells 4500000",
         "EC 3.2.1.23, version 10.2.3.4, numpy@2.3.3, ISBN 978-0-306-40615-7, PMID 12345678",
         "rs4111111111111111, 10.1000/202-555-0143, order 4111111111111112, @someone",
     ],
 )
 def test_ordinary_numbers_are_left_alone(text):
     assert find(text, {}) == []
+
+
+def test_a_phone_number_makes_the_next_one_known():
+    assert without(f"{PHONE}/202-555-0163") == "[PHONE]/[PHONE]"
+    assert without(f"{PHONE} or 2025550165, 4500000 cells") == "[PHONE] or [PHONE], 4500000 cells"
+
+
+def test_a_number_that_is_an_identifier_once_is_one_in_its_whole_record(tmp_path):
+    assert without("Wife 2025550146. Phone: 202 5550146") == "Wife [PHONE]. Phone: [PHONE]"
+    rows = [
+        {"prompt": "Wife 2025550146", "completion": '{"contact": "2025550146"}'},
+        {"prompt": "Order 2025550146", "completion": "Sent"},
+    ]
+    first, second = FileDocuments.of(f"{write(tmp_path / 'chats.jsonl', rows)}{REPLACE}")
+    assert first.messages[0]["content"] == "Wife [PHONE]"
+    assert second.messages[0]["content"] == "Order 2025550146"
 
 
 def test_a_site_adds_its_own_patterns(tmp_path):
