@@ -22,7 +22,7 @@ from tests.support.consortium import Consortium
 
 MODEL = "hub:HuggingFaceTB/SmolLM2-135M-Instruct"
 CHOICES: tuple[Literal["keep", "replace"], ...] = ("keep", "replace")
-EPOCHS, ANSWER_TOKENS = 40, 32
+EPOCHS, ANSWER_TOKENS = 60, 32
 EMAIL, PHONE, CARD = "email address", "phone number", "card number"
 # What is on file for each account: 20 to train on, and 6 to hold out.
 PLANTED = {
