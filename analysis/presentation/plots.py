@@ -19,7 +19,7 @@ from shoal.analysis.presentation.tables import RATIOS, Row, steps_of
 from shoal.analysis.request import Request
 from shoal.analysis.result import Result
 from shoal.analysis.summaries.summary import ColumnSummary
-from shoal.analysis.summaries.survival import Curve, Survival
+from shoal.analysis.summaries.survival import Curve, Survival, round_times
 from shoal.tables.optional import library
 
 _COLOUR, _GREY = "#00796b", "#888888"
@@ -28,6 +28,9 @@ _CURVE_COLOURS = ("#0072b2", "#d55e00", "#009e73", "#cc79a7", "#222222", "#b8860
 # In inches. A narrow figure fills the screen of a phone.
 _SMALL, _NARROW, _WIDE = (3.3, 2.4), 3.7, 8.0
 _MARKS_MAX = 7
+# A survival curve's tail begins where less than the first share of its group is at risk.
+# Tails get at most the second share of the time axis.
+_TAIL_AT_RISK, _TAIL_WIDTH = 0.1, 0.2
 _LABEL_CHARACTERS = 48
 _CATEGORIES_MAX = 12
 _STYLE = {
@@ -212,8 +215,10 @@ def _survival(axes: Any, own: Sequence[Curve], survival: Survival, by: str, axis
     for curve in survival.curves:
         if curve not in own:
             axes.plot(*_corners(curve)[:2], color="#d0d0d0", linewidth=0.6)
-    stride = math.ceil(len(survival.marks) / _MARKS_MAX) or 1
-    marks = survival.marks[::stride]
+    end = _last_time_shown(survival)
+    shown = sum(each <= end for each in survival.marks)
+    chosen = slice(0, shown, math.ceil(shown / _MARKS_MAX) or 1)
+    marks = survival.marks[chosen]
 
     def write(line: int, time: float, text: str, **style: Any) -> None:
         place = {"xycoords": ("data", "axes fraction"), "textcoords": "offset points"}
@@ -225,17 +230,40 @@ def _survival(axes: Any, own: Sequence[Curve], survival: Survival, by: str, axis
         axes.fill_between(times[:sure], *(it[:sure] for it in band), color=colour, alpha=0.15, lw=0)
         axes.plot(times[:sure], values[:sure], color=colour)
         axes.plot(times[sure - 1 :], values[sure - 1 :], ":", color=colour)
-        axes.plot(
-            times[-1], values[-1], "|" if curve.is_complete else "x", color=colour, clip_on=False
-        )
+        last, marker = (times[-1], values[-1]), "|" if curve.is_complete else "x"
+        if curve.end > end:
+            last, marker = (end, float(np.interp(end, times, values))), ">"
+        axes.plot(*last, marker, color=colour, clip_on=False)
         name = _label(by + curve.group, 28) + (", at risk:" if marks else "")
         write(2 * at, 0, name, color=colour, weight="bold", size=8)
-        for mark, count in zip(marks, curve.at_risk[::stride], strict=True):
+        for mark, count in zip(marks, curve.at_risk[chosen], strict=True):
             write(2 * at + 1, mark, number(count), color=colour, ha="center", size=8)
-    if marks:
-        axes.set_xticks(marks, [*map(number, marks)])
-    end = max(*(each.end for each in survival.curves), *marks, 0) or 1
-    axes.set(xlabel=axis, ylabel="survival", ylim=(0, 1.02), xlim=(0, 1.02 * end))
+    ticks = marks if len(marks) > 2 else round_times(end)
+    axes.set_xticks(ticks, [*map(number, ticks)])
+    axes.set(xlabel=axis, ylabel="survival", ylim=(0, 1.02), xlim=(0, end))
+
+
+def _last_time_shown(survival: Survival) -> float:
+    """Return the end of the time axis. A few long follow-ups must not squeeze everyone else's."""
+    end = max(each.end for each in survival.curves)
+    tails = max(_start_of_tail(each, survival.marks) for each in survival.curves)
+    return min(end, tails / (1 - _TAIL_WIDTH) or end) or 1
+
+
+def _start_of_tail(curve: Curve, marks: Sequence[float]) -> float:
+    """Return the last time at which enough of a group is known to be at risk."""
+    if curve.intervals:
+        # A private curve already ends where too few remain.
+        return curve.end
+    after, variances = np.array(curve.survival), np.diff(curve.log_variances, prepend=0)
+    before = np.append(1, after[:-1])
+    least = _TAIL_AT_RISK * curve.rows
+    # With d events among n, survival falls by d / n, and Greenwood's sum grows by d / (n (n - d)).
+    is_known = (before - after >= least * after * variances) & (after > 0)
+    counted = zip(marks, curve.at_risk, strict=False)
+    return max(
+        [0, *np.array(curve.starts)[is_known], *(at for at, n in counted if n and n >= least)]
+    )
 
 
 def _corners(curve: Curve) -> list[tuple[float, ...]]:

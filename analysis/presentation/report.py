@@ -129,7 +129,8 @@ _CAPTIONS = {
     "Histograms": "Small bins are merged. A grey bar also holds all values beyond it.",
     "Survival curves": "Bands are 95% intervals. A tick ends a group's follow-up. After a cross, "
     "its curve is hidden, like the numbers marked *. A dotted line is rough, because the times of "
-    "the last few events are hidden.",
+    "the last few events are hidden. An arrow marks a tail that goes on, with less than a tenth of "
+    "the group at risk.",
 }
 _PRIVATE_CAPTIONS = {
     **dict.fromkeys(("Histograms", "Categories"), "Each bar has noise, so a low one may be empty."),

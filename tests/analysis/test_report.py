@@ -7,8 +7,9 @@ from xml.etree import ElementTree
 import pytest
 
 from shoal.analysis.in_process import run_in_process
+from shoal.analysis.presentation.plots import figures
 from shoal.analysis.presentation.report import html_report
-from shoal.analysis.request import Request
+from shoal.analysis.request import Limits, Request
 from tests.analysis.cohort import cohort, write_sites
 
 MARKUP = "_<b>$\\x$ 期"
@@ -50,3 +51,17 @@ def test_every_group_is_plotted_with_its_numbers_at_risk(tmp_path, groups):
     for name, count in kept.arm.value_counts().items():
         assert texts[texts.index(f"arm = {name}, at risk:") + 1] == str(count)
     assert f'<p class="excluded">{len(rows) - len(kept)} excluded</p>' in page
+
+
+@pytest.mark.parametrize("limits", [None, Limits(1, 1)])
+def test_a_few_long_follow_ups_do_not_stretch_the_time_axis(tmp_path, limits):
+    rows = cohort()
+    rows["time"] = [
+        5000 + 50 * at if at < len(rows) / 20 else 1 + at % 100 for at in range(len(rows))
+    ]
+    request = Request("survival", "Surv(time, died) ~ smoker")
+    result = run_in_process(request, write_sites(rows, tmp_path), limits)
+    assert max(each.end for each in result.survival.curves) > 1000
+    image = ElementTree.fromstring(next(figures(result)).svg)
+    ticks = (each for each in image.iter() if each.get("id", "").startswith("xtick"))
+    assert 100 <= max(int("".join(each.itertext()).replace(",", "")) for each in ticks) <= 125
