@@ -11,11 +11,13 @@ from shoal.jobs.view import (
     Facts,
     final_metrics,
     has_ended,
+    participants,
     sample_of,
     scope_of,
-    site_names,
 )
 from shoal.node.common.errors import UserError
+from shoal.node.storage.checkpoint_dirs import best_height
+from shoal.node.storage.genesis import load_document
 from shoal.node.telemetry.mesh_view import TEXT_MAX, Snapshot, clean
 from shoal.node.telemetry.run_store import read_run, runs_of
 from shoal.node.telemetry.run_summary import configuration, differing
@@ -30,11 +32,14 @@ class Recorded(NamedTuple):
     Attributes:
         curve: Validation losses, each after the tokens or examples that all sites had trained on.
         settings: Those that `shoal runs compare` compares.
+        best: The height of the best checkpoint.
     """
 
     curve: Sequence[tuple[int, float]] = ()
     settings: Mapping[str, Any] = {}
     unit: str = "examples"
+    labels: Sequence[str] = ()
+    best: int | None = None
 
 
 class RunLogs:
@@ -59,6 +64,10 @@ class RunLogs:
                 run = read_run(path)
                 found = found._replace(settings=configuration(run), unit=run.began.unit)
                 break
+        with suppress(UserError):
+            labels = load_document(place / "genesis")[0].workload.scored_labels
+            found = found._replace(labels=labels)
+        found = found._replace(best=best_height(place))
         if has_ended(job):
             self._final[job["id"]] = found
         return found
@@ -76,12 +85,15 @@ def comparisons(jobs: Sequence[Facts], recorded: Sequence[Recorded]) -> list[Sna
 def _comparison(dataset: str, group: Sequence[tuple[Facts, Recorded]]) -> Snapshot:
     names = [*dict.fromkeys(name for job, _ in group for name in final_metrics(job))]
     names.sort(key=lambda name: name == "loss")
-    settings = {"sites": [_participants(job) for job, _ in group]}
+    settings = {"sites": [", ".join(participants(job)) for job, _ in group]}
     settings |= differing([own.settings for _, own in group])
+    # The page names the labels that differ between the selected jobs.
+    settings.pop("model.labels", None)
+    common = set[str].intersection(*({*own.labels} for _, own in group))
     return {
         "dataset": clean(dataset),
         "metrics": [clean(metric_title(name)) for name in names],
-        "jobs": [_result(job, own, names) for job, own in group],
+        "jobs": [_result(job, own, names, common) for job, own in group],
         "settings": [
             {"name": clean(name), "values": [*map(_text, values)]}
             for name, values in settings.items()
@@ -89,7 +101,7 @@ def _comparison(dataset: str, group: Sequence[tuple[Facts, Recorded]]) -> Snapsh
     }
 
 
-def _result(job: Facts, own: Recorded, names: Sequence[str]) -> Snapshot:
+def _result(job: Facts, own: Recorded, names: Sequence[str], common: set[str]) -> Snapshot:
     metrics = final_metrics(job)
     return {
         "name": clean(job["name"]),
@@ -97,12 +109,9 @@ def _result(job: Facts, own: Recorded, names: Sequence[str]) -> Snapshot:
         "sample": sample_of(job, own.unit) if metrics else "",
         "scope": scope_of(job) if metrics else "",
         "points": own.curve,
+        "has_model": job["state"] == "finished",
+        "labels": [clean(each) for each in own.labels if each not in common],
     }
-
-
-def _participants(job: Facts) -> str:
-    names = site_names(job)
-    return ", ".join(sorted(names[it["node_id"]] for it in job["sites"] if it["takes_part"]))
 
 
 def _text(value: object) -> str:

@@ -52,6 +52,8 @@ class Models:
         """`place_of` returns the directory that a request is about; it blocks."""
         self._place_of, self._opened = place_of, AsyncExitStack()
         self._loaded: tuple[Path, ASGIApp] | None = None
+        # The directory whose model is being loaded.
+        self.loading: Path | None = None
         self._users, self._changed, self._exporting = 0, asyncio.Condition(), asyncio.Lock()
 
     def routes(self, prefix: str) -> list[Route]:
@@ -84,8 +86,12 @@ class Models:
         async with self._changed:
             await self._changed.wait_for(lambda: loaded() or not self._users)
             if (app := loaded()) is None:
-                await self.aclose()
-                self._loaded = place, (app := await self._open(place))
+                self.loading = place
+                try:
+                    await self.aclose()
+                    self._loaded = place, (app := await self._open(place))
+                finally:
+                    self.loading = None
             self._users += 1
         try:
             yield app

@@ -13,6 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import uvicorn
+from pydantic import BaseModel, ValidationError
 from starlette.applications import Starlette
 from starlette.middleware import Middleware
 from starlette.middleware.trustedhost import TrustedHostMiddleware
@@ -29,8 +30,8 @@ from shoal.node.common.web_page import WithHeaders, page_files
 from shoal.training.errors import TrainingError
 
 PAGE = Path(__file__).parent / "page"
-# A job has the same page as the mesh, and its routes are below this path.
-OF_JOB = "/jobs/{job}"
+# A job and a release have the same page as the mesh, and their routes are below these paths.
+OF_JOB, OF_RELEASE = "/jobs/{job}", "/releases/{release}"
 READERS_MAX = 32
 NO_TOKEN = "Open the address that `shoal dashboard` has printed, including its token."
 FAILURES = (UserError, TrainingError, OSError)
@@ -39,6 +40,14 @@ FAILURES = (UserError, TrainingError, OSError)
 def refusal(error: object, status: int = 400, **facts: object) -> Response:
     """Return an error in the format of `shoal serve`."""
     return JSONResponse({"error": {"message": str(error), **facts}}, status)
+
+
+async def body_of[T: BaseModel](request: Request, form: type[T]) -> T:
+    """Parse what a page has posted; raises UserError."""
+    try:
+        return form.model_validate_json(await request.body())
+    except ValidationError as error:
+        raise UserError(f"the decision is invalid: {error.errors()[0]['msg']}") from None
 
 
 class _RequireToken:
@@ -89,7 +98,10 @@ def make_app(
     app = Starlette(
         routes=[
             *routes,
-            Route(f"{OF_JOB}/", lambda _: FileResponse(PAGE / "index.html")),
+            *(
+                Route(f"{each}/", lambda _: FileResponse(PAGE / "index.html"))
+                for each in (OF_JOB, OF_RELEASE)
+            ),
             Mount("/", page_files(PAGE)),
         ],
         middleware=[

@@ -5,6 +5,7 @@ The jobs are on disk, so the node need not be running.
 
 import asyncio
 import hashlib
+import secrets
 import time
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import aclosing, asynccontextmanager, suppress
@@ -13,7 +14,7 @@ from pathlib import Path
 from threading import Lock
 from typing import TYPE_CHECKING, Any, Literal
 
-from pydantic import BaseModel, ConfigDict, ValidationError
+from pydantic import BaseModel, ConfigDict
 from starlette.requests import Request
 from starlette.responses import HTMLResponse, JSONResponse, Response
 from starlette.routing import Route
@@ -24,7 +25,7 @@ from shoal.dashboard.job_page import job_page
 from shoal.dashboard.loss_curves import Point
 from shoal.dashboard.mesh_poller import MeshWatch, Target, find_target
 from shoal.dashboard.models import Models, use_of
-from shoal.dashboard.server import FAILURES, OF_JOB, events, refusal
+from shoal.dashboard.server import FAILURES, OF_JOB, OF_RELEASE, body_of, events, refusal
 from shoal.jobs.view import ENDED_SHOWN, Facts, current, job_rows, site_names
 from shoal.node.common.errors import UserError
 from shoal.node.settings.node_settings import CONFIG_NAME
@@ -39,6 +40,17 @@ REPORT_POLICY = (
     "default-src 'none'; img-src data:; style-src 'unsafe-inline'; frame-ancestors 'self'; "
     "sandbox allow-same-origin"
 )
+ACTIONS = ("check", "accept", "decline")
+
+
+class Scoring(BaseModel):
+    """Jobs to score on the same rows of a dataset: at this site, or at all of their sites."""
+
+    model_config = ConfigDict(extra="forbid", strict=True)
+
+    dataset: str
+    models: list[str]
+    everywhere: bool = False
 
 
 class Decision(BaseModel):
@@ -74,16 +86,16 @@ async def site_routes(
         yield [Route("/state", lambda _: JSONResponse({}))]
         return
     site = _Site(node, watch, beside)
-    async with aclosing(Models(site.place)) as models:
+    async with aclosing(site.models) as models:
         yield [
             Route("/state", site.overview),
             Route(f"{OF_JOB}/state", site.job),
             Route(f"{OF_JOB}/events", site.training),
             Route(f"{OF_JOB}/report", site.report),
-            *(
-                Route(f"{OF_JOB}/{each}", site.decide, methods=["POST"])
-                for each in ("check", "accept", "decline")
-            ),
+            *(Route(f"{OF_JOB}/{each}", site.decide, methods=["POST"]) for each in ACTIONS),
+            Route("/score", site.score, methods=["POST"]),
+            Route(f"{OF_RELEASE}/state", site.release),
+            *(Route(f"{OF_RELEASE}/{each}", site.sign, methods=["POST"]) for each in ACTIONS),
             *models.routes(""),
             *models.routes(OF_JOB),
         ]
@@ -96,6 +108,7 @@ class _Site:
         self._node, self._watch, self._beside = node, watch, beside
         # Neither loading a model nor Matplotlib is safe in several threads.
         self._logs, self._checking, self._drawing = RunLogs(), Lock(), Lock()
+        self.models = Models(self.place)
 
     def place(self, request: Request) -> Path:
         """Return the directory of the job that a request names, or else the node's."""
@@ -103,13 +116,14 @@ class _Site:
         return open_jobs(self._node).directory(job) if job else self._node
 
     def overview(self, request: Request) -> Response:
-        state: dict[str, Any] = {"use": use_of(self._node)}
+        state = self._model_state(self._node)
         # The recorded losses are worth showing even if the genesis cannot be read.
         with suppress(UserError):
             state["no_model"] = not load_document(self._node / "genesis")[0].has_run
         if not (self._node / "jobs.db").is_file():
             return _state(request, state | {"jobs": []})
         from shoal.dashboard.releases import releases_view
+        from shoal.dashboard.same_rows import scored_together
 
         try:
             jobs = open_jobs(self._node).list()
@@ -120,7 +134,9 @@ class _Site:
             self._watch.names.update(site_names(job))
         shown = current(jobs, ENDED_SHOWN)
         state["jobs"] = job_rows(shown)
-        state["comparisons"] = comparisons(shown, [*map(self._logs.of, shown)])
+        state["comparisons"] = comparisons(shown, recorded := [*map(self._logs.of, shown)])
+        best = {job["id"]: each.best for job, each in zip(shown, recorded, strict=True)}
+        state["evaluations"] = scored_together(jobs, best)
         return _state(request, state)
 
     def _show(self, request: Request) -> Facts:
@@ -135,7 +151,47 @@ class _Site:
             "has_losses": bool(recorded.curve),
             "has_report": job["has_report"] and job["state"] == "finished" and is_result(place),
         }
-        return _state(request, {"job": page, "use": use_of(place)})
+        return _state(request, {"job": page, **self._model_state(place)})
+
+    def _model_state(self, place: Path) -> dict[str, Any]:
+        return {"use": use_of(place), "is_loading": self.models.loading == place}
+
+    def release(self, request: Request) -> Response:
+        from shoal.dashboard.releases import releases_view
+
+        name, jobs = request.path_params["release"], open_jobs(self._node).list()
+        for each in releases_view(self._node, {it["id"]: it["name"] for it in jobs}):
+            if each["name"] == name:
+                return _state(request, {"release": each})
+        raise UserError(f"this site knows no release {name}")
+
+    async def sign(self, request: Request) -> Response:
+        from shoal.dashboard.releases import Signing, decide
+
+        signing, action = await body_of(request, Signing), request.url.path.rpartition("/")[2]
+
+        def work() -> list[str]:
+            with self._checking:
+                return decide(self._node, request.path_params["release"], action, signing)
+
+        return JSONResponse({"lines": await asyncio.to_thread(work)})
+
+    async def score(self, request: Request) -> Response:
+        return await asyncio.to_thread(self._score, await body_of(request, Scoring))
+
+    def _score(self, scoring: Scoring) -> Response:
+        notes: list[str] = []
+        jobs = open_jobs(self._node, notes.append)
+        sites = {jobs.site.id}
+        for name in scoring.models if scoring.everywhere else ():
+            sites.update(it["node_id"] for it in jobs.show(name)["sites"] if it["takes_part"])
+        # Sites that have left the mesh cannot be asked.
+        if members := self._watch.snapshot.get("members"):
+            sites &= {jobs.site.id, *(each["id"] for each in members)}
+        # Another site may be choosing a name at the same moment.
+        name = f"scores-{secrets.token_hex(3)}"
+        jobs.propose_evaluation(name, scoring.models, dataset=scoring.dataset, sites=sorted(sites))
+        return JSONResponse({"name": name, "lines": notes})
 
     async def training(self, request: Request) -> Response:
         def target(job: Facts) -> Target:
@@ -158,10 +214,7 @@ class _Site:
             return HTMLResponse(report(), headers={"Content-Security-Policy": REPORT_POLICY})
 
     async def decide(self, request: Request) -> Response:
-        try:
-            decision = Decision.model_validate_json(await request.body())
-        except ValidationError as error:
-            raise UserError(f"the decision is invalid: {error.errors()[0]['msg']}") from None
+        decision = await body_of(request, Decision)
         action = request.url.path.rpartition("/")[2]
         return await asyncio.to_thread(self._decide, request.path_params["job"], action, decision)
 

@@ -123,8 +123,17 @@ def scope_of(job: Facts) -> str:
     if validation["is_private"]:
         return "this site only"
     names = sorted(known.get(it["node_id"], it["name"]) for it in validation["by_member"])
-    is_named = len(names) == validation["members"]
-    return clean(", ".join(names), TEXT_MAX) if is_named else f"{validation['members']} sites"
+    if len(names) != (count := validation["members"]):
+        # A secure sum says only how many of the job's sites are in it.
+        names = participants(job)
+    listed = ", ".join(names)
+    return clean(listed if len(names) == count else f"{count} of {listed}", TEXT_MAX)
+
+
+def participants(job: Facts) -> list[str]:
+    """Return the names of the sites that take part in a job."""
+    names = site_names(job)
+    return sorted(names[each["node_id"]] for each in job["sites"] if each["takes_part"])
 
 
 def without_advice(detail: str) -> str:

@@ -89,19 +89,20 @@ async function openReport(name) {
   byId("download").onclick = () => set(html("a"), { download: `${name}.html`, href: URL.createObjectURL(file) }).click();
 }
 
-async function decide(event) {
+// Sends a decision, with the form's fields and `more`, to the action that its button names.
+export async function submit(event, path, more, meanwhile, done) {
   event.preventDefault();
   const { target: form, submitter: button } = event;
-  const [label, buttons] = [button.textContent, byId("decision").querySelectorAll("button")];
+  const [label, buttons] = [button.textContent, form.closest(".choices").querySelectorAll("button")];
   const tell = (kind, lines) => prose(set(byId("answered"), { class: `stored ${kind}` }), lines.map(capital).join("\n"));
   const given = Object.fromEntries([...new FormData(form)].filter(([, value]) => value));
   if (given.agrees) given.agrees = true;
   for (const each of buttons) each.disabled = true;
-  say(button, MEANWHILE[button.value]);
+  say(button, meanwhile[button.value]);
   tell("", []);
   try {
-    const { lines } = await (await ask(`/jobs/${id}/${button.value}`, given)).json();
-    tell("good", [DONE[button.value], ...lines]);
+    const { lines } = await (await ask(path + button.value, { ...given, ...more })).json();
+    tell("good", [done[button.value], ...lines]);
   } catch (error) {
     if (error.options) askFor(error.options);
     tell(error.options ? "warn" : "bad", [error.options ? "This job needs your permission for a model or for code. Confirm what is now filled in above, and try again." : error.message]);
@@ -123,4 +124,4 @@ function askFor(options) {
   }
 }
 
-byId("decision").addEventListener("submit", decide);
+byId("decision").addEventListener("submit", (event) => submit(event, `/jobs/${id}/`, {}, MEANWHILE, DONE));

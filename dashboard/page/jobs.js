@@ -1,11 +1,13 @@
 // The site's jobs, and for each dataset a comparison of the models that were trained on it.
 
 import { EDGE, exact, legendEntry, range, tickMarks, ticks } from "./chart.js";
+import { drawVerdicts } from "./choice.js";
 import { byId, count, heads, html, keyed, loss, prose, rows, say, set, svg } from "./dom.js";
 
 const HEIGHT = 220;
+const LABELS_SHOWN = 30;
 // How many jobs are compared at first, and at most, which is one for each colour.
-const [COMPARED, COMPARED_MAX] = [3, 6];
+const [COMPARED, COMPARED_MAX] = [2, 6];
 const TONES = { proposed: "unknown", queued: "unknown", running: "alive", waiting: "suspect", finished: "ended", stopped: "suspect", failed: "dead" };
 // The names of the jobs that the user has chosen to compare, by dataset.
 const chosen = new Map();
@@ -50,12 +52,18 @@ function drawComparison(section, { dataset, metrics, jobs, settings }) {
   const compared = jobs.filter((job) => names.includes(job.name));
   drawChoice(section.querySelector("fieldset"), dataset, jobs, compared);
   section.querySelector(".settings").hidden = jobs.length < 2;
-  drawSettings(section.querySelector(".settings"), compared, settings.map(({ name, values }) =>
-    [name, ...compared.map((job) => values[jobs.indexOf(job)])]));
+  drawVerdicts(section.querySelector(".choice"), dataset, compared.filter((job) => job.has_model).map((job) => job.name), view.evaluations ?? []);
+  const ownLabels = (job) => listed(job.labels.filter((label) => compared.some((other) => !other.labels.includes(label))));
+  drawSettings(section.querySelector(".settings"), compared, [
+    ["labels that differ", ...compared.map(ownLabels)],
+    ...settings.map(({ name, values }) => [name, ...compared.map((job) => values[jobs.indexOf(job)])]),
+  ]);
   const curves = compared.filter((job) => job.points.length);
   section.querySelector("figure").hidden = !curves.length;
   if (curves.length) drawCurves(section.querySelector("figure"), curves);
 }
+
+const listed = (labels) => labels.slice(0, LABELS_SHOWN).join(", ") + (labels.length > LABELS_SHOWN ? ` and ${labels.length - LABELS_SHOWN} more` : "");
 
 function drawChoice(fieldset, dataset, jobs, compared) {
   fieldset.hidden = jobs.length < 2;

@@ -6,8 +6,8 @@ import { drawGraph } from "./graph.js";
 import { drawJob, jobStatus } from "./job.js";
 import { drawJobs } from "./jobs.js";
 import { offerModel } from "./model.js";
-import { drawReleases } from "./releases.js";
-import { follow, isOfJob } from "./server.js";
+import { drawRelease, drawReleases, releaseStatus } from "./releases.js";
+import { follow, isOfJob, isOfRelease } from "./server.js";
 
 const NEWS_MAX = 50;
 const NEIGHBOURS_NAMED = 8;
@@ -21,7 +21,7 @@ let trouble = "";
 let stored = {};
 
 document.body.classList.toggle("of-job", isOfJob);
-document.body.classList.toggle("unheard", isOfJob);
+document.body.classList.toggle("unheard", isOfJob || isOfRelease);
 follow({
   state: showStored,
   mesh: showMesh,
@@ -50,9 +50,10 @@ function line(kind, text, sentence = "") {
 function showStored(state) {
   stored = state;
   if (isOfJob) drawJob(state.job);
+  else if (isOfRelease) drawRelease(state.release);
   else drawJobs(state);
   if (state.releases) drawReleases(state.releases);
-  offerModel(state.use);
+  offerModel(state);
   show();
 }
 
@@ -69,7 +70,7 @@ function showMesh({ mesh, entries }) {
 }
 
 function show() {
-  const { job } = stored;
+  const { job, release } = stored;
   // The status of a job's process would be stale once the job has ended or is queued again.
   if (job && (!job.is_live || trouble)) latest = undefined;
   document.body.classList.toggle("no-model", Boolean(latest?.no_model ?? stored.no_model));
@@ -78,6 +79,9 @@ function show() {
   if (job) {
     byId("history").hidden = !latest && !job.has_losses;
     line(...jobStatus(job, latest));
+  } else if (release) {
+    byId("history").hidden = true;
+    line(...releaseStatus(release));
   } else if (trouble) {
     // Nodes may stop when their run has finished.
     if (!latest?.done) line("bad", "no node answers", trouble);
@@ -90,7 +94,7 @@ function show() {
   const unit = (latest ?? job)?.unit ?? "tokens";
   for (const each of document.querySelectorAll(".unit")) say(each, each.textContent.replace(/tokens|examples/, unit));
   if (!latest) {
-    if (job || trouble) say(byId("mesh"), "");
+    if (job || release || trouble) say(byId("mesh"), "");
     drawLoss(job ?? { members: [] });
     return;
   }

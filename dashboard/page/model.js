@@ -2,15 +2,18 @@
 
 import { openChat } from "./chat.js";
 import { byId, html, say } from "./dom.js";
-import { ask, token } from "./server.js";
+import { ask, refresh, token } from "./server.js";
 
 const FILES = { "image-classification": "image/*", "automatic-speech-recognition": "audio/*" };
 const NUMBERS_SHOWN = 8;
+const SOON_MS = 200;
+const LOADING = "Loading the model. Later answers will be faster.";
 let task = "";
 
 // `use` is "chat", a built-in task, or nothing.
-export function offerModel(use = "") {
+export function offerModel({ use = "", is_loading: isLoading = false }) {
   task = use;
+  for (const each of document.querySelectorAll(".loading")) say(each, isLoading ? LOADING : "");
   byId("chat").hidden = use !== "chat";
   byId("trial").hidden = !use || use === "chat";
   const fields = { first: !FILES[use], second: use.includes("-pair-"), file: FILES[use] };
@@ -22,7 +25,10 @@ async function busy(button, meanwhile, problem, work) {
   const label = button.textContent;
   say(button, meanwhile).disabled = true;
   say(byId(problem), "");
+  // The page should learn at once whether the model has to be loaded first.
+  setTimeout(refresh, SOON_MS);
   await work().catch((error) => say(byId(problem), error.message));
+  refresh();
   say(button, label).disabled = false;
 }
 

@@ -6,6 +6,7 @@ const BUSY_SHARE = 0.1;
 const PAUSE_MAX_MS = 5000;
 
 export const isOfJob = location.pathname.startsWith("/jobs/");
+export const isOfRelease = location.pathname.startsWith("/releases/");
 // Unlike a cookie, this storage is closed to servers on other ports.
 export const token = new URLSearchParams(location.search).get("token") ?? localStorage.getItem("token") ?? "";
 export const withToken = (path) => `${path}?token=${encodeURIComponent(token)}`;
@@ -51,7 +52,7 @@ export async function refresh() {
     if (location.search) history.replaceState(null, "", location.pathname + location.hash);
     page.state(state);
     const { job } = state;
-    openStream(document.hidden || (job && !job.is_live && !job.has_losses) ? undefined : (job?.is_live ?? true));
+    openStream(document.hidden || isOfRelease || (job && !job.is_live && !job.has_losses) ? undefined : (job?.is_live ?? true));
   }
   const pause = Math.max(PAUSE_MS, Math.min(PAUSE_MAX_MS, (performance.now() - began) / BUSY_SHARE));
   if (!document.hidden) timer = setTimeout(refresh, pause);

@@ -78,7 +78,8 @@ def _recitation(site: Site, jobs: JobsById, release: Release, step: Step) -> Fac
         return None
     if step in release.awaiting():
         command = f"shoal release show {site.directory} {release.name}"
-        untested = {"recites": None, "text": f"not tested yet; `{command}` does that"}
+        text = f"not tested yet; `{command}` does that"
+        untested = {"recites": None, "text": text, "is_due": True}
         return recitation.stored(site, step.model) or untested
     return recitation.stored(site, step.model)
 

@@ -105,6 +105,8 @@ def test_everything_but_the_files_of_the_page_needs_the_printed_token(tmp_path: 
     (home,) = create_small_mesh(tmp_path / "mesh", nodes=1)
     read = ("state", "events", "v1/models", "jobs/a/state", "jobs/a/events", "jobs/a/report")
     actions = ("export", "predict", "jobs/a/accept", "jobs/a/decline", "jobs/a/check")
+    read += ("releases/a/state",)
+    actions += ("score", "releases/a/accept", "releases/a/decline", "releases/a/check")
     with dashboard(str(home)) as page:
         for method, paths in (("GET", read), ("POST", actions)):
             # An address alone, which a link or a form can hold, is never enough for an action.

@@ -1,12 +1,14 @@
 """The list of jobs, their pages and their comparison, and a mesh without a model."""
 
 import json
+from dataclasses import replace
 from pathlib import Path
 
 from shoal.analysis.scoring.result import WORSE, Estimate, Evaluation, Metric, ModelId, Scores
 from shoal.analysis.scoring.text import evaluation_lines
 from shoal.dashboard.job_comparison import Recorded, RunLogs, comparisons
 from shoal.dashboard.job_page import job_page
+from shoal.dashboard.same_rows import scored_together
 from shoal.jobs.view import current, job_row, job_rows, scope_of
 from shoal.node.telemetry.mesh_state import mesh_state, why_late
 from shoal.node.telemetry.mesh_view import Answer, snapshot
@@ -45,8 +47,40 @@ def test_jobs_are_compared_only_with_those_on_the_same_dataset() -> None:
 def test_a_result_says_whose_data_it_covers() -> None:
     private, summed = example_job("a", {"loss": 1.0}), example_job("b", {"loss": 1.0})
     private["outcome"]["validation"]["is_private"] = True
-    summed["outcome"]["validation"] |= {"members": 3, "by_member": []}
-    assert [scope_of(summed), scope_of(private)] == ["3 sites", "this site only"]
+    summed["outcome"]["validation"] |= {"members": 2, "by_member": []}
+    assert [scope_of(summed), scope_of(private)] == ["north, south", "this site only"]
+    summed["sites"].append(example_site("west"))
+    assert scope_of(summed) == "2 of north, south, west"
+
+
+def test_a_comparison_leaves_out_the_labels_that_all_jobs_have() -> None:
+    jobs = [example_job(name, {"loss": 1.0}) for name in ("first", "second")]
+    recorded = [
+        Recorded(settings={"model.labels": "2: fee, card"}, labels=("fee", "card")),
+        Recorded(settings={"model.labels": "3: fee, card, loan"}, labels=("fee", "card", "loan")),
+    ]
+    (found,) = comparisons(jobs, recorded)
+    assert [each["labels"] for each in found["jobs"]] == [["loan"], []]
+    assert [each["name"] for each in found["settings"]] == ["sites"]
+
+
+def test_only_an_evaluation_of_the_best_checkpoints_stands_for_its_jobs() -> None:
+    jobs = [example_job(name, {"loss": 1.0}) for name in ("first", "second", "test")]
+    first, second = (each["id"] for each in jobs[:2])
+    values = (Estimate(0.9, 0.8, 1.0), Estimate(0.5, 0.4, 0.6))
+    scores = Scores(80, (Metric("accuracy", values, (Estimate(-0.4, -0.5, -0.3),), (WORSE,)),))
+    models = (ModelId(first, "first", "1", 8), ModelId(second, "second", "2", 3))
+    result = Evaluation("tickets", models, ("north", "south"), scores, ("north", "south"))
+    assert scored_together(jobs, {}) == []
+    own = {"scores": replace(scores, records=30).to_json()}
+    jobs[2]["outcome"] = {"evaluation": result.to_json(), "own": own}
+    (found,) = scored_together(jobs, {first: 8, second: 3})
+    assert found["models"] == ["first", "second"]
+    assert [(it["sites"], it["records"], it["verdicts"]) for it in found["places"]] == [
+        ("north, south", "80", ["", "worse"]),
+        ("this site", "30", ["", "worse"]),
+    ]
+    assert scored_together(jobs, {first: 8, second: 5})[0]["models"] == ["first", "second:3"]
 
 
 def test_sites_keep_their_names_in_a_result_that_was_written_after_a_restart() -> None:
