@@ -39,6 +39,10 @@ FIXED_FACTOR, ALIGNED_FACTOR, NARROW_WIDTH, WIDE_UNITS = 7 / 3, 5 / 3, 384, 2 * 
 # With a separate optimiser for the output layer, the rate falls above this hidden size instead.
 # A step of that layer has the norm HEAD_STEP, divided by the norm of the features.
 SEPARATE_WIDTH, HEAD_STEP = 768, 10.0
+# The rate of a continuation's new rows, divided by the squared norm of the features.
+NEW_ROWS_RATE = 40.0
+# The weight of the squared relative change of features that a continuation should keep.
+TASK_RETENTION, LANGUAGE_RETENTION = 40.0, 16.0
 # The rates of a language model and of its adapters. They fall with the square root of its size
 # above TUNED_PARAMETERS, which gives about the rates of Dettmers et al. (2023) for large models.
 LANGUAGE_RATE, ADAPTERS_RATE, TUNED_PARAMETERS = 1e-4, 1e-3, 135_000_000
@@ -128,6 +132,11 @@ class TaskFacts:
     heads: Sequence[str] = ()
     # Whether an encoder classifies single texts.
     is_text_encoder: bool = False
+    # Whether the model already does this task, and whether an earlier mesh has taught it that.
+    is_tuned: bool = False
+    continues: bool = False
+    # The rows that are added to its output layer.
+    new_outputs: int = 0
 
 
 def for_task(facts: TaskFacts, given: Mapping[str, Any]) -> Choices:
@@ -152,9 +161,14 @@ def for_task(facts: TaskFacts, given: Mapping[str, Any]) -> Choices:
     if not facts.has_budget:
         batch = fields.choose("batch", batch, "about 200 steps per member, also after others join")
     _momentum(fields, is_default and not facts.has_budget)
+    retains = facts.is_tuned and _retention(fields, TASK_RETENTION, given, facts.continues)
     # DP-SGD samples its own batches, but a linear probe needs its frozen tensors left out.
     fine_tunes = head == PROBE or not facts.has_budget
-    choices = fields.choices(fine_tunes=fine_tunes, batch_follows_data="batch" not in given)
+    choices = fields.choices(
+        fine_tunes=fine_tunes,
+        batch_follows_data="batch" not in given,
+        new_outputs=facts.new_outputs if retains and is_fixed else 0,
+    )
 
     factor, why = _rate_factor(facts, head, trained, is_wide=is_wide)
     rate = float(f"{TASK_RATES[trained] * facts.rate_share * factor:.2g}")
@@ -208,8 +222,10 @@ def _rate_factor(facts: TaskFacts, head: str, trained: str, *, is_wide: bool) ->
 
 
 def with_head_step(choices: Choices, feature_norm: float) -> Choices:
-    """Complete a recipe with a SEPARATE head, given the norm of that layer's inputs."""
-    step = HEAD_STEP / max(1.0, feature_norm) / choices.mesh["learning_rate"]
+    """Complete a recipe with a SEPARATE head or new rows, given the norm of that layer's inputs."""
+    norm = max(1.0, feature_norm)
+    step = NEW_ROWS_RATE / norm**2 if choices.recipe.new_outputs else HEAD_STEP / norm
+    step /= choices.mesh["learning_rate"]
     return choices._replace(recipe=replace(choices.recipe, head_step=float(f"{step:.2g}")))
 
 
@@ -221,6 +237,8 @@ class LanguageFacts:
     is_masked: bool = False
     has_adapters: bool = False
     has_budget: bool = False
+    # Whether an earlier mesh has trained it.
+    continues: bool = False
     # Known only once the model is built and the data is read: the root mean square of the adapted
     # weights, and whether members divide one dataset, which does not grow when another joins.
     weight_scale: float = float("inf")
@@ -240,6 +258,8 @@ def for_language_model(facts: LanguageFacts, given: Mapping[str, Any]) -> Choice
         why = "a long system message should not count as new data in each conversation"
         fields.choose("discounts_prompts", is_default, why if is_default else "all tokens count")
     _momentum(fields, is_default)
+    if not facts.is_masked:
+        _retention(fields, LANGUAGE_RETENTION, given, facts.continues)
     choices = fields.choices(fine_tunes=fine_tunes)
 
     rate = ADAPTERS_RATE if facts.has_adapters else LANGUAGE_RATE
@@ -284,6 +304,15 @@ def _momentum(fields: _Fields, is_low: bool) -> None:
         fields.choose("momentum", 0.5, "low, because late deltas already act as momentum")
     else:
         fields.choose("momentum", 0.9, USUAL_MOMENTUM)
+
+
+def _retention(fields: _Fields, usual: float, given: Mapping[str, Any], continues: bool) -> bool:
+    """Choose whether to distil from the initial model. A user may ask for it with any model."""
+    is_usual = continues and given.get("name", DEFAULT) == DEFAULT
+    if not (is_usual or "retention" in given):
+        return False
+    why = "keeps what the earlier model knew, unless the data contradicts it"
+    return fields.choose("retention", usual, why) > 0
 
 
 def _shrinking(choices: Choices) -> Choices:

@@ -26,6 +26,8 @@ RANGES = {
     "batch": (0, 65536),
     "momentum": (0.0, 0.999),
     "head_step": (0.0, 1e9),
+    "new_outputs": (0, 65536),
+    "retention": (0.0, 1000.0),
     "replay": (0.0, 0.9),
     "outer_rate": (0.0, 4.0),
 }
@@ -50,6 +52,8 @@ class Recipe:
     fine_tunes: bool = False
     # AdamW's first beta.
     momentum: float = 0.9
+    # How strongly the initial model's knowledge is kept (training/optional/retention.py).
+    retention: float = 0.0
 
     # How updates are combined: the name of a built-in strategy, or module:Class. The fingerprint
     # of a user's class shows whether a member has installed the same one.
@@ -69,7 +73,10 @@ class Recipe:
     batch: int = 0
     batch_follows_data: bool = True
     head: str = STOCK
-    # With SEPARATE, the norm of the output layer's steps as a multiple of the learning rate.
+    # The last rows of a fixed output layer that are trained nevertheless: a continuation's labels.
+    new_outputs: int = 0
+    # As a multiple of the learning rate: with SEPARATE the norm of the output layer's steps, and
+    # otherwise the rate of the new rows.
     head_step: float = 0.0
     new_pooler: bool = False
     dropout: bool = True

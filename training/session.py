@@ -86,6 +86,7 @@ class TrainingSession:
         if config.activation_checkpointing:
             model.checkpoint_activations()
         self.data, sampler, self.status = self.workload.prepare(model, self._all_data)
+        seam.use_teacher(model, config)
         # Compiling the whole model would take minutes, and be repeated for each number of targets.
         for layer in layers_of(model.module) if config.compile else ():
             layer.compile()

@@ -162,6 +162,8 @@ class SessionConfig(WorkloadSettings):
     account: list[Any] = []
     # In a job, the file for the hashes of the training rows (items.py).
     trained_rows: str = ""
+    # The node directory whose genesis has the weights that `recipe.retention` distils from.
+    teacher: str = ""
 
     @classmethod
     def from_json(cls, values: Mapping[str, Any]) -> Self:

@@ -69,6 +69,8 @@ class ModelRequest:
     lora: Mapping[str, Any] | None = None
     # A file of trained adapters to start from.
     adapters: Path | None = None
+    # Whether an earlier mesh has trained the model.
+    continues: bool = False
     labels: Sequence[str] = ()
     # The number of top layers to fine-tune; 0 for all.
     layers: int | None = None

@@ -63,6 +63,7 @@ def model_request(request: MeshRequest) -> tuple[ModelRequest, Origin]:
         whole_source=request.whole_data,
         lora=lora,
         adapters=adapters,
+        continues=bool(origin),
         labels=request.labels,
         layers=request.layers,
         language=request.language,

@@ -339,6 +339,7 @@ def worker_configuration(
         "schedule_tokens": mesh.schedule_tokens,
         "residual": place_of_residual(train, genesis),
         "spent": list(spent),
+        "teacher": str(settings.node.directory),
     }
 
 

@@ -71,6 +71,7 @@ RECIPE_SETTINGS = {
     "new_pooler": "reinitialise the pooler of a wide text encoder",
     "dropout": "train a classifier with dropout",
     "damps_one_label": "take a smaller step for a batch with one label and a low loss",
+    "retention": "how strongly a continuation keeps what its initial model knew; 0: not at all",
     "augment": "the members' default for `train.augment`",
     "discounts_prompts": "count a long, repeated system message as a few tokens",
 }

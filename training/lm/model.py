@@ -35,6 +35,7 @@ from shoal.training.models.inspection import (
     output_layer,
     replacing_forward,
     text_config,
+    watching,
 )
 from shoal.training.own_rates import TokenLoss
 from shoal.training.scores import MASK_SEED, Score, ScreeningLoss, finite
@@ -171,6 +172,27 @@ class LanguageModel(FlatModel):
         packed: Packed | None = None,
         predicted: torch.Tensor | None = None,
     ) -> torch.Tensor:
+        """Return the summed cross-entropy, and in a continuation's steps the teacher's pull."""
+        teacher, head = self.teacher, output_layer(self.module)
+        if teacher is None or head is None or not torch.is_grad_enabled():
+            return self._cross_entropy(inputs, labels, packed, predicted)
+        expected = torch.full(labels.shape, IGNORE_INDEX)
+        with teacher.teaching(), watching(head) as initial:
+            self._cross_entropy(inputs, labels, packed, expected)
+        with watching(head) as features:
+            total = self._cross_entropy(inputs, labels, packed, predicted)
+        is_known = (expected == labels) & (labels != IGNORE_INDEX)
+        if features[0].shape[1] < labels.shape[1]:
+            is_known = is_known[:, _columns_with_targets(labels)]
+        return total + teacher.pull(features[0], initial[0], to_device(is_known, self.device))
+
+    def _cross_entropy(
+        self,
+        inputs: dict[str, torch.Tensor],
+        labels: torch.Tensor,
+        packed: Packed | None,
+        predicted: torch.Tensor | None,
+    ) -> torch.Tensor:
         """The output layer is expensive, so it runs only where there are targets, if possible.
 
         `predicted` has the shape of `labels`, and receives the most likely token for each target.
@@ -186,11 +208,11 @@ class LanguageModel(FlatModel):
         head = output_layer(self.module)
         # A separate tensor for this gradient would be the largest allocation of a step.
         adding = adding_gradient(head if self.adds_in_place else None)
-        inputs = to_device(inputs, self.device)
+        inputs = to_device({**inputs}, self.device)
         kept = torch.arange(labels.numel()).view_as(labels)
         if head is None or not self.chunks_loss:
             if packed is not None and self.selects_logits:
-                columns = _nonzero((labels != IGNORE_INDEX).any(0))
+                columns = _columns_with_targets(labels)
                 kept, inputs["logits_to_keep"] = kept[:, columns], to_device(columns, self.device)
             with self.autocast(), adding:
                 logits = self.module(**inputs, **self.no_cache).logits.flatten(0, 1).float()
@@ -338,6 +360,10 @@ class LanguageModel(FlatModel):
             return is_close(self.logits(padded, **inputs)[0, 2:], self.logits(padded[:, 2:])[0])
         except Exception:  # The model's code may raise anything.
             return False
+
+
+def _columns_with_targets(labels: torch.Tensor) -> torch.Tensor:
+    return _nonzero((labels != IGNORE_INDEX).any(0))
 
 
 def _nonzero(flags: torch.Tensor) -> torch.Tensor:

@@ -18,6 +18,7 @@ from shoal.training.lm.encoding import FIRST, TARGET
 from shoal.training.lm.model import LanguageModel
 from shoal.training.lm.output_loss import cross_entropy
 from shoal.training.models.config import IGNORE_INDEX
+from shoal.training.models.inspection import output_layer, watching
 from shoal.training.privacy.record_gradients import STATES, Numbers, RecordGradients, Tensors
 from shoal.training.privacy.secure_random import SecureRandom
 
@@ -145,12 +146,27 @@ class TextGradients(RecordGradients):
         return group
 
     def _loss(self, values: Tensors, record: Tensors) -> torch.Tensor:
-        model, cached, labels = self._model, self._activations, record["labels"]
+        labels, teacher = record["labels"], self._model.teacher
+        logits, features = self._at_targets(values, record)
+        total = cross_entropy(logits.float(), labels)
+        if teacher is not None and features:
+            with torch.no_grad():
+                expected, initial = self._at_targets(self._initial, record)
+            total = total + teacher.pull(features[0], initial[0], expected.argmax(-1) == labels)
+        return total / (labels != IGNORE_INDEX).sum().clamp(min=1)
+
+    def _at_targets(
+        self, values: Tensors, record: Tensors
+    ) -> tuple[torch.Tensor, list[torch.Tensor]]:
+        """Return the logits, and the inputs of the output layer if the model exposes it."""
+        model, cached = self._model, self._activations
         inputs = {"input_ids": record["input_ids"][None], **model.no_cache}
         if model.selects_logits:
             inputs["logits_to_keep"] = record["where"]
-        with cached.cache.replaying(record[STATES][None]) if cached else nullcontext():
-            logits = self._output(values, **inputs).logits[0]
-        if not model.selects_logits:
-            logits = logits[record["where"]]
-        return cross_entropy(logits.float(), labels) / (labels != IGNORE_INDEX).sum().clamp(min=1)
+        with (
+            cached.cache.replaying(record[STATES][None]) if cached else nullcontext(),
+            watching(output_layer(model.module)) as features,
+        ):
+            logits = self._output(values, **inputs).logits
+        where = slice(None) if model.selects_logits else record["where"]
+        return logits[0][where], [each[0][where] for each in features]

@@ -127,6 +127,7 @@ class LanguageWorkload(Workload):
             is_masked=masked,
             has_adapters=lora is not None,
             has_budget=request.privacy is not None,
+            continues=request.continues,
         )
         given = request.recipe
         choices = for_language_model(facts, given) if request.base else Choices(for_own_code(given))

@@ -12,7 +12,7 @@ experts. These kept tensors follow the parameters in the vector.
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from typing import Any
+from typing import Any, Protocol
 
 import numpy as np
 import torch
@@ -77,6 +77,25 @@ def _untouched_zeros(size: int, device: torch.device) -> torch.Tensor:
     return torch.zeros(size, device=device)
 
 
+class Teacher(Protocol):
+    """The model that a continuation started from (optional/retention.py)."""
+
+    @property
+    def weights(self) -> Sequence[torch.Tensor]:
+        """Its value of each trained tensor."""
+
+    def teaching(self) -> AbstractContextManager[None]:
+        """Return a context in which the module has these weights, and no gradients."""
+
+    def pull(
+        self, features: torch.Tensor, initial: torch.Tensor, is_known: torch.Tensor
+    ) -> torch.Tensor:
+        """Return the term of the loss for the output layer's inputs, summed over the targets.
+
+        `initial` are the teacher's inputs, and `is_known` says which targets it predicts.
+        """
+
+
 class FlatModel(ABC):
     """A module whose shared tensors are views of one float32 vector of P values, and its loss."""
 
@@ -102,6 +121,7 @@ class FlatModel(ABC):
         # Counts how often the weights were replaced, rather than changed by a step.
         self.replacements = 0
         self.adds_in_place = False
+        self.teacher: Teacher | None = None
         self.tensors = shared_tensors(module, kept, prefix)
         self.trained = [each for each in self.tensors.values() if each.requires_grad]
         trained_size = sum(each.numel() for each in self.trained)

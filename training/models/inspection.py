@@ -65,10 +65,20 @@ def input_of(
     layer: torch.nn.Module, module: torch.nn.Module, inputs: Mapping[str, torch.Tensor]
 ) -> torch.Tensor:
     """Return what one of a model's layers receives when the model evaluates these inputs."""
-    seen: list[torch.Tensor] = []
-    with layer.register_forward_pre_hook(lambda _, given: seen.extend(given)), evaluating(module):
+    with watching(layer) as seen, evaluating(module):
         module(**inputs)
     return seen[0]
+
+
+@contextmanager
+def watching(layer: torch.nn.Module | None) -> Iterator[list[torch.Tensor]]:
+    """Yield a list that receives the inputs of a layer, if there is one."""
+    seen: list[torch.Tensor] = []
+    if layer is None:
+        yield seen
+        return
+    with layer.register_forward_pre_hook(lambda _, given: seen.extend(given)):
+        yield seen
 
 
 def is_frozen(module: torch.nn.Module) -> bool:

@@ -120,6 +120,8 @@ class LocalTrainer:
             return total
 
         total = self.scaler.run(backward)
+        if self.optimiser.new_rows is not None:
+            self.optimiser.new_rows.take_gradient()
         torch.nn.utils.clip_grad_norm_([self._parameter], GRADIENT_NORM_MAX)
         return total
 

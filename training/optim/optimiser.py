@@ -10,6 +10,7 @@ import torch
 from shoal.training.models.flat_model import FlatModel
 from shoal.training.models.inspection import output_layer
 from shoal.training.optim.muon import Muon
+from shoal.training.optim.new_rows import NewRows
 from shoal.training.optim.normalised_steps import NormalisedSteps
 from shoal.training.optim.whitening import Whitening
 
@@ -25,6 +26,7 @@ class Optimiser:
         self._whitening = Whitening(model.tensors)
         # Trains the output layer instead of AdamW, if it is set.
         self.output: NormalisedSteps | None = None
+        self.new_rows: NewRows | None = None
         self.muon: Muon | None = None
         self.adamw: torch.optim.Optimizer | None = None
         matrices = hidden_matrices(model.module) if muon_scale else []
@@ -57,6 +59,8 @@ class Optimiser:
         """Update the parameters by their gradients. For `whiten`, see whitening.py."""
         if self.output is not None:
             self.output.step(learning_rate)
+        if self.new_rows is not None:
+            self.new_rows.step(learning_rate)
         if self.adamw is not None:
             self.adamw.param_groups[0]["lr"] = learning_rate
             if whiten:

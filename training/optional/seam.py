@@ -1,7 +1,7 @@
 """The only module of this folder that other code may import.
 
-The optional parts make steps on a CPU faster, or add generated data on request. Training is also
-correct if everything here does nothing.
+The optional parts make steps on a CPU faster, add generated data on request, or keep a continuation
+from forgetting. Training is also correct if everything here does nothing.
 """
 
 from pathlib import Path
@@ -21,8 +21,9 @@ from shoal.training.optional.distillation import REQUIREMENTS, distilled_example
 from shoal.training.optional.fused_adapters import fuse_adapters
 from shoal.training.optional.fused_norms import fuse_norms
 from shoal.training.optional.replay import Replay, with_rewordings
+from shoal.training.optional.retention import InitialModel
 from shoal.training.optional.sentence_encoder import SentenceEncoder
-from shoal.training.settings import WorkloadSettings
+from shoal.training.settings import SessionConfig, WorkloadSettings
 
 INT8_BYTES_PER_WEIGHT = int8_products.BYTES_PER_WEIGHT
 NO_SYNTHETIC_QUESTIONS = f"train.sentence_encoder has no effect: {REQUIREMENTS}"
@@ -49,6 +50,16 @@ def use_int8(model: LanguageModel, data: Corpus, sequence: int) -> None:
     tokens = torch.from_numpy(data.train[: min(int8_steps.PROBE_TOKENS, sequence)].astype(np.int64))
     if not int8_steps.use_int8(model, tokens[None], is_chat=data.summary.conversations > 0):
         fall_back("train.int8 is not used, because it changes the model's predictions too much")
+
+
+def use_teacher(model: FlatModel, config: SessionConfig) -> None:
+    """Distil from the mesh's initial weights, if its recipe says so."""
+    if not (config.recipe.retention and config.teacher):
+        return
+    model.teacher = InitialModel(model, Path(config.teacher), config.recipe.retention)
+    if config.privacy is not None:
+        # Per-record gradients cannot repeat the teacher's dropout.
+        model.module.eval()
 
 
 class GeneratedData:

@@ -18,7 +18,7 @@ import numpy as np
 import torch
 
 from shoal.training.device import to_device
-from shoal.training.models.flat_model import FlatModel
+from shoal.training.models.flat_model import FlatModel, Teacher
 from shoal.training.optim.schedule import Schedule
 from shoal.training.privacy.budget import Steps
 from shoal.training.privacy.private_steps import BudgetedTrainer
@@ -49,11 +49,24 @@ def centred(rows: torch.Tensor) -> torch.Tensor:
 
 @torch.no_grad()
 def clipped_sum(
-    layer: torch.nn.Linear, features: torch.Tensor, labels: torch.Tensor, clip: float
+    layer: torch.nn.Linear,
+    features: torch.Tensor,
+    labels: torch.Tensor,
+    clip: float,
+    teacher: Teacher | None = None,
 ) -> tuple[torch.Tensor, torch.Tensor]:
-    """Return the sums of the clipped gradients, with the bias as last column, and of the losses."""
+    """Return the sums of the clipped gradients, with the bias as last column, and of the losses.
+
+    Where a teacher predicts the label, its probabilities are the target. The label itself would
+    only lower those that are absent from the data.
+    """
+    targets = torch.nn.functional.one_hot(labels, layer.out_features)
+    if teacher is not None:
+        with teacher.teaching():
+            taught = layer(features).softmax(1)
+        targets = torch.where((taught.argmax(1) == labels)[:, None], taught, targets)
     log_probabilities = layer(features).log_softmax(1)
-    errors = log_probabilities.exp() - torch.nn.functional.one_hot(labels, layer.out_features)
+    errors = log_probabilities.exp() - targets
     inputs = torch.nn.functional.pad(centred(features), (0, 1), value=1.0)
     # A record's gradient is an outer product, so its norm is a product of norms.
     norms = errors.norm(dim=1, keepdim=True) * inputs.norm(dim=1, keepdim=True)
@@ -97,7 +110,7 @@ class FullBatchTrainer(BudgetedTrainer):
         gradient, loss = self._noise(self._momentum), self._momentum.new_zeros(())
         for part in torch.split(torch.from_numpy(rows), RECORDS_AT_ONCE):
             features, labels = (to_device(each[part], loss.device) for each in self._examples)
-            gradients, losses = clipped_sum(layer, features, labels, clip)
+            gradients, losses = clipped_sum(layer, features, labels, clip, self._model.teacher)
             gradient, loss = gradient + gradients, loss + losses
         self._momentum.lerp_(gradient, 1 - MOMENTUM)
         total_noise = clip * self.budget.noise * math.sqrt(self._privacy.steps)

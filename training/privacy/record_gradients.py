@@ -52,6 +52,11 @@ class RecordGradients(ABC):
         self._parameters = {
             name: each for name, each in model.module.named_parameters() if id(each) in trained
         }
+        # The teacher's weights, as `_loss` receives the model's.
+        self._initial: Tensors = {}
+        if model.teacher is not None:
+            initial = dict(zip(map(id, model.trained), model.teacher.weights, strict=True))
+            self._initial = {name: initial[id(each)] for name, each in self._parameters.items()}
         self._gradients = vmap(
             grad_and_value(self._loss), in_dims=(None, 0), randomness="different"
         )

@@ -167,6 +167,21 @@ class BuiltinTask(ABC):
         """Return the loss to minimise. Validation uses `loss`."""
         return self.loss(output, tensors)
 
+    def is_predicted(self, output: Any, tensors: Tensors, batch: Sequence[Example]) -> torch.Tensor:
+        """Return for each example, or each token, whether the output agrees with its target."""
+        agrees: torch.Tensor = output.logits.argmax(-1) == tensors["labels"]
+        return agrees
+
+    def features_of(
+        self, seen: Sequence[torch.Tensor], output: Any, tensors: Tensors
+    ) -> torch.Tensor:
+        """Return the vector behind each of those predictions, given the output layer's inputs."""
+        features, mask = seen[0], tensors.get("attention_mask")
+        if self.has_token_labels or features.dim() == 2:
+            return features
+        # A decoder's head classifies every token, and the last one counts.
+        return features[:, -1] if mask is None else features[range(len(mask)), mask.sum(1) - 1]
+
     def for_metrics(self, batch: Sequence[Example], tensors: Tensors) -> Tensors:
         """Return the encoded batch as `predictions_of` receives it."""
         return tensors

@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any, ClassVar, Self
 
 import torch
+from torch.nn import functional
 
 from shoal.training.data.column_names import LABEL, NAMES, TEXT
 from shoal.training.data.examples import Columns, Layout
@@ -49,6 +50,12 @@ class Classifier(BuiltinTask):
         return self.features(inputs) | {
             "labels": torch.tensor([self.label_numbers[each] for each in targets])
         }
+
+    def loss_towards(self, logits: torch.Tensor, taught: torch.Tensor) -> torch.Tensor:
+        """Return the loss whose targets are the probabilities of the logits `taught`."""
+        if self.function == "sigmoid":
+            return functional.binary_cross_entropy_with_logits(logits, taught.sigmoid())
+        return functional.cross_entropy(logits, taught.softmax(-1))
 
     def predictions_of(self, module: Any, output: Any, tensors: Tensors) -> list[tuple[int, int]]:
         return [*zip(output.logits.argmax(-1).tolist(), tensors["labels"].tolist(), strict=True)]

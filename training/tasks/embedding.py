@@ -94,6 +94,18 @@ class Embedder(BuiltinTask):
         negatives = sum(bool(each.negatives) for each in batch)
         return _cross_entropy(_cosines(self._vectors(output, tensors), tensors, negatives))
 
+    def is_predicted(self, output: Any, tensors: Tensors, batch: Sequence[Example]) -> torch.Tensor:
+        """A query and its positive count if that is the nearest passage. Negatives never do."""
+        negatives = sum(bool(each.negatives) for each in batch)
+        cosines = _cosines(self._vectors(output, tensors), tensors, negatives)
+        agrees = cosines.argmax(-1) == torch.arange(len(cosines), device=cosines.device)
+        return functional.pad(agrees.repeat(2), (0, negatives))
+
+    def features_of(
+        self, seen: Sequence[torch.Tensor], output: Any, tensors: Tensors
+    ) -> torch.Tensor:
+        return functional.normalize(self._vectors(output, tensors))
+
     def predictions_of(self, module: Any, output: Any, tensors: Tensors) -> list[tuple[bool, Pair]]:
         """Return whether each query's positive is the nearest of the batch, and both embeddings."""
         vectors = self._vectors(output, tensors)

@@ -31,6 +31,7 @@ from shoal.training.tasks.classification import Classifier, TextClassifier
 from shoal.training.tasks.fixed_head import as_words, output_layer_name
 from shoal.training.tasks.model import BuiltinModel
 from shoal.training.tasks.modules import head_of
+from shoal.training.tasks.pretrained_head import KeptRows
 from shoal.training.tasks.records import by_record
 
 SENTENCES, SENTENCE_CHARACTERS = 64, range(20, 120)
@@ -56,11 +57,19 @@ def select_trained(module: Any, output_name: str) -> list[str]:
 
 
 @torch.no_grad()
-def initialise(module: Any, task: BuiltinTask, output_name: str) -> None:
-    """Set the output layer to zero, and standardise the hidden layer of a text model's head."""
+def initialise(
+    module: Any, task: BuiltinTask, output_name: str, kept: KeptRows | None = None
+) -> None:
+    """Set the output layer to zero, and standardise the hidden layer of a text model's head.
+
+    Rows that are kept need the hidden layer that they were trained with.
+    """
     output = module.get_submodule(output_name)
     for parameter in output.parameters():
         parameter.zero_()
+    if kept:
+        kept.copy_to(output)
+        return
     hidden = [
         layer
         for part in head_of(module)

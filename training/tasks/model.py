@@ -1,7 +1,8 @@
 """The model of a built-in task with its loss. A batch is a list of examples."""
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -18,12 +19,21 @@ from shoal.training.errors import fall_back, task_errors
 from shoal.training.models.activation_cache import ActivationCache
 from shoal.training.models.config import ADAPTER_PREFIX, IGNORE_INDEX, KEPT_TENSORS
 from shoal.training.models.flat_model import FlatModel
-from shoal.training.models.inspection import assuming_padding, evaluating, is_frozen, layers_of
+from shoal.training.models.inspection import (
+    assuming_padding,
+    evaluating,
+    is_frozen,
+    layers_of,
+    output_layer,
+    watching,
+)
 from shoal.training.own_rates import TokenLoss
 from shoal.training.scores import SIZE, Score, ScreeningLoss, finite
 from shoal.training.tasks import first_token
 from shoal.training.tasks.base import BuiltinTask, Tensors
+from shoal.training.tasks.fixed_head import output_layer_name
 from shoal.training.tasks.length_groups import LENGTH_MULTIPLE, length_groups
+from shoal.training.tasks.modules import head_of
 
 # Every n-th frozen weight is sampled to detect that the weights have changed.
 SAMPLE_EVERY = 1009
@@ -51,7 +61,12 @@ class BuiltinModel(FlatModel):
             if isinstance(each, _BatchNorm) or is_frozen(each):
                 each.eval()
         self._cache: ActivationCache | None = None
-        self._frozen = [each for each in module.parameters() if not each.requires_grad]
+        # A classifier's last layer, which comes after the cached ones and so may change freely.
+        output = output_layer_name(module, head_of(module))
+        self.output_layer: Any = module.get_submodule(output) if output else None
+        last = {*map(id, self.output_layer.parameters())} if output else set()
+        frozen = (each for each in module.parameters() if not each.requires_grad)
+        self._frozen = [each for each in frozen if id(each) not in last]
         # A sample of the frozen weights that produced the cached activations.
         self._fingerprint, self._sampled_at = torch.empty(0), -1
 
@@ -77,8 +92,19 @@ class BuiltinModel(FlatModel):
         parts: int = 1,
     ) -> torch.Tensor:
         own = batch[part::parts]
-        with self._forward([*own, *self.task.extra_rows(own, random)]) as (output, tensors):
-            return self.task.training_loss(output, tensors, own)
+        rows, task, teacher = [*own, *self.task.extra_rows(own, random)], self.task, self.teacher
+        if teacher is None or not torch.is_grad_enabled():
+            with self._forward(rows) as (output, tensors):
+                return task.training_loss(output, tensors, own)
+        head = self.output_layer or output_layer(self.module)
+        with self._running(rows) as (run, tensors):
+            with teacher.teaching(), watching(head) as seen:
+                is_known = task.is_predicted(output := run(), tensors, own)
+                initial = task.features_of(seen, output, tensors)
+            with watching(head) as seen:
+                loss = task.training_loss(output := run(), tensors, own)
+            pull = teacher.pull(task.features_of(seen, output, tensors), initial, is_known)
+        return loss + pull / (_labelled_tokens(tensors) if task.has_token_labels else len(is_known))
 
     def logits(self, batch: Sequence[Example]) -> tuple[torch.Tensor, torch.Tensor]:
         """Return a classifier's output, and the encoded targets."""
@@ -117,15 +143,21 @@ class BuiltinModel(FlatModel):
     @contextmanager
     def _forward(self, examples: Sequence[Example]) -> Iterator[tuple[Any, Tensors]]:
         """Yield the output and the inputs. In this context, further calls use the cache too."""
+        with self._running(examples) as (run, tensors):
+            yield run(), tensors
+
+    @contextmanager
+    def _running(self, examples: Sequence[Example]) -> Iterator[tuple[Callable[[], Any], Tensors]]:
+        """Yield a function that computes the output, and the inputs."""
         with task_errors(self.task.name):
             tensors = self.encode(examples)
             with self._precision():
                 states = self.cached_states(examples, tensors)
                 if self.task.splits_batches and self.device.type == "cpu":
-                    yield self._output_by_length(tensors, states), tensors
+                    yield partial(self._output_by_length, tensors, states), tensors
                 else:
                     with self.replaying(states):
-                        yield self._output(tensors), tensors
+                        yield partial(self._output, tensors), tensors
 
     def _output_by_length(self, tensors: Tensors, states: torch.Tensor | None) -> Any:
         """Return the last hidden states of a batch, without computing most of its padding."""

@@ -53,6 +53,10 @@ class MultiLabelClassifier(TableClassifier):
     def target_text(self, target: Any) -> str:
         return "; ".join(target)
 
+    def is_predicted(self, output: Any, tensors: Tensors, batch: Sequence[Example]) -> torch.Tensor:
+        agrees: torch.Tensor = ((output.logits > 0) == (tensors["labels"] > 0)).all(-1)
+        return agrees
+
     def predictions_of(self, module: Any, output: Any, tensors: Tensors) -> list[tuple[Any, Any]]:
         found, true = (
             [row.nonzero()[:, 0].tolist() for row in (each > 0).cpu()]

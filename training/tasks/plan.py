@@ -28,6 +28,7 @@ from shoal.training.tasks.classification import TextClassifier
 from shoal.training.tasks.fixed_head import output_layer_name
 from shoal.training.tasks.modules import head_of, last_layers, linear_layers, width_of
 from shoal.training.tasks.pretrained_head import (
+    declared_labels,
     has_declared_outputs,
     has_pretrained_rows,
     in_declared_order,
@@ -108,6 +109,12 @@ def task_facts(
     # A decoder's output layer has no bias.
     has_bias = bool(output) and module.get_submodule(output).bias is not None
     is_encoder = has_bias and not module.config.is_encoder_decoder
+    # A model that generates or embeds text has no rows for labels.
+    is_tuned, new_outputs = not task.labels, 0
+    if output and has_declared_outputs(task):
+        is_tuned = request.privacy is not None or task.suits_output(module, examples)
+    elif output and has_pretrained_rows(task):
+        is_tuned, new_outputs = True, max(0, len(task.labels) - len(declared_labels(task)))
     return TaskFacts(
         sizes=[*map(len, members)],
         dominant_labels=labels if has_single_labels else None,
@@ -120,6 +127,9 @@ def task_facts(
         has_budget=request.privacy is not None,
         heads=_heads(request, task, top, has_bias=has_bias) if output else (),
         is_text_encoder=is_encoder and isinstance(task, TextClassifier) and not task.takes_pairs,
+        is_tuned=is_tuned,
+        continues=request.continues,
+        new_outputs=new_outputs,
     )
 
 

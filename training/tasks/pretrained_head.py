@@ -22,7 +22,8 @@ class KeptRows(NamedTuple):
 
     def copy_to(self, layer: torch.nn.Linear) -> None:
         """Copy the rows, and give those of new labels the same length so that none dominates."""
-        layer.weight.mul_(self.weight.norm(dim=1).mean() / layer.weight.norm(dim=1, keepdim=True))
+        directions = torch.nn.functional.normalize(layer.weight)
+        layer.weight.copy_(self.weight.norm(dim=1).mean() * directions)
         layer.weight[self.positions] = self.weight
         if self.bias is not None:
             layer.bias[self.positions] = self.bias

@@ -7,8 +7,10 @@ from functools import cache
 import torch
 
 from shoal.training.data.examples import Example
+from shoal.training.models.inspection import watching
 from shoal.training.privacy.record_gradients import STATES, Numbers, RecordGradients, Tensors
 from shoal.training.scores import batched
+from shoal.training.tasks.classification import Classifier
 from shoal.training.tasks.model import BuiltinModel
 
 
@@ -54,5 +56,18 @@ class ExampleGradients(RecordGradients):
 
     def _loss(self, values: Tensors, record: Tensors) -> torch.Tensor:
         tensors = {name: each[None] for name, each in record.items()}
-        with self._model.replaying(tensors.pop(STATES, None)):
-            return self._model.task.loss(self._output(values, **tensors), tensors)
+        model, task, teacher = self._model, self._model.task, self._model.teacher
+        with model.replaying(tensors.pop(STATES, None)):
+            with watching(model.output_layer) as seen:
+                loss = task.loss(output := self._output(values, **tensors), tensors)
+            if teacher is None:
+                return loss
+            with torch.no_grad(), watching(model.output_layer) as seen_first:
+                first = self._output(self._initial, **tensors)
+        is_known = task.is_predicted(first, tensors, ())
+        features = task.features_of(seen, output, tensors)
+        pull = teacher.pull(features, task.features_of(seen_first, first, tensors), is_known)
+        # The output layer is trained too, and a record's own label would lower the absent ones.
+        assert isinstance(task, Classifier), "only classifiers support differential privacy"
+        kept = task.loss_towards(output.logits.float(), first.logits.float())
+        return pull + torch.where(is_known[0], kept - kept.detach() + loss.detach(), loss)

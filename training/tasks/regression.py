@@ -30,6 +30,8 @@ DEVIATION_MIN, MAGNITUDE_MAX = 1e-6, 2.5e8
 RELATIVE_DEVIATION_MIN = 1e-5
 # A pretrained output layer is kept unless its error on a sample exceeds this many deviations.
 SAMPLE, ERROR_MAX = 32, 1.5
+# A prediction agrees with its target if it is within this many deviations.
+CLOSE = 0.5
 
 
 class TextRegressor(TableClassifier):
@@ -100,6 +102,9 @@ class TextRegressor(TableClassifier):
         """Return the errors of the predictions, in standard deviations of the targets."""
         errors: torch.Tensor = (logits[:, 0] - targets) / self._deviation
         return errors
+
+    def is_predicted(self, output: Any, tensors: Tensors, batch: Sequence[Example]) -> torch.Tensor:
+        return self.errors(output.logits, tensors["labels"]).abs() < CLOSE
 
     def predictions_of(self, module: Any, output: Any, tensors: Tensors) -> list[tuple[Any, Any]]:
         return [(each, None) for each in output.logits[:, 0].tolist()]

@@ -24,6 +24,7 @@ from shoal.training.models.flat_model import shared_tensors
 from shoal.training.models.inspection import evaluating, input_of, layers_of
 from shoal.training.models.weights_file import load_weights
 from shoal.training.optim.local_steps import Sampler, in_sequence
+from shoal.training.optim.new_rows import NewRows
 from shoal.training.optim.normalised_steps import NormalisedSteps
 from shoal.training.optim.optimiser import Optimiser
 from shoal.training.own_rates import loss_among_own_labels, loss_of_own_flags
@@ -129,9 +130,9 @@ class BuiltinWorkload(Workload):
         if output and head == PROBE:
             lora, config[KEPT_TENSORS] = None, linear_probe.select_trained(module, output)
         else:
-            fixed = output if head in (FIXED, ALIGNED) else None
+            fixed = output if head in (FIXED, ALIGNED) and not choices.recipe.new_outputs else None
             lora, config[KEPT_TENSORS] = plan.select_trained(request, module, top or None, fixed)
-        if output and head == SEPARATE:
+        if output and (head == SEPARATE or choices.recipe.new_outputs):
             choices = with_head_step(choices, _feature_norm(task, module, output, examples))
         config = {**task.config, **config, "architectures": [type(module).__name__]}
         base = str(task.files)
@@ -140,9 +141,12 @@ class BuiltinWorkload(Workload):
         self._weights, self._datasets = task.files, datasets
         if head == PROBE:
             self._new_output = output
+            if output and choices.recipe.retention:
+                self._kept_rows = pretrained_head.kept_rows(task, output)
             layers = f"only the output layer, for {task.name}; --lora also adapts the top layers"
             return Proposal(self, files, choices.mesh, layers=layers)
-        remark += self._choose_output(module, None if is_private else output, examples)
+        is_stock = is_private and not choices.recipe.retention
+        remark += self._choose_output(module, None if is_stock else output, examples)
         which = f"the top {top} of {total} layers" if top else f"all {total} layers"
         layers = f"{'LoRA on ' if lora else ''}{which}, for {task.name}{remark}"
         hint = "change the number with --layers (0 for all)"
@@ -191,8 +195,8 @@ class BuiltinWorkload(Workload):
         lora = self.settings.lora
         with seeded(seed), task_errors(self.task.name), torch.no_grad():
             module = module_of(self.task, self._weights, lora, is_placeholder=self.awaits_weights)
-            if self._new_output is not None and self.settings.privacy is not None:
-                linear_probe.initialise(module, self.task, self._new_output)
+            if self._new_output is not None and self.settings.recipe.head == PROBE:
+                linear_probe.initialise(module, self.task, self._new_output, self._kept_rows)
             elif self._new_output is not None:
                 self._initialise_output(module, module.get_submodule(self._new_output))
         return BuiltinModel(self.task, module, device, has_adapters=lora is not None)
@@ -268,6 +272,8 @@ class BuiltinWorkload(Workload):
         if output and recipe.head == SEPARATE:
             layer = module.get_submodule(output)
             optimiser.output = NormalisedSteps(module, layer, recipe.head_step)
+        elif output and recipe.new_outputs:
+            optimiser.new_rows = NewRows(model.output_layer, recipe.new_outputs, recipe.head_step)
 
     def validation_batches(self, data: Dataset, *, full: bool = False) -> Iterator[list[Example]]:
         """The examples that get predictions come first."""
