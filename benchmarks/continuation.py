@@ -16,6 +16,7 @@ import random
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 import torch
 import transformers
@@ -63,14 +64,18 @@ def run_jobs(place: Path, intents: Sequence[str], seed: int, retentions: Sequenc
 
     def finish(name: str, *others: int) -> None:
         sites.accept(name, *others)
-        for each in (NORTH, *others):
-            sites.until(lambda at=each: sites.facts(at, name)["state"] == "finished", JOB_S)  # type: ignore[misc]
+        sites.until(lambda: sites.facts(NORTH, name)["state"] == "finished", JOB_S)
+        sites.reach(name, "finished", *others)
 
-    common = {"dataset": "text", "epochs": EPOCHS, "seed": seed}
+    common: dict[str, Any] = {"dataset": "text", "epochs": EPOCHS, "seed": seed}
     with sites:
         if "first" not in done:
-            first = {"model": BASE, "labels": intents[:OLD], "sites": ["node1", "node2"]}
-            north.propose("first", **common, **first)  # type: ignore[arg-type]
+            first: dict[str, Any] = {
+                "model": BASE,
+                "labels": intents[:OLD],
+                "sites": ["node1", "node2"],
+            }
+            north.propose("first", **common, **first)
             finish("first", SOUTH, WEST)
             # With this job, the model's owners let east have it.
             north.propose_evaluation("external", ["first"], dataset="text", sites=["node3"])
@@ -78,8 +83,12 @@ def run_jobs(place: Path, intents: Sequence[str], seed: int, retentions: Sequenc
         sites.kill(WEST)
         for each in (it for it in retentions if f"second-{it}" not in done):
             settings = {} if each == "default" else {"recipe.retention": int(each)}
-            second = {"from_job": "first", "labels": intents, "sites": ["node1", "node3"]}
-            north.propose(f"second-{each}", **common, **second, settings=settings)  # type: ignore[arg-type]
+            second: dict[str, Any] = {
+                "from_job": "first",
+                "labels": intents,
+                "sites": ["node1", "node3"],
+            }
+            north.propose(f"second-{each}", **common, **second, settings=settings)
             finish(f"second-{each}", SOUTH, EAST)
 
 

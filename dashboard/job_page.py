@@ -5,8 +5,9 @@ The input is what `shoal job show --json` prints, so the page makes the same sta
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from itertools import groupby, pairwise, zip_longest
+from itertools import groupby, pairwise, takewhile, zip_longest
 
+from shoal.dashboard.own_answer import own_answer
 from shoal.jobs.view import (
     CANNOT_ACCEPT,
     Facts,
@@ -36,7 +37,13 @@ def job_page(job: Facts, unit: str) -> Snapshot:
         if part := _PARTS.get(each["label"], "proposal"):
             parts[part].setdefault(each["label"], []).append(each["text"])
     steps = (each["text"] for each in job["statements"] if each["label"] == "next")
-    names = site_names(job)
+    names, own = site_names(job), job["outcome"].get("own_version")
+    summary = [*job["outcome"].get("summary", ())]
+    if own and own["summary"][0] in summary:
+        # These lines are at the top of the page.
+        start = summary.index(own["summary"][0])
+        shown = takewhile(own["summary"].__contains__, summary[start:])
+        del summary[start : start + len([*shown])]
     return job_row(job) | {
         "progress": job["progress"],
         "parts": {name: [*each.items()] for name, each in {"brief": _brief(job), **parts}.items()},
@@ -45,7 +52,8 @@ def job_page(job: Facts, unit: str) -> Snapshot:
         # The page has a control for each of the other steps.
         "obstacles": [each for each in steps if each.startswith(CANNOT_ACCEPT)],
         "tiles": [*_tiles(job, unit)],
-        "result": [*_blocks(job["outcome"].get("summary", ()), names)],
+        "result": [*_blocks(summary, names)],
+        "answer": own_answer(own),
         "members": [{"id": site, "name": name} for site, name in names.items()],
         "unit": unit,
     }
@@ -67,10 +75,14 @@ def _brief(job: Facts) -> dict[str, list[str]]:
 def _tiles(job: Facts, unit: str) -> Iterator[tuple[str, str, str]]:
     if not (metrics := final_metrics(job)):
         return
-    height = job["outcome"]["validation"].get("height")
+    height, scope = job["outcome"]["validation"].get("height"), scope_of(job)
     for name, value in metrics.items():
-        yield f"Validation {clean(metric_title(name))}", f"{value:.4g}", f"checkpoint {height}"
-    yield "Sample size", sample_of(job, unit), f"from {scope_of(job)}"
+        yield (
+            f"Validation {clean(metric_title(name))}",
+            f"{value:.4g}",
+            f"checkpoint {height}, from {scope}",
+        )
+    yield "Sample size", sample_of(job, unit), f"from {scope}"
 
 
 def _blocks(summary: Sequence[str], names: Mapping[str, str]) -> Iterator[Snapshot]:

@@ -6,6 +6,7 @@ from typing import Any
 
 from pydantic import BaseModel, ConfigDict, Field
 
+from shoal.dashboard.own_answer import own_answer
 from shoal.jobs.releases.api import Releases
 from shoal.jobs.releases.view import is_open, step_statements, summary
 from shoal.node.common.errors import UserError
@@ -48,8 +49,11 @@ def _release(release: Facts, job_names: Mapping[str, str]) -> Facts:
         }
 
     steps = sorted(_steps(release), key=lambda each: each["number"])
+    # The version that the site must decide on, or else the current one.
+    main = next((each for each in steps if each["awaits_you"]), (release["history"] or steps)[-1])
     return {
         "name": release["name"],
+        "answer": own_answer(main.get("own_version"), f"version {main['version']}"),
         "summary": summary(release).partition(": ")[2],
         "awaits_decision": any(each["awaits_you"] for each in steps),
         "steps": [*map(shown, reversed(steps))],

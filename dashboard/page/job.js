@@ -31,6 +31,7 @@ export function drawJob(job) {
   say(byId("job-name"), job.name);
   say(byId("job-about"), `${job.kind} job on dataset ${job.dataset}, proposed by ${job.proposer} at ${job.proposed_at}`);
   Object.assign(byId("progress"), { value: job.progress, hidden: !job.progress || job.progress >= 1 });
+  drawAnswer(job.answer);
   byId("metrics").hidden = !job.tiles.length;
   drawTiles(byId("metrics"), job.tiles);
   byId("result").hidden = !job.result.length;
@@ -49,6 +50,18 @@ export function drawJob(job) {
   byId("accepting").hidden = job.decision === "accepted";
   byId("declining").hidden = job.decision === "declined";
   say(byId("decision-title"), job.awaits_decision ? "Your decision" : `This site has ${job.decision}, and can change that until the job starts`);
+}
+
+// What this site gains: alone, with the shared model and with its own version.
+export function drawAnswer(answer) {
+  const section = byId("answer");
+  section.hidden = !answer;
+  if (!answer) return;
+  say(section.querySelector("small"), answer.about);
+  section.querySelector("dl").hidden = !answer.tiles.length;
+  drawTiles(section.querySelector("dl"), answer.tiles);
+  const blocks = [...answer.sentences.map((text) => ({ text })), ...(answer.rows.length ? [{ rows: answer.rows }] : [])];
+  keyed(section.lastElementChild, blocks, JSON.stringify, resultBlock, () => {});
 }
 
 export const capital = (text) => text.charAt(0).toUpperCase() + text.slice(1);

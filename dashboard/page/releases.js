@@ -2,7 +2,7 @@
 // A release's own page also has this site's decision.
 
 import { byId, keyed, say, set } from "./dom.js";
-import { capital, drawStatements, submit } from "./job.js";
+import { capital, drawAnswer, drawStatements, submit } from "./job.js";
 import { jobLink } from "./jobs.js";
 import { isOfRelease } from "./server.js";
 
@@ -33,6 +33,7 @@ export function drawRelease(release) {
   document.title = `${release.name} – Shoal`;
   byId("heading").hidden = false;
   say(byId("job-name"), `Release ${release.name}`);
+  drawAnswer(release.answer);
   drawReleases([release]);
 }
 

@@ -270,6 +270,14 @@ def test_jobs_are_compared_with_their_settings_and_sample_sizes(
     expect(rate.locator("td")).to_have_text(["0.003", "0.001"])
     expect(section.locator("figure .legend li")).to_contain_text(["fast", "slow"])
     watched.is_legible()
+    choice = section.locator(".choice")
+    expect(choice).to_contain_text("fast and slow have not been scored on the same rows")
+    expect(choice.locator(".better")).to_have_count(0)
+    choice.get_by_role("button", name="Score them at this site").click()
+    expect(choice.locator("thead th")).to_contain_text(["slow", "fast", "verdict"])
+    expect(choice.locator("tbody th")).to_have_text(["node0"])
+    expect(choice.locator("form")).to_be_hidden()
+    watched.is_legible()
     section.get_by_role("checkbox", name="slow").uncheck()
     expect(section.locator("figure .legend li")).to_have_count(1)
 
@@ -280,7 +288,9 @@ def test_a_classifier_is_tried_on_a_text(visit: Visit) -> None:
     page = watched.page
     page.get_by_label("Text", exact=True).fill("my red tent")
     page.get_by_role("button", name="Predict").click()
+    expect(page.locator("#trial .loading")).to_contain_text("Loading the model")
     expect(lines := page.locator("#prediction li")).to_have_count(3)
+    expect(page.locator("#trial .loading")).to_be_empty()
     found = dict(re.findall(r"([a-z]+)\s*([\d.]+) %", " ".join(lines.all_inner_texts())))
     assert {*found} == {*tiny.COLOURS}
     assert sum(map(float, found.values())) == pytest.approx(100, abs=0.2)
@@ -295,7 +305,7 @@ def test_a_release_is_shown_with_its_history(visit: Visit, sites: Consortium) ->
     watched = visit()
     section = watched.page.locator("#releases section", has_text="Release colours")
     releases.propose("colours", job="slow")
-    expect(section.locator("p")).to_have_text("Version 1")
+    expect(section.locator("> p")).to_have_text("Version 1")
     releases.propose("colours", job="fast", note=EVIL)
     expect(section.locator("summary")).to_contain_text(["version 2", "version 1"])
     expect(current := section.locator("details[open]")).to_have_count(1)
@@ -323,6 +333,10 @@ def test_an_evaluation_shows_its_scores_with_intervals(visit: Visit, sites: Cons
     for part in ("#report", "#trial", "#history"):
         expect(page.locator(part)).to_be_hidden()
     watched.is_legible()
+    page.get_by_role("link", name="All jobs").click()
+    choice = page.locator("#comparisons section", has_text="Results on phrases").locator(".choice")
+    expect(choice.locator(".verdicts")).to_contain_text("Job test scored them on the same rows")
+    expect(choice.locator("form")).to_be_hidden()
 
 
 def test_a_chat_model_answers_on_the_page_of_its_job(visit: Visit, sites: Consortium) -> None:
@@ -388,3 +402,43 @@ def test_identifiers_are_shown_and_need_a_choice(visit: Visit, sites: Consortium
     sites.jobs[2].stop("private")
     # The browser logs the refusal of the first attempt.
     watched.complaints[:] = [each for each in watched.complaints if "status of 400" not in each]
+
+
+def test_a_release_is_signed_after_its_test_for_recitation(visit: Visit, sites: Consortium) -> None:
+    write_base(base := sites.place / "teller")
+    for index in (0, 1):
+        (tales := sites.place / f"tales{index}.txt").write_text("The tide comes in.\n" * 60)
+        sites.jobs[index].add_dataset("tales", tales)
+    options = {"model": str(base), "epochs": 1, "settings": {"train.sequence": 16}, **READABLE}
+    jobs = [shoal.Jobs(it, lambda _: None, allow_readable_updates=True) for it in sites.directories]
+    jobs[1].propose("teller", dataset="tales", sites=["node0"], **options)
+    sites.until(lambda: (sites.directories[0] / "jobs/teller/genesis/tokenizer").is_dir())
+    jobs[0].accept("teller")
+    sites.reach("teller", "finished", 0, 1)
+    releases = shoal.Releases(sites.directories[1], lambda _: None, allow_recitation=True)
+    (step,) = releases.propose("tales", job="teller")["proposals"]
+    watched = visit()
+    page = watched.page
+    page.get_by_role("link", name="Review and sign").click()
+    expect(page.locator("#line")).to_have_text("awaits your decision")
+    expect(sign := page.get_by_role("button", name="Sign")).to_be_hidden()
+    page.get_by_role("button", name="Test the model").click()
+    expect(page.locator(".recitation")).to_contain_text("recites")
+    watched.is_legible()
+
+    # As if the test had found something. The server does not rely on the form.
+    result = sites.directories[0] / "recitation" / f"{step['root']}.json"
+    result.write_text('{"recites": true, "text": "the model recites"}')
+    header = {"authorization": f"Bearer {page.evaluate('localStorage.token')}"}
+    for given, why in (
+        ({"agrees": True}, "read the result"),
+        ({"seen": "the model recites"}, "tick"),
+    ):
+        body = {"step": step["id"], **given}
+        refused = page.request.post(f"{page.url}accept", data=body, headers=header)
+        assert refused.status == 400 and why in refused.text()
+    page.get_by_label("Sign although").check()
+    sign.click()
+    expect(page.locator("#answered.good")).to_contain_text("You have signed")
+    expect(page.locator("#state")).to_have_text("Version 1.")
+    assert releases.wait("tales", timeout=60)["version"] == 1

@@ -112,6 +112,28 @@ def test_an_evaluation_is_a_table_and_its_warning_is_in_the_list() -> None:
     assert page["warnings"] == lines[-1:] and "worse than first at north" in lines[-1]
 
 
+def test_the_answer_for_this_site_is_shown_once_with_its_intervals() -> None:
+    values = (Estimate(0.8, 0.7, 0.9), Estimate(0.5, 0.4, 0.6), Estimate(0.85, 0.8, 0.9))
+    main = Metric("accuracy", values, values[1:], (WORSE, "no clear difference"))
+    own = {
+        "models": ["alone", "shared", "own"],
+        "scores": Scores(80, (main, replace(main, name="loss"))).to_json(),
+        "notes": [],
+        "summary": ["It was adapted.", "At this site, on 80 records:"],
+    }
+    job = example_job("first", progress=1.0, **UNDESCRIBED)
+    job["outcome"] = {"own_version": own, "summary": ["Training finished.", *own["summary"]]}
+    page = job_page(job, "examples")
+    assert page["result"] == [{"text": "Training finished."}]
+    assert page["answer"]["about"] == "accuracy on 80 of its held-out records"
+    assert [each[1:] for each in page["answer"]["tiles"]] == [
+        ("0.800", "95% interval 0.700 to 0.900", ""),
+        ("0.500", "95% interval 0.400 to 0.600; worse than alone", "warn"),
+        ("0.850", "95% interval 0.800 to 0.900; no clear difference from alone", ""),
+    ]
+    assert [each[0] for each in page["answer"]["rows"]] == ["metric", "loss"]
+
+
 def test_answers_after_a_table_stay_a_passage() -> None:
     job = example_job("chat", progress=1.0, **UNDESCRIBED)
     passage = ["Where do the fish go in winter?", "  now:       south"]
