@@ -182,12 +182,12 @@ class _Site:
     def _score(self, scoring: Scoring) -> Response:
         notes: list[str] = []
         jobs = open_jobs(self._node, notes.append)
-        sites = {jobs.site.id}
+        sites = {me := find_target(str(self._node)).node_id}
         for name in scoring.models if scoring.everywhere else ():
             sites.update(it["node_id"] for it in jobs.show(name)["sites"] if it["takes_part"])
         # Sites that have left the mesh cannot be asked.
         if members := self._watch.snapshot.get("members"):
-            sites &= {jobs.site.id, *(each["id"] for each in members)}
+            sites &= {me, *(each["id"] for each in members)}
         # Another site may be choosing a name at the same moment.
         name = f"scores-{secrets.token_hex(3)}"
         jobs.propose_evaluation(name, scoring.models, dataset=scoring.dataset, sites=sorted(sites))
