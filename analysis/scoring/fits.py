@@ -58,13 +58,13 @@ def score_fits(fits: Sequence[Fitted], source: str, *, is_forgiving: bool = Fals
     """
     cells, people = (
         (_plain_cells if is_forgiving else _cells)(source),
-        _people(source, fits[0].request),
+        people_of(source, fits[0].request),
     )
     read = [
         unscorable_rows(each.request, each.model, source, is_forgiving=is_forgiving)
         for each in fits
     ]
-    is_trained = np.any([_trained(each, source, len(read[0][1])) for each in fits], axis=0)
+    is_trained = np.any([trained_on(each, source, len(read[0][1])) for each in fits], axis=0)
     is_unusable = np.any([left for _, left in read], axis=0) & ~is_trained
     # Equal rows without an id are different people.
     seen, contents = Counter[object](), [*zip(*cells.values(), strict=True)]
@@ -83,7 +83,7 @@ def score_fits(fits: Sequence[Fitted], source: str, *, is_forgiving: bool = Fals
         linear, outcome = model.score(table), model.design.outcome.read(table)
         times = table.numbers(time.value) if time else -outcome
         risks, follow_up = [*risks, linear], [times, outcome]
-        for name, pair in _fractions(
+        for name, pair in fractions_of_rows(
             model.family, linear[rows], outcome[rows], times[rows]
         ).items():
             fractions.setdefault(name, []).append(np.add.reduceat(pair, starts))
@@ -100,7 +100,10 @@ def score_fits(fits: Sequence[Fitted], source: str, *, is_forgiving: bool = Fals
     )
 
 
-def _fractions(family: str, linear: Floats, outcome: Floats, times: Floats) -> dict[str, Floats]:
+def fractions_of_rows(
+    family: str, linear: Floats, outcome: Floats, times: Floats
+) -> dict[str, Floats]:
+    """Return each row's numerator and denominator of each metric."""
     if family == COX:
         return {"concordance": pairs_of_rows(times, outcome == 1, linear)}
     errors, deviance = outcome - mean_of(family, linear), deviances(family, outcome, linear)
@@ -128,7 +131,7 @@ def pairs_of_rows(times: Floats, is_event: Mask, risks: Floats) -> Floats:
     return counts
 
 
-def _trained(fit: Fitted, source: str, count: int) -> Mask:
+def trained_on(fit: Fitted, source: str, count: int) -> Mask:
     """Return the rows of a table that a model was fitted to, or whose people it was."""
     if not fit.source:
         return np.zeros(count, bool)
@@ -143,7 +146,7 @@ def _trained(fit: Fitted, source: str, count: int) -> Mask:
         ].places
     if fingerprint(fit.source) == fingerprint(source):
         return np.isin(np.arange(count), used)
-    old, new = _people(fit.source, fit.request), _people(source, fit.request)
+    old, new = people_of(fit.source, fit.request), people_of(source, fit.request)
     if old and new:
         known = {old[each] for each in used.tolist()}
         return np.array([each in known for each in new], bool)
@@ -185,7 +188,7 @@ def _cells(source: str) -> dict[str, list[object]]:
     return {name: [*_values(each)] for name, each in sorted(columns.items())}
 
 
-def _people(source: str, request: Request) -> Sequence[object]:
+def people_of(source: str, request: Request) -> Sequence[object]:
     """Return each row's id, or nothing if the table has none."""
     declared = [name for name, each in request.entries.items() if each.kind is Kind.IDENTIFIER]
     if not (name := record_column(source) or (declared[0] if len(declared) == 1 else "")):
