@@ -243,6 +243,14 @@ class Workload(ABC):
         """Return at least the items of a source that are in its training split."""
         return ()
 
+    def items(self, source: str, data: Any) -> Iterable[Item]:
+        """Return the items of a source's training and validation splits."""
+        raise AssertionError("only Shoal's own data formats have items")
+
+    def mean_loss(self, model: Any, contents: Sequence[Any]) -> float:
+        """Return only the loss of the contents of some items, which is faster than their score."""
+        raise AssertionError("only Shoal's own data formats have items")
+
     def test_items(self, source: str) -> tuple[list[Item], int]:
         """Return the items that `evaluate_source` scores, and the number of unusable rows."""
         raise AssertionError("only Shoal's own data formats have items")

@@ -57,6 +57,9 @@ class OwnVersion(JsonForm):
         fractions, over_shared = of_most_records(fractions), None
         if OWN in models:
             pair = [models.index(SHARED), models.index(OWN)]
+            if self.state != ADAPTED:
+                columns = [pair[0] if name == OWN else at for at, name in enumerate(models)]
+                fractions = {name: each[:, columns] for name, each in fractions.items()}
             over_shared = _scores({name: it[:, pair] for name, it in fractions.items()}, records)
         scores = _scores(fractions, records)
         return replace(self, models=tuple(models), scores=scores, over_shared=over_shared)

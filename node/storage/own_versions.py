@@ -84,8 +84,10 @@ def version_of(path: Path, which: str) -> tuple[Path, str]:
     return shared, found.text
 
 
-def keep_only(home: Path, roots: Collection[str]) -> None:
+def keep_only(home: Path, entries: Collection[Path]) -> None:
     """Delete the own versions of all other models, since each contains its shared one."""
-    for entry in {*(home / FOLDER).glob("*")} - {entry_at(home, each) for each in roots}:
+    for entry in (home / FOLDER).glob("*"):
+        if entry.name in {each.name for each in entries}:
+            continue
         (entry / COMPARISON).unlink(missing_ok=True)
         shutil.rmtree(entry, ignore_errors=True)

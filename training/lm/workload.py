@@ -401,6 +401,16 @@ class LanguageWorkload(Workload):
             _item, trained_documents(source, data.summary.conversations, by_record=by_record)
         )
 
+    def items(self, source: str, data: Corpus) -> Iterator[Item]:
+        encoder = DocumentEncoder(self.tokenizer, one_stream=self._masked)
+        for batch in batches(documents_of(source)):
+            encoded = zip(batch, encoder.encode(batch), strict=True)
+            yield from (_item(each) for each, (tokens, _) in encoded if len(tokens) > 1)
+
+    def mean_loss(self, model: LanguageModel, contents: Sequence[Document]) -> float:
+        encoder = DocumentEncoder(self.tokenizer, one_stream=self._masked)
+        return model.score(document_batches(contents, encoder, _usual_sequence(model)))["loss"]
+
     def test_items(self, source: str) -> tuple[list[Item], int]:
         encoder, items = DocumentEncoder(self.tokenizer, one_stream=self._masked), list[Item]()
         for batch in batches(documents_of(source, for_test=True)):

@@ -24,6 +24,7 @@ from shoal.training.scores import SIZE, Score, ScreeningLoss, finite
 from shoal.training.tasks import first_token
 from shoal.training.tasks.base import BuiltinTask, Tensors
 from shoal.training.tasks.length_groups import LENGTH_MULTIPLE, length_groups
+from shoal.training.tasks.modules import head_of
 
 # Every n-th frozen weight is sampled to detect that the weights have changed.
 SAMPLE_EVERY = 1009
@@ -51,7 +52,12 @@ class BuiltinModel(FlatModel):
             if isinstance(each, _BatchNorm) or is_frozen(each):
                 each.eval()
         self._cache: ActivationCache | None = None
-        self._frozen = [each for each in module.parameters() if not each.requires_grad]
+        # The head comes after the cached layers, so a change to it leaves the cache valid.
+        head = {
+            id(it) for name in head_of(module) for it in module.get_submodule(name).parameters()
+        }
+        frozen = (each for each in module.parameters() if not each.requires_grad)
+        self._frozen = [each for each in frozen if id(each) not in head]
         # A sample of the frozen weights that produced the cached activations.
         self._fingerprint, self._sampled_at = torch.empty(0), -1
 
@@ -92,6 +98,15 @@ class BuiltinModel(FlatModel):
             with self._forward(batch) as (output, tensors):
                 loss.add(output.logits.flatten(0, 1), tensors["labels"].flatten())
         return loss.value()
+
+    def mean_loss(self, batches: Iterable[Sequence[Example]]) -> float:
+        """Return the validation loss per example, without making predictions."""
+        total, count = 0.0, 0
+        for batch in batches:
+            with self._forward(batch) as (output, tensors):
+                total += len(batch) * float(self.task.loss(output, tensors))
+            count += len(batch)
+        return total / count
 
     def score(self, batches: Iterable[Sequence[Example]], predicted: int | None = None) -> Score:
         """If `predicted` is set, metrics other than the loss cover only that many examples."""

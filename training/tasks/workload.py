@@ -317,6 +317,12 @@ class BuiltinWorkload(Workload):
     def trained_items(self, source: str, data: Dataset) -> Iterator[Item]:
         return map(_item, data.train)
 
+    def items(self, source: str, data: Dataset) -> Iterator[Item]:
+        return map(_item, data.examples)
+
+    def mean_loss(self, model: BuiltinModel, contents: Sequence[Example]) -> float:
+        return model.mean_loss(batched(sorted(contents, key=_length), self.task.batch))
+
     def test_items(self, source: str) -> tuple[list[Item], int]:
         with task_errors(self.task.name):
             # In a private evaluation, one record must not decide whether another counts.

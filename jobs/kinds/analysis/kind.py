@@ -1,6 +1,6 @@
 """The kind `analysis`: statistics and regressions on tables, from sums over the sites."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, override
 
@@ -13,6 +13,7 @@ from shoal.jobs.core.safeguards import Unacceptable
 from shoal.jobs.core.site import DataCheck, Site
 from shoal.jobs.kinds.analysis.request import request_of
 from shoal.jobs.kinds.analysis.safeguards import AnalysisSafeguards
+from shoal.jobs.own.facts import await_own_version, with_own_version
 from shoal.jobs.sums.kind import SumsKind
 from shoal.node.common.errors import UserError
 from shoal.tables.errors import TableError
@@ -63,7 +64,11 @@ class AnalysisKind(SumsKind):
     @override
     def outcome(self, site: Site, job: Job) -> dict[str, Any]:
         # The tables are too large for a list of jobs, so only `result` has them.
-        return {}
+        return with_own_version(site, job, {})
+
+    @override
+    def settle(self, site: Site, job: Job, deadline: float, waiting: Callable[[str], None]) -> None:
+        await_own_version(site, site.job(job.id), deadline, waiting)
 
     @override
     def result(self, site: Site, job: Job) -> JobResult:

@@ -10,6 +10,7 @@ from shoal.analysis.result_file import RESULT_FILE
 from shoal.jobs.core.job import Job
 from shoal.jobs.core.kind import JobResult
 from shoal.jobs.core.site import Site
+from shoal.jobs.own.facts import with_own_version
 from shoal.jobs.sums.certificate import await_signatures, keep_certificate
 from shoal.node.common.errors import UserError
 from shoal.node.common.terminal import printable
@@ -43,9 +44,12 @@ def result_of(site: Site, job: Job) -> JobResult:
         "SHA-256 of result.json": root,
         **({"Notes": "; ".join(notes)} if notes else {}),
     }
+    # The report is for other readers too, so it has nothing of this.
+    own = with_own_version(site, job, {})
+    own_lines = ["", *own.pop("summary")] if own else []
     return JobResult(
-        _facts(job, place, result, notes),
-        _lines(job, place, result, notes),
+        _facts(job, place, result, notes) | own,
+        _lines(job, place, result, notes) + own_lines,
         result,
         notes,
         partial(_report, result, provenance),

@@ -8,6 +8,7 @@ from shoal.jobs.core.records import End
 from shoal.jobs.core.site import DataCheck
 from shoal.jobs.kinds.analysis.standby import Standby
 from shoal.jobs.kinds.analysis.stored_answers import repeat
+from shoal.jobs.own.adapting import adapt_after
 from shoal.jobs.sums.runner import SumsRunner
 from shoal.node.common.threads import aside
 
@@ -37,3 +38,7 @@ class AnalysisRunner(SumsRunner):
             root = await aside(partial(repeat, self.board.site, job), None)
             return End(outcome="finished", root=root)
         return await self.sum_up(job, checked, partial(self._standby.process, job))
+
+    async def follow_up(self, job: Job) -> None:
+        """Adapt a fitted model to this site."""
+        await adapt_after(self.board, job)

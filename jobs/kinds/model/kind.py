@@ -13,6 +13,7 @@ from shoal.jobs.core.standing import FRESH_S, Standing
 from shoal.jobs.kinds.model.continuing import is_following_up
 from shoal.jobs.kinds.model.outcome import model_outcome
 from shoal.jobs.kinds.model.safeguards import ModelSafeguards
+from shoal.jobs.own.facts import await_own_version
 
 if TYPE_CHECKING:
     from shoal.jobs.core.board import Board
@@ -48,6 +49,7 @@ class ModelKind(Kind):
         while time.monotonic() < deadline and is_following_up(standing, site.job(job.id)):
             waiting("comparing the model")
             time.sleep(FRESH_S)
+        await_own_version(site, site.job(job.id), deadline, waiting)
 
     @override
     def disclosed(self, site: Site, job: Job) -> LogEntry:

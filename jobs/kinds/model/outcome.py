@@ -7,6 +7,7 @@ from shoal.jobs.core.job import Job
 from shoal.jobs.core.site import Attendance, Site, read_attendance, read_outcome
 from shoal.jobs.core.state import dropout_text
 from shoal.jobs.kinds.evaluation.outcome import with_follow_ups
+from shoal.jobs.own.facts import with_own_version
 
 
 def model_outcome(site: Site, job: Job) -> dict[str, Any]:
@@ -15,7 +16,7 @@ def model_outcome(site: Site, job: Job) -> dict[str, Any]:
     if notes := [*_dropout_notes(job, read_attendance(place))]:
         summary = outcome.get("summary", [])
         outcome["summary"] = [*summary[:1], *notes, *summary[1:]]
-    return with_follow_ups(site, job, outcome)
+    return with_follow_ups(site, job, with_own_version(site, job, outcome))
 
 
 def _dropout_notes(job: Job, attendance: Attendance) -> Iterator[str]:

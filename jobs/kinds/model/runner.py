@@ -17,6 +17,7 @@ from shoal.jobs.kinds.model.files import fetch_draft
 from shoal.jobs.kinds.model.model_run import ModelRun, last_checkpoint
 from shoal.jobs.models.draft import ANCHOR, DRAFT, TOKENIZER
 from shoal.jobs.network.service import Streams
+from shoal.jobs.own.adapting import adapt_after
 from shoal.node.common.clock import now_ms
 from shoal.node.common.threads import aside
 
@@ -59,10 +60,11 @@ class ModelRunner(Runner):
         return End(outcome=end.outcome, reason=end.reason, height=height, root=root, sums=sums)
 
     async def follow_up(self, job: Job) -> None:
-        """As the proposer, propose the comparisons that the job includes."""
+        """As the proposer, propose the comparisons that the job includes. Then adapt its model."""
         board = self.board
         if job.proposer == board.site.id:
             await aside(partial(propose_follow_ups, board.site, job, board.departed), None)
+        await adapt_after(board, job)
 
     async def connect(self, job: Job, caller: str) -> Streams | None:
         """Connect a site to the job's process, which starts again if that site missed the end."""

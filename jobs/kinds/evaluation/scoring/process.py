@@ -34,7 +34,7 @@ from shoal.analysis.scoring.request import (
     Findings,
     Scoring,
 )
-from shoal.analysis.scoring.result import Evaluation
+from shoal.analysis.scoring.result import Evaluation, ModelId
 from shoal.analysis.scoring.text import names_of
 from shoal.jobs.core.job import Job
 from shoal.jobs.core.kind import ModelForm, form_of
@@ -46,11 +46,14 @@ from shoal.jobs.kinds.evaluation.request import scoring_of, sends_nothing
 from shoal.jobs.kinds.evaluation.scored_records import ScoredRecords
 from shoal.jobs.kinds.evaluation.steps import evaluation_steps
 from shoal.jobs.models.labels import common_labels, labels_by_record
+from shoal.jobs.own.order import of_job
+from shoal.jobs.own.store import own_version
 from shoal.jobs.sums.plan import plan_of
 from shoal.jobs.sums.summer import Plan, Summer
 from shoal.node.common.atomic_files import write_durably
 from shoal.node.common.errors import UserError
 from shoal.node.settings.node_settings import Settings
+from shoal.node.storage.own_versions import FOLDER
 from shoal.node.storage.result_reading import read_fit
 from shoal.tables.errors import InputError, TableError
 from shoal.tables.read import fingerprint
@@ -124,16 +127,36 @@ def _measured(
             dataset.source,
             is_forgiving=bool(request.epsilon),
         )
+    elif forms == {ModelForm.CHECKPOINTS} and request.alone:
+        return _with_alone(site, job, sources[0], request.models[0], names), NO_RECORDS
     elif forms == {ModelForm.CHECKPOINTS}:
         from shoal.jobs.kinds.evaluation.scoring.checkpoints import score_checkpoints
 
-        scored = score_checkpoints(site, job, checked, folders, alone=request.alone)
+        scored = score_checkpoints(site, job, checked, folders)
     else:
         raise UserError("the models are of different kinds")
     if request.epsilon and not scored.records:
         # That is no fault that others may hear of, since one more record would end it.
         return Findings(notes=("the dataset has no held-out rows",)), NO_RECORDS
     return _findings(scored, names), records_of(scored)
+
+
+def _with_alone(
+    site: Site, job: Job, source: Job, model: ModelId, names: Sequence[str]
+) -> Findings:
+    """Train alone and adapt the model, as `shoal own --alone` does."""
+    checkpoint = site.place(source) / f"checkpoints/{model.height}"
+    if not checkpoint.is_dir():
+        raise UserError(f"the files of job {source.name} have been removed")
+    order = replace(of_job(site, source, checkpoint, job.proposal.dataset), alone=True)
+    link = site.place(job) / FOLDER
+    if job.proposal.dataset != source.proposal.dataset:
+        # A comparison on other data must not replace the site's own version.
+        order = replace(order, entry=link)
+    elif not link.is_symlink():
+        link.symlink_to(os.path.relpath(order.entry, link.parent))
+    found = own_version(order)
+    return Findings(models=(*names, *found.models[2:]), scores=found.scores, notes=found.notes)
 
 
 def _findings(scored: Scored, names: Sequence[str]) -> Findings:
