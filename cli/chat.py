@@ -12,8 +12,10 @@ import typer
 
 from shoal.cli.help import has_torch
 from shoal.cli.options import AdaptersBase, Device
+from shoal.cli.own import Alone, Own
 from shoal.node.common.errors import UserError
 from shoal.node.common.progress import progress_bar
+from shoal.node.storage.own_marker import which_version
 
 if TYPE_CHECKING:
     from shoal.serving.chat import Conversation
@@ -24,6 +26,8 @@ NEW, QUIT = "/new", "/quit"
 
 def chat(
     directory: Annotated[Path, typer.Argument(help="A node directory or a checkpoint.")] = Path(),
+    own: Own = False,
+    alone: Alone = False,
     base: AdaptersBase = None,
     temperature: Annotated[
         float | None,
@@ -61,7 +65,8 @@ def chat(
 
         configure_logging(level="warning", output_format="auto", node="chat")
         opener = _opener(directory, base, threads, device or "auto")
-        served = CheckpointWatcher(directory, trust=None, open_text=opener, clock=time.time).first()
+        which = {"trust": None, "own": which_version(own, alone)}
+        served = CheckpointWatcher(directory, open_text=opener, clock=time.time, **which).first()
     thread = OneThread("generation")
     scheduler = Scheduler(
         ServerContext(

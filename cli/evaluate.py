@@ -8,6 +8,7 @@ import typer
 
 from shoal.analysis.result_file import is_result
 from shoal.cli.options import AdaptersBase, AsJson, Device, answer
+from shoal.cli.own import Alone, Own, chosen_version
 from shoal.node.common.errors import UserError
 from shoal.node.common.progress import progress_bar
 
@@ -27,6 +28,8 @@ def evaluate(
             metavar="FILE", help="The test data, in any format that `shoal init` accepts."
         ),
     ],
+    own: Own = False,
+    alone: Alone = False,
     base: AdaptersBase = None,
     task: Annotated[
         str | None,
@@ -61,6 +64,7 @@ def evaluate(
 
     Example: shoal evaluate runs/mesh/node0 --data test.csv
     """
+    checkpoint = chosen_version(checkpoint, own, alone)
     if is_result(checkpoint):
         if base or task or sequence or scorer:
             raise UserError(

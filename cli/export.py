@@ -1,5 +1,7 @@
 """`shoal export`: convert a certified checkpoint for use in other programs."""
 
+import sys
+from collections.abc import Mapping
 from enum import StrEnum
 from pathlib import Path
 from typing import Annotated
@@ -8,9 +10,11 @@ import typer
 
 from shoal.analysis.result_file import is_result
 from shoal.cli.options import AsJson, MergedBase, Trust, answer, trusted
+from shoal.cli.own import Alone, Own, chosen_version
 from shoal.node.common.errors import UserError
 from shoal.node.common.progress import progress_bar
 from shoal.node.common.terminal import size
+from shoal.node.storage.own_marker import NOTICE, is_own_version
 
 
 class Precision(StrEnum):
@@ -41,6 +45,8 @@ def export(
         Path | None,
         typer.Option(metavar="FILE", help="Write the model of `shoal fit` as an ONNX file."),
     ] = None,
+    own: Own = False,
+    alone: Alone = False,
     quantize: Annotated[Precision, typer.Option(help="Precision of the weights.")] = Precision.F32,
     base: MergedBase = None,
     adapters_alone: Annotated[
@@ -62,6 +68,11 @@ def export(
 
     Example: shoal export runs/mesh/node0 --gguf model.gguf --quantize q8_0
     """
+    directory = chosen_version(directory, own, alone)
+    if is_own_version(directory):
+        if trust:
+            raise UserError("an own version has no certificate, so --trust does not apply")
+        print(f"warning: {NOTICE}", file=sys.stderr)
     if is_result(directory):
         others = gguf or transformers or base or trust or adapters_alone
         if onnx is None or others or quantize is not Precision.F32:
@@ -95,11 +106,15 @@ def export(
                 adapters_alone=adapters_alone,
             )
     facts = found.as_plain()
-    from_where = f"checkpoint {facts['height']} of mesh {facts['mesh_id']}"
-    lines = [f"{gguf}: {size(gguf.stat().st_size)}, {from_where}"]
+    lines = [f"{gguf}: {size(gguf.stat().st_size)}, {_from_where(directory, facts)}"]
     if found.modelfile is not None:
         lines += gguf_file.how_to_use(gguf, found.modelfile)
     answer(facts, lines, as_json=as_json)
+
+
+def _from_where(model: Path, facts: Mapping[str, object]) -> str:
+    shared = f"checkpoint {facts['height']} of mesh {facts['mesh_id']}"
+    return f"this site's model beside {shared}" if is_own_version(model) else shared
 
 
 def _export_onnx(path: Path, file: Path, *, as_json: bool) -> None:
@@ -108,7 +123,8 @@ def _export_onnx(path: Path, file: Path, *, as_json: bool) -> None:
     from shoal.serving.export.onnx_model import write_onnx
 
     request, fit = open_fit(path)
-    inputs = write_onnx(fit.model, request.describe(), file)
+    description = f"{request.describe()}. {NOTICE}" if is_own_version(path) else request.describe()
+    inputs = write_onnx(fit.model, description, file)
     lines = [
         f"{file}: {request.describe()}",
         f"Inputs: {', '.join(f'{name} ({kind})' for name, kind in inputs.items())}",
@@ -125,6 +141,7 @@ def _export_whole(
         from shoal.node.daemon.model_card import for_merged_model
         from shoal.node.storage.base_model import own_base
         from shoal.node.storage.checkpoint_dirs import CARD, reading
+        from shoal.node.storage.history import history_of
         from shoal.serving.export.whole_model import write_whole
 
         mesh_id = trusted(trust)
@@ -132,8 +149,8 @@ def _export_whole(
             proof = write_whole(checkpoint, whole, base=own_base(directory, base), trust=mesh_id)
     # The node's model card, if it describes this checkpoint.
     card = checkpoint.resolve().parent.parent / CARD
-    if card.is_file() and proof.record.digest.hex().encode() in (text := card.read_bytes()):
-        (whole / CARD.name).write_bytes(for_merged_model(text.decode()).encode())
-    height, mesh = proof.record.height, proof.mesh_id.hex()
-    facts = {"directory": str(whole), "height": height, "mesh_id": mesh}
-    answer(facts, [f"{whole}: checkpoint {height} of mesh {mesh}"], as_json=as_json)
+    if proof and card.is_file() and proof.record.digest.hex().encode() in card.read_bytes():
+        (whole / CARD.name).write_bytes(for_merged_model(card.read_text("utf-8")).encode())
+    shared = history_of(whole)[0]
+    facts = {"directory": str(whole), "height": shared.height, "mesh_id": shared.mesh}
+    answer(facts, [f"{whole}: {_from_where(directory, facts)}"], as_json=as_json)

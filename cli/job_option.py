@@ -51,7 +51,7 @@ _OF_MESH = {
 # These work on a job's files. The others talk to its process.
 _OFFLINE = _OF_MODEL.keys() - {"checkpoints", "explain", "parameters", "restore"}
 # These take a release. The last two get its directory, and the others the model of a version.
-_OF_RELEASE = ("chat", "compress", "evaluate", "export", "generate", "serve", "verify")
+_OF_RELEASE = ("chat", "compress", "evaluate", "export", "generate", "own", "serve", "verify")
 
 
 _HELP = "The job to use, if the mesh has several."

@@ -33,6 +33,7 @@ from shoal.cli import (
     jobs,
     joining,
     membership,
+    own,
     peers,
     proofs,
     release,
@@ -189,6 +190,8 @@ def health(
 def generate(
     directory: Annotated[Path, typer.Argument(help="A node directory or a checkpoint.")],
     prompt: Annotated[str, typer.Option(help="The question to answer or the text to continue.")],
+    own_version: own.Own = False,
+    alone: own.Alone = False,
     base: AdaptersBase = None,
     tokens: Annotated[
         int | None,
@@ -225,6 +228,7 @@ def generate(
     """
     from shoal.node.storage.checkpoint_dirs import reading
 
+    directory = own.chosen_version(directory, own_version, alone)
     with reading(directory) as checkpoint, progress_bar("generating"):
         from shoal.node.storage.base_model import own_base
         from shoal.serving.generate import continue_text
@@ -258,7 +262,7 @@ for command in (
     *(joining.invite, *membership.COMMANDS),
     *(dashboard.dashboard, doctor.doctor, peers.peers, peers.explain),
     *(evaluate.evaluate, chat.chat, export.export),
-    *(proofs.verify, proofs.audit, proofs.average, proofs.own),
+    *(proofs.verify, proofs.audit, proofs.average, own.own),
 ):
     app.command()(command)
 app.command(cls=init.HELP)(init.init)

@@ -1,4 +1,4 @@
-"""Commands for checkpoints on disk: `shoal verify`, `audit`, `average`, `own`."""
+"""Commands for checkpoints on disk: `shoal verify`, `audit`, `average`."""
 
 import json
 from collections.abc import Iterator
@@ -12,6 +12,7 @@ from shoal.analysis.result_file import RESULT_FILE, is_result
 from shoal.cli.options import AsJson, StrategyClass, Trust, answer, trusted
 from shoal.node.common.errors import DamagedError, UserError
 from shoal.node.common.progress import progress_bar, report_progress
+from shoal.node.storage.own_marker import NOTICE, is_own_version
 
 
 def verify(
@@ -55,6 +56,8 @@ def verify(
     from shoal.node.verify.verify import verify_checkpoint
 
     mesh_id = trusted(trust)
+    if is_own_version(directory):
+        raise UserError(f"{directory} cannot be verified; verify the shared model. {NOTICE}")
     if is_release(directory):
         with _refusal_as_json(as_json), progress_bar("reading"):
             facts = verify_release(directory, Reference(directory).history(mesh_id))
@@ -245,26 +248,4 @@ def average(
     facts = facts_of(proofs)
     heights = ", ".join(str(proof.record.height) for proof in proofs)
     line = f"{target} is the mean of the certified checkpoints {heights} of mesh {facts['mesh']}"
-    answer({"directory": str(target), **facts}, [line], as_json=as_json)
-
-
-def own(
-    directory: Annotated[Path, typer.Argument(help="A node directory.")],
-    target: Annotated[Path, typer.Argument(help="The output directory to create.")],
-    as_json: AsJson = False,
-) -> None:
-    """Export this node's local model.
-
-    The local model is the average of the node's own weights over its last rounds (see
-    train.own_mean_rounds in node.toml). It includes updates that the node has not sent yet, so with
-    a small bandwidth budget it is often better than the shared model. It loads like a checkpoint,
-    but has no certificate.
-
-    Example: shoal own runs/mesh/node0 runs/own
-    """
-    with progress_bar("loading"):
-        from shoal.serving.export.export_local_average import own_model
-
-        facts = own_model(directory, target)
-    line = f"{target} is the mean of this node's own weights up to its round {facts['round']}"
     answer({"directory": str(target), **facts}, [line], as_json=as_json)

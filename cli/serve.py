@@ -13,9 +13,11 @@ from shoal.analysis.result_file import is_result
 from shoal.cli.export import Precision
 from shoal.cli.option_groups import grouped
 from shoal.cli.options import AdaptersBase, Device, Trust, trusted
+from shoal.cli.own import Alone, Own, chosen_version
 from shoal.node.common.addresses import DEFAULT_SERVE, is_loopback
 from shoal.node.common.errors import OK, UserError
 from shoal.node.common.progress import progress_bar
+from shoal.node.storage.own_marker import which_version
 
 KEY_BYTES_MAX = 4096
 KEY_CHARACTERS_MIN = 16
@@ -34,7 +36,17 @@ Requests = Annotated[
 
 HELP = grouped(
     {
-        "Model": ("--job", "--release", "--base", "--also", "--average", "--newest", "--trust"),
+        "Model": (
+            "--job",
+            "--release",
+            "--own",
+            "--alone",
+            "--base",
+            "--also",
+            "--average",
+            "--newest",
+            "--trust",
+        ),
         "Access": ("--listen", "--grpc", "--api-key-file"),
         "Speed and memory": ("--device", "--engine", "--quantize", "--threads", "--requests"),
     }
@@ -59,6 +71,8 @@ def serve(
     ] = "",
     api_key_file: ApiKeyFile = None,
     trust: Trust = None,
+    own: Own = False,
+    alone: Alone = False,
     base: AdaptersBase = None,
     also: Annotated[
         list[str] | None,
@@ -107,6 +121,8 @@ def serve(
 
     if quantize and engine is Engine.TORCH:
         raise UserError("--quantize requires llama.cpp; remove --engine torch")
+    if (which := which_version(own, alone)) and average > 1:
+        raise UserError(f"--{which} is one model; remove --average")
     key = read_key(api_key_file, listen)
     mesh_id, release = trusted(trust), Reference(directory)
     step = release.history(mesh_id)[-1] if is_release(directory) else None
@@ -125,7 +141,7 @@ def serve(
             raise UserError(
                 "only --listen, --api-key-file and --requests apply to a regression model"
             )
-        _serve_fit(directory, mesh_id, listen, key, requests)
+        _serve_fit(directory, mesh_id, listen, key, requests, which)
         raise typer.Exit(OK)
     if grpc:
         read_key(api_key_file, grpc, "--grpc")
@@ -159,7 +175,7 @@ def serve(
                 "--average and --engine llama.cpp do not apply"
             )
         opens = partial(serve_task.open_predictor, own_base(directory, base), place)
-        watcher = Watcher(directory, trust=mesh_id, opener=opens, newest=newest)
+        watcher = Watcher(directory, trust=mesh_id, opener=opens, newest=newest, own=which)
         asyncio.run(run_predictor(watcher, watcher.first(), listen, key=key, requests_max=requests))
         raise typer.Exit(OK)
     beside = places(also or [])
@@ -182,6 +198,7 @@ def serve(
         clock=time.time,
         average=average,
         newest=newest,
+        own=which,
     )
     with progress_bar("verifying the checkpoint"):
         first = follower.first()
@@ -202,15 +219,23 @@ def serve(
     raise typer.Exit(OK)
 
 
-def _serve_fit(path: Path, trust: bytes | None, listen: str, key: str, requests: int) -> None:
+def _serve_fit(
+    path: Path, trust: bytes | None, listen: str, key: str, requests: int, which: str
+) -> None:
     from shoal.node.common.log import configure_logging
     from shoal.node.storage.releases import is_release
+    from shoal.serving.own_watcher import OwnOpener, OwnReleaseWatcher
     from shoal.serving.release_watcher import ReleaseWatcher
     from shoal.serving.serve_table import open_fitted, run
 
-    watcher = ReleaseWatcher(path, trust=trust, opener=open_fitted) if is_release(path) else None
-    first = watcher.first() if watcher else open_fitted(path)
     configure_logging(level="info", output_format="auto", node="serve")
+    watcher = ReleaseWatcher(path, trust=trust, opener=open_fitted) if is_release(path) else None
+    if watcher and which:
+        watcher = OwnReleaseWatcher(path, trust=trust, opener=OwnOpener(which, open_fitted))
+    if watcher:
+        first = watcher.first()
+    else:
+        first = open_fitted(chosen_version(path, which == "own", which == "alone"))
     asyncio.run(run(watcher, first, listen, key=key, requests_max=requests))
 
 

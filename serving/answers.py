@@ -15,7 +15,8 @@ class Origin:
 
     averaged: the heights of all checkpoints in a mean; height and root are the newest one's.
     Height 0 and an empty root stand for a model that no mesh has certified. release, version:
-    the name under which it is served, if any.
+    the name under which it is served, if any. own: "own" or "alone" if the site serves that model
+    of its own in place of the checkpoint, which nobody has certified.
     """
 
     height: int
@@ -24,23 +25,27 @@ class Origin:
     averaged: tuple[int, ...] = ()
     release: str = ""
     version: int = 0
+    own: str = ""
 
     @property
     def fingerprint(self) -> str:
         """The value of OpenAI's `system_fingerprint`, which changes with the model."""
         mean = f"-mean{len(self.averaged)}" if self.averaged else ""
-        return f"shoal-{self.height}-{self.root[:16]}{mean}"
+        own = f"-{self.own}" if self.own else ""
+        return f"shoal-{self.height}-{self.root[:16]}{mean}{own}"
 
     @property
     def headers(self) -> dict[str, str]:
         """The origin as HTTP headers."""
         version = {"shoal-version": str(self.version)} if self.release else {}
-        return {"shoal-height": str(self.height), "shoal-root": self.root, **version}
+        own = {"shoal-own": self.own} if self.own else {}
+        return {"shoal-height": str(self.height), "shoal-root": self.root, **version, **own}
 
     def to_json(self) -> dict[str, Any]:
         """The field "shoal" of a response."""
         fields = {"height": self.height, "root": self.root, "mesh": self.mesh}
         fields |= {"release": self.release, "version": self.version} if self.release else {}
+        fields |= {"own": self.own} if self.own else {}
         return {**fields, "averaged": list(self.averaged)} if self.averaged else fields
 
 

@@ -27,6 +27,7 @@ from shoal.node.storage.releases import is_release
 from shoal.node.verify.verify import Proof, trusted_mesh
 from shoal.serving.answers import Origin
 from shoal.serving.errors import RequestError
+from shoal.serving.own_watcher import OwnOpener
 from shoal.serving.release_watcher import ReleaseWatcher
 from shoal.serving.scheduler import ChatFormat, Engine, Served
 from shoal.serving.text_format import TextFormat
@@ -83,12 +84,13 @@ class Watcher[T]:
         average: int = 1,
         newest: bool = False,
         falls_back: bool = False,
+        own: str = "",
     ) -> None:
         """directory: a node's, a release's or a checkpoint; trust: the required mesh id, by default
         that of the node's genesis or of the first checkpoint; opener: raises UserError; average:
         how many of the newest checkpoints to average, as `shoal average` does, or all if there are
         fewer; newest: open the newest one, even if it is not the best; falls_back: as in
-        `ReleaseWatcher`.
+        `ReleaseWatcher`; own: "own" or "alone", to open that model of the site instead.
         """
         genesis = directory / GENESIS
         if trust is None and genesis.is_file():
@@ -96,6 +98,10 @@ class Watcher[T]:
         self._directory = directory
         self._trust = trust
         self._opener = opener
+        self._own: OwnOpener[T] | None = None
+        if own:
+            self._own = swap = OwnOpener(own, lambda _, proofs, origin: opener(proofs, origin))
+            self._opener = lambda proofs, origin: swap(proofs[-1].directory, proofs, origin)
         self._average = average
         self._find = newest_checkpoint if newest or average > 1 else chosen_checkpoint
         self.height = 0
@@ -122,6 +128,9 @@ class Watcher[T]:
         Each is verified once, unless its files change. Raises UserError if there is none or it
         fails verification.
         """
+        return self._newer() or (self._own.look() if self._own else None)
+
+    def _newer(self) -> T | None:
         if self.release:
             return self.release.look()
         while True:

@@ -15,6 +15,8 @@ from shoal.node.storage.base_model import adapters_of, own_base, own_settings
 from shoal.node.storage.checkpoint_dirs import reading
 from shoal.node.storage.checkpoint_heights import GGUF_WEIGHTS
 from shoal.node.storage.genesis import parse_document
+from shoal.node.storage.own_marker import which_version
+from shoal.node.storage.own_versions import chosen_version
 from shoal.node.storage.proofs import require_intact
 from shoal.node.storage.releases import find_release
 from shoal.node.storage.results import open_fit
@@ -147,7 +149,14 @@ def _read_gguf(directory: Path) -> torch.nn.Module:
     return module
 
 
-def load(directory: str | Path, task: str | None = None, *, release: str | None = None) -> Any:
+def load(
+    directory: str | Path,
+    task: str | None = None,
+    *,
+    release: str | None = None,
+    own: bool = False,
+    alone: bool = False,
+) -> Any:
     """Load a checkpoint as a `torch.nn.Module` on the CPU, in evaluation mode.
 
     Given the result of `shoal fit`, this returns the regression model instead, whose `predict`
@@ -159,6 +168,8 @@ def load(directory: str | Path, task: str | None = None, *, release: str | None 
         task: `module:Class` to import, if the mesh trains a task that no installed package
             registers. The default is `task` under `[train]` in the node's node.toml.
         release: The name of a release of that node, for its current version, or `NAME:VERSION`.
+        own: Load this site's own version of that model, which may be the shared model itself.
+        alone: Load the model that this site has trained alone.
 
     Returns:
         The model with the checkpoint's weights. A language model is a Transformers model whose
@@ -170,6 +181,7 @@ def load(directory: str | Path, task: str | None = None, *, release: str | None 
     """
     if found := find_release(Path(directory), release):
         directory = found.model()
+    directory, _ = chosen_version(Path(directory), which_version(own, alone))
     if is_result(Path(directory)):
         return open_fit(Path(directory))[1].model
     with reading(Path(directory)) as place:

@@ -1,4 +1,4 @@
-"""What a site has found when it adapted a shared model to its own data. It never leaves the site."""
+"""What a site has found when it adapted a shared model to its data. It never leaves the site."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -29,7 +29,7 @@ class OwnVersion(JsonForm):
             has too few rows, or nothing has been tried; "failed"; or "pending" until the node has
             adapted the model.
         text: One sentence that says how the model was adapted, or why it was not.
-        dataset: The name of the dataset, or its path if it has none.
+        dataset: The name of the dataset if it `is_registered`, and otherwise its source.
         models: The order of the values in `scores`. It is "alone", "shared" and "own", without
             those that do not exist. A neural network has "alone" only after `--alone`.
         scores: `records`, and the `metrics` with the main one first, as in an evaluation. Each has
@@ -43,6 +43,7 @@ class OwnVersion(JsonForm):
     state: str
     text: str
     dataset: str = ""
+    is_registered: bool = False
     models: tuple[str, ...] = ()
     scores: Scores | None = None
     over_shared: Scores | None = None

@@ -1,4 +1,4 @@
-"""The scores of a checkpoint on single records, as the fractions of analysis/scoring/estimates.py."""
+"""A checkpoint's scores on single records, as the fractions of analysis/scoring/estimates.py."""
 
 from collections.abc import Sequence
 from typing import Any

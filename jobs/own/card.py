@@ -1,4 +1,4 @@
-"""The model card of an own version. Cards get published, so it has no figures of the site's data."""
+"""The model card of an own version. Cards get published, so it has none of the site's figures."""
 
 import json
 from pathlib import Path

@@ -28,7 +28,7 @@ from shoal.node.storage.proofs import require_intact
 from shoal.node.verify.origin import LOCAL
 from shoal.recipe.choose import TASK_RATES
 from shoal.serving.export.average import copy_what_is_no_weights
-from shoal.training.adaptation.candidates import Effort, adaptations
+from shoal.training.adaptation.candidates import Run, adaptations
 from shoal.training.adaptation.choice import Candidate, Choice, load
 from shoal.training.items import Item, keys_of
 from shoal.training.models.config import ADAPTER_WEIGHTS, MODEL_WEIGHTS
@@ -39,8 +39,6 @@ from shoal.training.settings import SessionConfig
 from shoal.training.workload import Data, Workload
 
 FOLDS, RECORDS_MAX = 5, 500
-# A site that has trained the model adapts it on this share of as many tokens or examples.
-RUN_SHARE = 1 / 8
 
 
 class HeldOut(NamedTuple):
@@ -85,7 +83,7 @@ class _Adapting:
         self._config, self._workload, self._data = _read(order, genesis)
         source, site, job = self._config.data, order.site, order.job
         own = keys_of(self._workload.trained_items(source, self._data))
-        seen = own if order.run else set[int]()
+        seen = own if order.run and order.source == order.settings().train.data else set[int]()
         if site and job:
             seen = trained_keys(site, site.jobs_by_id(), source, job, genesis, self._workload)
         self._is_new_data = 2 * len(own & seen) < len(own)
@@ -117,8 +115,9 @@ class _Adapting:
             return None
         choice = Choice(session, self._held_out.contents)
         choice.offer(shared)
-        for candidate in adaptations(session, self._effort()):
-            choice.offer(candidate)
+        for number, candidate in enumerate(adaptations(session, shared, self._run_here())):
+            # Few rows often favour a bolder adaptation by chance.
+            choice.offer(candidate, margin=1.0 if number else 0.0)
         if choice.best is shared:
             columns[OWN] = columns[SHARED]
             return own_version.kept()
@@ -126,17 +125,16 @@ class _Adapting:
         self._write(OWN, session, choice.best)
         return own_version.adapted(choice.best.how)
 
-    def _effort(self) -> Effort:
+    def _run_here(self) -> Run:
         genesis, size = self._genesis, self._workload.size(self._data)
-        # What has not been trained on yet gets the epochs of a run.
-        tokens = genesis.run_plan.epochs(genesis.parameters, size) * size
-        if not self._is_new_data:
-            tokens = RUN_SHARE * (self._config.run_tokens or tokens)
+        length = self._config.run_tokens
+        if self._is_new_data or not length:
+            length = math.ceil(genesis.run_plan.epochs(genesis.parameters, size) * size)
         rate = genesis.parameters.learning_rate
         if genesis.budget and genesis.budget.full_batch:
             # That mesh's rate is for plain gradient descent.
             rate = TASK_RATES["the head"]
-        return Effort(math.ceil(tokens), rate)
+        return Run(length, rate, self._is_new_data)
 
     def _alone(self) -> list[Fractions]:
         report_progress("training alone")
@@ -187,10 +185,9 @@ def _read(order: Order, genesis: Genesis) -> tuple[SessionConfig, Workload, Data
     workload, data = read_data(config := SessionConfig.from_json(values))
     if order.run is None:
         fitted = node_defaults(workload, [data], 1, ends=True)
-        config = config.model_copy(update={**fitted.settings, **fitted.savings})
-        workload.settings = workload.settings.model_copy(
-            update={**fitted.settings, **fitted.savings}
-        )
+        changes = {**fitted.settings, **fitted.savings}
+        config = config.model_copy(update=changes)
+        workload.settings = workload.settings.model_copy(update=changes)
     torch.set_num_threads(config.threads)
     workload.awaits_weights = True
     return config, workload, data

@@ -4,7 +4,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from shoal.analysis.result_file import is_result
-from shoal.jobs.core.datasets import read_datasets
+from shoal.jobs.core.datasets import new_dataset, read_datasets
 from shoal.jobs.core.identifiers import source_to_train
 from shoal.jobs.core.job import Job
 from shoal.jobs.core.site import Site
@@ -13,9 +13,9 @@ from shoal.node.common.errors import UserError
 from shoal.node.membership.identifier_choice import choice_of, with_choice
 from shoal.node.settings.hub import base_setting
 from shoal.node.settings.node_settings import CONFIG_NAME, Settings, load_settings
-from shoal.node.storage.base_model import adapters_of, own_base, own_settings
-from shoal.node.storage.enclosing_node import GENESIS
+from shoal.node.storage.base_model import adapters_of, own_base
 from shoal.node.storage.own_versions import entry_of, home_of
+from shoal.node.storage.releases import is_release
 from shoal.node.verify.agreement import CERTIFICATE, agreement_in, verify_result
 from shoal.tables.source import REPLACE
 
@@ -26,9 +26,9 @@ class Order:
 
     model: Path
     entry: Path
-    source: str
-    # What a reader is told that the data is.
-    dataset: str
+    source: str = ""
+    # The name of the dataset, or "" if it is not registered.
+    dataset: str = ""
     # The site and the model's job, unless this is a follower or a mesh without jobs.
     site: Site | None = None
     job: Job | None = None
@@ -36,6 +36,11 @@ class Order:
     run: Path | None = None
     base: str = ""
     alone: bool = False
+
+    @property
+    def data_name(self) -> str:
+        """What a reader is told that the data is."""
+        return self.dataset or self.source
 
     @property
     def took_part(self) -> bool:
@@ -56,7 +61,7 @@ def of_job(site: Site, job: Job, model: Path, dataset: str = "") -> Order:
     if not is_result(model):
         is_as_checked = checked is not None and name == job.proposal.dataset
         source = source_to_train(checked, site.dataset(name)) if is_as_checked else _guarded(source)
-    run = place if (place / CONFIG_NAME).exists() else None
+    run = _run_in(place)
     order = Order(
         model=model, entry=entry_of(model), source=source, dataset=name, site=site, job=job
     )
@@ -68,11 +73,8 @@ def order_for(model: Path, *, dataset: str = "", data: str = "", base: Path | No
     if dataset and data:
         raise UserError("use either --dataset or --data, not both")
     home = home_of(model)
-    site = (
-        Site.load(home)
-        if (home / "identity.key").is_file() and (home / GENESIS).is_file()
-        else None
-    )
+    # A follower's directory is that of its release.
+    site = None if is_release(home) else Site.load(home)
     job = site.jobs_by_id().get(_job_id(model, site)) if site else None
     if site and job and not data:
         if not dataset and job.proposal.dataset not in read_datasets(site.directory):
@@ -83,27 +85,34 @@ def order_for(model: Path, *, dataset: str = "", data: str = "", base: Path | No
         order = of_job(site, job, model, dataset)
     else:
         order = _of_data(
-            model, site, job, site.dataset(dataset).source if site and dataset else data
+            Order(model=model, entry=entry_of(model), site=site, job=job), dataset, data
         )
-        order = replace(order, dataset=dataset or order.dataset)
     if is_result(model) or not (lora := adapters_of(model)):
         return order
-    named = own_base(model, base) or (base_for(site, lora.base, job.id) if site and job else "")
-    return replace(order, base=base_setting(Path(named)) if named else "")
+    named = own_base(model, base) or own_base(order.entry, None)
+    if not named and site and job and (allowed := base_for(site, lora.base, job.id)):
+        named = Path(allowed)
+    return replace(order, base=base_setting(named) if named else "")
 
 
-def _of_data(model: Path, site: Site | None, job: Job | None, data: str) -> Order:
-    settings = own_settings(model)
-    is_run = settings is not None and (settings.node.directory / GENESIS).is_file()
-    run = settings.node.directory if settings and is_run else None
-    if data:
-        source = data if is_result(model) else _guarded(data)
-    elif settings and run:
-        source = data = settings.train.data
+def _of_data(order: Order, dataset: str, data: str) -> Order:
+    """Add data other than a job's, or else that of a mesh which has the model as its own."""
+    site = order.site
+    run = _run_in(site.place(order.job) if order.job else site.directory) if site else None
+    if site and dataset:
+        data = site.dataset(dataset).source
+    elif data:
+        data = new_dataset(data).source
+    elif run:
+        return replace(order, source=load_settings(run).train.data, run=run)
     else:
         raise UserError("name this site's data with --data FILE")
-    entry = entry_of(model)
-    return Order(model=model, entry=entry, source=source, dataset=data, site=site, job=job, run=run)
+    source = data if is_result(order.model) else _guarded(data)
+    return replace(order, source=source, dataset=dataset, run=run)
+
+
+def _run_in(place: Path) -> Path | None:
+    return place if (place / CONFIG_NAME).exists() else None
 
 
 def _guarded(source: str) -> str:

@@ -14,6 +14,8 @@ from shoal.node.common.errors import UserError
 from shoal.node.storage.own_versions import entry_of
 from shoal.training.errors import TrainingError, is_out_of_memory, one_line
 from shoal.training.process import keep_memory, limit_threads
+from shoal.training.worker.__main__ import load_libraries
+from shoal.analysis.result_file import is_result
 
 
 def _adapt(site: Site, job_id: str) -> None:
@@ -24,6 +26,8 @@ def _adapt(site: Site, job_id: str) -> None:
         train = order.settings().train
         limit_threads(train.threads)
         os.nice(train.nice)
+        if not is_result(model):
+            load_libraries()
         own_version(order)
     except Exception as error:
         is_expected = isinstance(error, UserError | TrainingError | AnalysisError | OSError)

@@ -13,7 +13,6 @@ from shoal.jobs.own.card import write_card
 from shoal.jobs.own.order import Order
 from shoal.node.common.atomic_files import locked, settle, sync, write_durably
 from shoal.node.storage.own_versions import COMPARISON, VERSIONS, read_comparison
-from shoal.training.process import loading
 
 
 def own_version(order: Order, *, again: bool = False) -> OwnVersion:
@@ -24,9 +23,15 @@ def own_version(order: Order, *, again: bool = False) -> OwnVersion:
     _create(order.entry)
     with locked(order.entry):
         found = read_comparison(order.entry)
-        if again or found is None or not _answers(found, order):
+        is_usable = found and found.dataset == order.data_name and answers(found, alone=order.alone)
+        if again or found is None or not is_usable:
             found = _made(order)
     return found
+
+
+def answers(found: OwnVersion, *, alone: bool) -> bool:
+    """Whether a stored result has all that is asked for."""
+    return found.state != FAILED and (ALONE in found.models or not alone)
 
 
 def keep_failure(entry: Path, why: str) -> None:
@@ -43,11 +48,6 @@ def _create(entry: Path) -> None:
     entry.mkdir(mode=0o700, exist_ok=True)
 
 
-def _answers(found: OwnVersion, order: Order) -> bool:
-    is_complete = found.state != FAILED and (ALONE in found.models or not order.alone)
-    return is_complete and found.dataset == order.dataset
-
-
 def _made(order: Order) -> OwnVersion:
     draft = order.entry / "draft"
     shutil.rmtree(draft, ignore_errors=True)
@@ -56,10 +56,10 @@ def _made(order: Order) -> OwnVersion:
         if is_result(order.model):
             from shoal.jobs.own.fits import adapt
         else:
-            with loading():
-                from shoal.jobs.own.checkpoints import adapt
+            from shoal.jobs.own.checkpoints import adapt
 
-        found = replace(adapt(order, draft), dataset=order.dataset, cpu_s=time.process_time())
+        found = replace(adapt(order, draft), dataset=order.data_name)
+        found = replace(found, is_registered=bool(order.dataset), cpu_s=time.process_time())
         for model in draft.iterdir():
             write_card(model, found)
         for file in filter(Path.is_file, draft.rglob("*")):

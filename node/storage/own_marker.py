@@ -2,6 +2,8 @@
 
 from pathlib import Path
 
+from shoal.node.common.errors import UserError
+
 MARKER, CARD = "own_version.json", "README.md"
 NOTICE = (
     "This model was trained on one site's own data without noise, and no mesh has certified it. It "
@@ -13,3 +15,12 @@ NOTICE = (
 def is_own_version(model: Path) -> bool:
     """Whether a site has adapted this model to its data, or trained it alone."""
     return ((model.parent if model.is_file() else model) / MARKER).is_file()
+
+
+def which_version(own: bool, alone: bool) -> str:
+    """Return "own" or "alone", or "" for the shared model."""
+    if own and alone:
+        raise UserError("use either --own or --alone, not both")
+    if own:
+        return "own"
+    return "alone" if alone else ""

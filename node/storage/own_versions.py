@@ -84,6 +84,18 @@ def version_of(path: Path, which: str) -> tuple[Path, str]:
     return shared, found.text
 
 
+def chosen_version(path: Path, which: str) -> tuple[Path, str]:
+    """Like `version_of`, where "" means the path itself.
+
+    The directory of an evaluation with `--alone` means the model that it has trained.
+    """
+    if (path / RESULT_FILE).is_file() and (path / FOLDER / VERSIONS / ALONE).is_dir():
+        if (model := (path / FOLDER / VERSIONS / (which or ALONE)).resolve()).is_dir():
+            return model, ""
+        raise UserError("that comparison has kept the shared model; name the job that trained it")
+    return version_of(path, which) if which else (path, "")
+
+
 def keep_only(home: Path, entries: Collection[Path]) -> None:
     """Delete the own versions of all other models, since each contains its shared one."""
     for entry in (home / FOLDER).glob("*"):

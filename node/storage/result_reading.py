@@ -22,7 +22,7 @@ def read_result(path: Path) -> Result:
         return Result.from_json(upgraded(content) if is_older(content) else content)
     except OSError as error:
         raise AnalysisError(f"{path}: {error.strerror}") from None
-    except (ValueError, RecursionError) as error:
+    except (ValueError, LookupError, TypeError, RecursionError) as error:
         raise AnalysisError(f"{path} is not the result of an analysis: {error}") from None
 
 

@@ -18,13 +18,17 @@ from typing import Any
 
 from shoal.node.common.errors import DamagedError, UserError
 from shoal.node.common.progress import report_progress
+from shoal.node.storage.history import history_of
+from shoal.node.storage.own_marker import NOTICE, is_own_version
 from shoal.node.storage.proofs import prove
+from shoal.node.verify.origin import Ancestor
 from shoal.node.verify.verify import Proof
 from shoal.serving.checkpoint_watcher import chat_format
 from shoal.serving.export import gguf_writer
 from shoal.serving.export.gguf_writer import (
     FINER,
     KEY,
+    Label,
     Names,
     Source,
     architecture_of,
@@ -55,7 +59,8 @@ class Exported:
     """An exported file and the checkpoint that it was made from."""
 
     file: Path
-    proof: Proof
+    # For a site's own version, this is the shared checkpoint.
+    checkpoint: Ancestor
     precision: str
     # For Ollama; None if only adapters were exported.
     modelfile: Path | None = None
@@ -67,9 +72,9 @@ class Exported:
             "modelfile": None if self.modelfile is None else str(self.modelfile),
             "bytes": self.file.stat().st_size,
             "precision": self.precision,
-            "height": self.proof.record.height,
-            "root": self.proof.record.anchor_root.hex(),
-            "mesh_id": self.proof.mesh_id.hex(),
+            "height": self.checkpoint.height,
+            "root": self.checkpoint.root,
+            "mesh_id": self.checkpoint.mesh,
         }
 
 
@@ -92,23 +97,33 @@ def export(
         raise UserError(f"{file} already exists; choose a new output file")
     if adapters_alone and precision != "f32":
         raise UserError("--adapters-alone always writes f32; omit --quantize")
-    (proof,) = prove([checkpoint], trust, report_progress)
+    if is_own_version(checkpoint):
+        label: Label = _label_own_version
+    else:
+        (proof,) = prove([checkpoint], trust, report_progress)
+        checkpoint, label = proof.directory, label_of(proof, precision)
+    source = history_of(checkpoint)[0]
     file.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=file.parent, prefix=".shoal-") as place:
         made = Path(place) / "model.gguf"
         report_progress("reading the model")
         if adapters_alone:
-            write_adapters(made, proof)
+            write_adapters(made, checkpoint, label)
             made.rename(file)
-            return Exported(file, proof, precision)
-        model, tokenizer = open_model(proof.directory, base, compact=True)
-        write_gguf(made, model, tokenizer, proof, precision)
+            return Exported(file, source, precision)
+        model, tokenizer = open_model(checkpoint, base, compact=True)
+        _write_model(made, checkpoint, model, tokenizer, label, precision)
         report_progress("comparing tokens")
         _require_same_tokens(made, tokenizer)
         made.rename(file)
-    settings = text_model(proof.directory, model, tokenizer).settings
-    chat = chat_format(proof.directory, open_template)
-    return Exported(file, proof, precision, write_modelfile(file, chat, settings, tokenizer))
+    settings = text_model(checkpoint, model, tokenizer).settings
+    chat = chat_format(checkpoint, open_template)
+    return Exported(file, source, precision, write_modelfile(file, chat, settings, tokenizer))
+
+
+def _label_own_version(writer: Any) -> None:
+    writer.add_name("shoal-own-version")
+    writer.add_description(NOTICE)
 
 
 def how_to_use(file: Path, modelfile: Path) -> list[str]:
@@ -129,6 +144,8 @@ def matches(file: Path, checkpoint: Path, *, base: Path | None, trust: bytes | N
 
     try:
         fields = GGUFReader(file).fields
+        if "general.description" in fields and fields["general.description"].contents() == NOTICE:
+            raise UserError(f"{file} cannot be verified; verify the shared model. {NOTICE}")
         precision = str(fields[f"{KEY}precision"].contents())
         height = int(fields[f"{KEY}height"].contents())
         recipe = int(fields[f"{KEY}recipe"].contents()) if f"{KEY}recipe" in fields else 0
@@ -144,13 +161,13 @@ def matches(file: Path, checkpoint: Path, *, base: Path | None, trust: bytes | N
     with tempfile.TemporaryDirectory() as place:
         again = Path(place) / "model.gguf"
         if "adapter.type" in fields:
-            write_adapters(again, proof)
+            write_adapters(again, proof.directory, label_of(proof, "f32"))
         else:
             model, tokenizer = open_model(proof.directory, base, compact=True)
             write_gguf(again, model, tokenizer, proof, precision, recipe)
         if not filecmp.cmp(file, again, shallow=False):
             raise DamagedError(f"{file} does not match an export of the checkpoint {checkpoint}")
-    return Exported(file, proof, precision)
+    return Exported(file, history_of(proof.directory)[0], precision)
 
 
 def write_gguf(
@@ -165,9 +182,22 @@ def write_gguf(
 
     recipe: an index into FINER. Raises UserError if llama.cpp cannot run it.
     """
-    settings = text_model(proof.directory, model, tokenizer).settings
-    source = source_of(proof.directory, model, tokenizer, settings.ends)
-    gguf_writer.write_gguf(file, source, label_of(proof, precision), precision, recipe)
+    label = label_of(proof, precision)
+    _write_model(file, proof.directory, model, tokenizer, label, precision, recipe)
+
+
+def _write_model(
+    file: Path,
+    directory: Path,
+    model: LanguageModel,
+    tokenizer: Tokenizer,
+    label: Label,
+    precision: str,
+    recipe: int = len(FINER) - 1,
+) -> None:
+    settings = text_model(directory, model, tokenizer).settings
+    source = source_of(directory, model, tokenizer, settings.ends)
+    gguf_writer.write_gguf(file, source, label, precision, recipe)
 
 
 def source_of(
@@ -181,8 +211,8 @@ def source_of(
     return Source(directory, config, tensors, model.context_length or 0, tokenizer, ends)
 
 
-def write_adapters(file: Path, proof: Proof) -> None:
-    """Write the adapters of a verified checkpoint, without their base; raises UserError."""
+def write_adapters(file: Path, directory: Path, label: Label) -> None:
+    """Write the adapters of a checkpoint, without their base; raises UserError."""
     try:
         from gguf import GGUFType, GGUFWriter, Keys
     except ImportError:
@@ -190,20 +220,20 @@ def write_adapters(file: Path, proof: Proof) -> None:
     from safetensors.numpy import load_file
     from transformers import AutoConfig
 
-    path = proof.directory / ADAPTER_WEIGHTS
+    path = directory / ADAPTER_WEIGHTS
     if not path.exists():
         raise UserError(
             "this mesh trains a full model, so it has no adapters; omit --adapters-alone"
         )
     # With the defaults of its class, as for whole models.
-    config = by_usual_names(AutoConfig.from_pretrained(proof.directory).to_dict())
+    config = by_usual_names(AutoConfig.from_pretrained(directory).to_dict())
     architecture = architecture_of(config)
     writer = GGUFWriter(file, architecture.name)
     writer.add_type(GGUFType.ADAPTER)
     writer.add_string(Keys.Adapter.TYPE, "lora")
-    settings = json.loads((proof.directory / ADAPTER_CONFIG).read_bytes())
+    settings = json.loads((directory / ADAPTER_CONFIG).read_bytes())
     writer.add_float32(Keys.Adapter.LORA_ALPHA, float(settings["lora_alpha"]))
-    label_of(proof, "f32")(writer)
+    label(writer)
     named = Names(config, architecture)
     for tensor, values in sorted(load_file(path).items()):
         module, _, part = tensor.removeprefix("base_model.model.").rpartition(".lora_")

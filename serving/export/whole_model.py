@@ -14,6 +14,7 @@ from shoal.node.common.errors import UserError
 from shoal.node.common.progress import report_progress
 from shoal.node.storage.base_model import adapters_of
 from shoal.node.storage.history import history_of, write_history
+from shoal.node.storage.own_marker import CARD, MARKER, is_own_version
 from shoal.node.storage.proofs import prove
 from shoal.node.verify.verify import Proof
 from shoal.serving.export.average import appearing_whole, require_new
@@ -35,13 +36,13 @@ BASE_FILES = ("*processor_config.json", "LICENSE*", "NOTICE*")
 
 def write_whole(
     checkpoint: Path, directory: Path, *, base: Path | None, trust: bytes | None
-) -> Proof:
+) -> Proof | None:
     """Verify a checkpoint, and write and check a directory for `from_pretrained`.
 
-    Raises UserError or TrainingError.
+    An own version has no proof, and keeps its card instead. Raises UserError or TrainingError.
     """
     require_new(directory)
-    (proof,) = prove([checkpoint], trust, report_progress)
+    proof = None if is_own_version(checkpoint) else prove([checkpoint], trust, report_progress)[0]
     config, lora = read_configuration(checkpoint), adapters_of(checkpoint)
     files = json.loads((checkpoint / "genesis.json").read_bytes())["tokenizer"]
     with appearing_whole(directory) as made:
@@ -49,7 +50,7 @@ def write_whole(
             export_merged(config, lora, require_base(lora, base), checkpoint, made)
         else:
             _write_module(open_checkpoint(checkpoint, base)[1], config, made)
-        for name in files:
+        for name in files if proof else (*files, CARD, MARKER):
             (made / name).parent.mkdir(exist_ok=True)
             shutil.copyfile(checkpoint / name, made / name)
         if lora is not None and base is not None:

@@ -5,7 +5,7 @@
 `shoal.losses` returns a run's losses as a table. Subclass `shoal.Task` to train a custom module on
 custom data, and `shoal.Strategy` to combine the members' updates in your own way.
 `shoal.Jobs` proposes further models and analyses to the members of a mesh, and decides on theirs.
-`shoal.Releases` signs their models into names.
+`shoal.Releases` signs their models into names, and `shoal.adapt` fits one to a site's own data.
 """
 
 from pkgutil import resolve_name
@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from shoal.aggregation.strategies.strategy import Strategy
     from shoal.jobs.api import Jobs
+    from shoal.jobs.own.api import adapt
     from shoal.jobs.releases.api import Releases
     from shoal.node.common.errors import UserError
     from shoal.node.creation.api import create_mesh
@@ -34,6 +35,7 @@ __all__ = [
     "Strategy",
     "Task",
     "UserError",
+    "adapt",
     "create_mesh",
     "join_training",
     "load",
@@ -51,6 +53,7 @@ _MODULES = {
     "Strategy": "aggregation.strategies.strategy:Strategy",
     "Task": "training.task:Task",
     "UserError": "node.common.errors:UserError",
+    "adapt": "jobs.own.api:adapt",
     "create_mesh": "node.creation.api:create_mesh",
     "join_training": "training.client.join:join_training",
     "load": "serving.open_model:load",

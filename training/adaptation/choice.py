@@ -9,6 +9,7 @@ import math
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 
 from shoal.training.models.inspection import evaluating
@@ -29,25 +30,28 @@ def load(session: TrainingSession, weights: torch.Tensor) -> None:
 
 
 class Choice:
-    """The best candidates so far. Of equal ones, the first remains."""
+    """The best candidates so far."""
 
     def __init__(self, session: TrainingSession, folds: Sequence[Sequence[Any]]) -> None:
         """`folds` has the contents of the held-out items."""
         self._session, self._folds = session, folds
-        # Without each fold, and last with all of them.
-        self._losses = [math.inf] * (len(folds) + 1)
+        # The choice without each fold, and last with all of them, and its losses in those folds.
         self._chosen: dict[int, Candidate] = {}
+        self._losses: dict[int, list[float]] = {}
 
-    def offer(self, candidate: Candidate) -> None:
-        """Consider a candidate, whose weights the session's model has now."""
+    def offer(self, candidate: Candidate, *, margin: float = 0.0) -> None:
+        """Consider a candidate, whose weights the session's model has now.
+
+        It replaces an earlier one if its loss is lower by `margin` standard errors.
+        """
         workload, model = self._session.workload, self._session.model
         with evaluating(model.module):
             losses = [len(each) * workload.mean_loss(model, each) for each in self._folds]
-        for fold, lowest in enumerate(self._losses):
-            loss = math.fsum(losses[:fold] + losses[fold + 1 :])
+        for fold in range(len(losses) + 1):
+            others = losses[:fold] + losses[fold + 1 :]
             # A single fold has no others to choose for it, and gets the last candidate.
-            if loss < lowest or fold not in self._chosen or not (losses[1:] or fold):
-                self._losses[fold], self._chosen[fold] = loss, candidate
+            if not self._losses.get(fold) or _is_lower(others, self._losses[fold], margin):
+                self._chosen[fold], self._losses[fold] = candidate, others
 
     @property
     def best(self) -> Candidate:
@@ -58,3 +62,9 @@ class Choice:
     def by_fold(self) -> list[Candidate]:
         """For each fold, the choice of the others."""
         return [self._chosen[fold] for fold in range(len(self._folds))]
+
+
+def _is_lower(losses: Sequence[float], earlier: Sequence[float], margin: float) -> bool:
+    gains = np.subtract(earlier, losses)
+    error = gains.std(ddof=1) / math.sqrt(len(gains)) if len(gains) > 1 else 0.0
+    return bool(gains.mean() > margin * error)

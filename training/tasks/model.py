@@ -23,6 +23,7 @@ from shoal.training.own_rates import TokenLoss
 from shoal.training.scores import SIZE, Score, ScreeningLoss, finite
 from shoal.training.tasks import first_token
 from shoal.training.tasks.base import BuiltinTask, Tensors
+from shoal.training.tasks.fixed_head import output_layer_name
 from shoal.training.tasks.length_groups import LENGTH_MULTIPLE, length_groups
 from shoal.training.tasks.modules import head_of
 
@@ -52,12 +53,12 @@ class BuiltinModel(FlatModel):
             if isinstance(each, _BatchNorm) or is_frozen(each):
                 each.eval()
         self._cache: ActivationCache | None = None
-        # The head comes after the cached layers, so a change to it leaves the cache valid.
-        head = {
-            id(it) for name in head_of(module) for it in module.get_submodule(name).parameters()
-        }
+        # A classifier's last layer, which comes after the cached ones and so may change freely.
+        output = output_layer_name(module, head_of(module))
+        self.output_layer: Any = module.get_submodule(output) if output else None
+        last = {*map(id, self.output_layer.parameters())} if output else set()
         frozen = (each for each in module.parameters() if not each.requires_grad)
-        self._frozen = [each for each in frozen if id(each) not in head]
+        self._frozen = [each for each in frozen if id(each) not in last]
         # A sample of the frozen weights that produced the cached activations.
         self._fingerprint, self._sampled_at = torch.empty(0), -1
 
