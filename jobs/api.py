@@ -23,6 +23,7 @@ from shoal.jobs.core.site import DataCheck, Site, keep_data_check
 from shoal.jobs.core.standing import Standing
 from shoal.jobs.core.state import FAULTS
 from shoal.jobs.models.draft import DRAFT
+from shoal.jobs.own.facts import forget_unused
 from shoal.jobs.view import has_ended, state_line
 from shoal.node.common.errors import UserError
 from shoal.node.common.grpc_environment import configure_grpc
@@ -583,6 +584,7 @@ class Jobs:
             )
         # The draft is small, and `show` needs it.
         clear_out(self.site.place(found), keeping=DRAFT)
+        forget_unused(self.site)
         return self._facts(found)
 
     def _late_sites(self, job: Job) -> Names:

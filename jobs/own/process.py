@@ -5,6 +5,7 @@ import sys
 from pathlib import Path
 
 from shoal.analysis.errors import AnalysisError
+from shoal.analysis.result_file import is_result
 from shoal.jobs.core.processes import when_input_closes
 from shoal.jobs.core.site import Site
 from shoal.jobs.own.facts import model_of
@@ -15,7 +16,6 @@ from shoal.node.storage.own_versions import entry_of
 from shoal.training.errors import TrainingError, is_out_of_memory, one_line
 from shoal.training.process import keep_memory, limit_threads
 from shoal.training.worker.__main__ import load_libraries
-from shoal.analysis.result_file import is_result
 
 
 def _adapt(site: Site, job_id: str) -> None:

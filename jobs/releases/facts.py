@@ -7,6 +7,7 @@ from shoal.analysis.scoring.result import Evaluation
 from shoal.jobs.core.site import Site
 from shoal.jobs.kinds.evaluation.follow_ups import follow_ups, proposed_for
 from shoal.jobs.models.lineage import JobsById
+from shoal.jobs.own.facts import of_release
 from shoal.jobs.releases import recitation
 from shoal.jobs.releases.copies import place_of, releases_in
 from shoal.jobs.releases.release import Release
@@ -50,6 +51,7 @@ def release_facts(site: Site, release: Release) -> Facts:
             "not_compared": [*not_compared(jobs, step.model["job"], evaluations)],
             "is_here": (place / step.folder).is_dir(),
             "recitation": _recitation(site, jobs, release, step),
+            "own_version": of_release(site, release.name, step),
         }
 
     recent = [it for it in release.proposals if not history or it.number >= history[-1].number]

@@ -63,7 +63,8 @@ class ModelRunner(Runner):
         """As the proposer, propose the comparisons that the job includes. Then adapt its model."""
         board = self.board
         if job.proposer == board.site.id:
-            await aside(partial(propose_follow_ups, board.site, job, board.departed), None)
+            with logged(job):
+                await aside(partial(propose_follow_ups, board.site, job, board.departed), None)
         await adapt_after(board, job)
 
     async def connect(self, job: Job, caller: str) -> Streams | None:
