@@ -86,6 +86,7 @@ nav:
       - Join a mesh: join.md
       - Run a consortium: consortium.md
       - Compare and continue a model: lifecycle.md
+      - Adapt a model to your site: own.md
       - Serve and export: serving.md
       - Load a model in Python: notebook.md
       - Compress a model: compress.md

@@ -89,7 +89,7 @@ CORE_FLOORS = {
         {"optional"},
         {"workloads", "compress"},
         {"session"},
-        {"worker", "solo", "device_check"},
+        {"worker", "solo", "device_check", "adaptation"},
     ),
 }
 OPTIONAL, SEAM = "shoal.training.optional", "shoal.training.optional.seam"

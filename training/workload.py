@@ -34,6 +34,8 @@ if TYPE_CHECKING:
     from shoal.training.recitation import Reciter
 
 SCREENED_BATCHES = 4
+# Some of a model's tensors, each with what to add to it.
+type Change = Sequence[tuple[torch.Tensor, torch.Tensor]]
 
 
 class Data(Protocol):
@@ -282,6 +284,15 @@ class Workload(ABC):
     def reciter(self, module: Any, device: torch.device) -> Reciter:
         """Return an opened checkpoint that generates text, for the test of recitation.py."""
         raise TrainingError("this model does not generate text")
+
+    def output_changes(
+        self, model: Any, data: Any, first: int, *, is_new_data: bool
+    ) -> Iterable[tuple[str, Change]]:
+        """Return ways to fit the output layer to one site, the simplest first, each with a phrase.
+
+        They come from `first` training examples, unless the model has much to learn from the rest.
+        """
+        return ()
 
     # Differential privacy.
 

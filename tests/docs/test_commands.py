@@ -85,6 +85,7 @@ UNTYPED = {
     "docs/lifecycle.md": "has a mesh of its own; tests/docs/test_lifecycle.py types it",
     "docs/consortium.md": "has a mesh of its own; tests/docs/test_consortium.py types it",
     "docs/study.md": "has a mesh of its own; tests/docs/test_study.py types it",
+    "docs/own.md": "needs jobs; tests/integration/test_own_versions.py types these commands",
     "docs/follow.md": "tests/integration/test_privacy.py and test_releases.py type these commands",
 }
 PROGRAMS = re.compile(r"^\s*(\$ |shoal |make |docker |pip |python )", re.MULTILINE)

@@ -5,25 +5,17 @@ from collections.abc import Iterator
 from functools import partial
 from typing import NamedTuple
 
-import numpy as np
 import torch
 
-from shoal.training.adaptation import output_layer
 from shoal.training.adaptation.choice import Candidate, load
 from shoal.training.optim.schedule import Schedule
 from shoal.training.rounds import RoundOrder
 from shoal.training.session import TrainingSession
-from shoal.training.tasks.dataset import Dataset
-from shoal.training.tasks.model import BuiltinModel
+from shoal.training.workload import Change
 
 # Data that the model has been trained on gets this share of a run's length, and of its peak rate.
 LENGTH_SHARE, RATE_SHARE = 1 / 8, 0.3
 WARMUP_SHARE = 0.2
-# The refitted output layer learns from mistakes. If the model makes this many in a first sample, it
-# has much to learn here, and gets the site's other examples too.
-MISTAKES_SHARE, EXAMPLES_MAX = 0.1, 20_000
-# How much the logits may change: for a site that differs slightly, and for one with other labels.
-DEVIATIONS = (2.0, 8.0)
 
 
 class Run(NamedTuple):
@@ -37,50 +29,27 @@ class Run(NamedTuple):
 
 def adaptations(session: TrainingSession, shared: Candidate, run: Run) -> Iterator[Candidate]:
     """Yield candidates, the simplest first, each while the session's model has its weights."""
-    start = shared
+    start, examples = shared, math.ceil(LENGTH_SHARE * run.length)
     load(session, shared.weights())
-    for number, candidate in enumerate(_with_output_layer(session, shared, run)):
-        start = start if number else candidate
+    changes = session.workload.output_changes(
+        session.model, session.data, examples, is_new_data=run.is_new_data
+    )
+    for how, change in changes:
+        candidate = Candidate(how, partial(_changed, shared, change))
+        load(session, candidate.weights())
         yield candidate
+        if start is shared:
+            start = candidate
     # A classifier's features fit the examples that they were trained on, and would only overfit.
     if run.is_new_data or start is shared:
         yield from _fine_tuned(session, start, run)
 
 
-def _with_output_layer(
-    session: TrainingSession, shared: Candidate, run: Run
-) -> Iterator[Candidate]:
-    model, data = session.model, session.data
-    if not (isinstance(model, BuiltinModel) and isinstance(data, Dataset)):
-        return
-    if not output_layer.applies(model, data.train[0]):
-        return
-    order = np.random.default_rng(0).permutation(len(data.train))[:EXAMPLES_MAX]
-    examples, first = [data.train[each] for each in order], math.ceil(LENGTH_SHARE * run.length)
-    sample = output_layer.sample_of(model, examples[:first])
-    shift = output_layer.rate_shift(sample, output_layer.label_counts(model, data.train))
-    mistakes = (sample.logits + shift).argmax(1) != sample.labels
-    if examples[first:] and (run.is_new_data or mistakes.float().mean() >= MISTAKES_SHARE):
-        sample = sample.joined(output_layer.sample_of(model, examples[first:]))
-
-    def changed(how: str, weight: torch.Tensor | float, bias: torch.Tensor) -> Candidate:
-        candidate = Candidate(how, partial(_with_change, model, shared, weight, bias))
-        load(session, candidate.weights())
-        return candidate
-
-    yield changed("with this site's rates of the labels", 0.0, shift)
-    for deviation in DEVIATIONS:
-        weight, bias = output_layer.refit(sample._replace(logits=sample.logits + shift), deviation)
-        yield changed("with its output layer fitted to this site", weight, bias + shift)
-
-
-def _with_change(
-    model: BuiltinModel, shared: Candidate, weight: torch.Tensor | float, bias: torch.Tensor
-) -> torch.Tensor:
-    weights, layer = shared.weights(), model.output_layer
-    for tensor, change in ((layer.weight, weight), (layer.bias, bias)):
+def _changed(shared: Candidate, change: Change) -> torch.Tensor:
+    weights = shared.weights()
+    for tensor, added in change:
         # The model's tensors are views of its flat vector.
-        weights[tensor.storage_offset() :][: tensor.numel()].view(tensor.shape).add_(change)
+        weights[tensor.storage_offset() :][: tensor.numel()] += added.flatten()
     return weights
 
 

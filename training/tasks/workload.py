@@ -33,7 +33,7 @@ from shoal.training.privacy.record_gradients import SYNTHETIC_TOKENS
 from shoal.training.scores import FULL_EXAMPLES_MAX, Score, ScreeningLoss, batched
 from shoal.training.settings import Defaults, Machine, WorkloadSettings
 from shoal.training.task import Cursor
-from shoal.training.tasks import fixed_head, linear_probe, plan, pretrained_head
+from shoal.training.tasks import fixed_head, linear_probe, own_output, plan, pretrained_head
 from shoal.training.tasks.base import BuiltinTask
 from shoal.training.tasks.classification import Classifier, TextClassifier
 from shoal.training.tasks.dataset import (
@@ -50,6 +50,7 @@ from shoal.training.tasks.registry import task_of
 from shoal.training.tasks.regression import TextRegressor
 from shoal.training.workload import (
     SCREENED_BATCHES,
+    Change,
     Evaluation,
     Feed,
     ModelRequest,
@@ -339,6 +340,11 @@ class BuiltinWorkload(Workload):
         from shoal.training.tasks.reciter import TargetReciter
 
         return TargetReciter(self.task, self.scorer(module, device).module, _item)
+
+    def output_changes(
+        self, model: BuiltinModel, data: Dataset, first: int, *, is_new_data: bool
+    ) -> Iterator[tuple[str, Change]]:
+        return own_output.output_changes(model, data.train, first, is_new_data=is_new_data)
 
     @property
     def privacy_obstacle(self) -> str:

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import torch
 
 from shoal.training.adaptation.choice import Candidate, Choice
-from shoal.training.adaptation.output_layer import Sample, rate_shift, refit
+from shoal.training.tasks.own_output import Sample, rate_shift, refit
 
 
 def chosen(losses, margin=0.0):

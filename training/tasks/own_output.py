@@ -6,9 +6,10 @@ labels differently, which a ridge regression towards the shared layer corrects. 
 the examples which the model gets right already.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
+import numpy as np
 import torch
 from torch.nn import functional
 
@@ -17,10 +18,16 @@ from shoal.training.models.inspection import evaluating
 from shoal.training.scores import batched
 from shoal.training.tasks.classification import Classifier
 from shoal.training.tasks.model import BuiltinModel
+from shoal.training.workload import Change
 
 # Each label counts as if the site had this many more examples of it.
 PSEUDO_COUNT = 0.25
 ITERATIONS_MAX = 50
+# The refitted output layer learns from mistakes. If the model makes this many in a first sample, it
+# has much to learn here, and gets the site's other examples too.
+MISTAKES_SHARE, EXAMPLES_MAX = 0.1, 20_000
+# How much the logits may change: for a site that differs slightly, and for one with other labels.
+DEVIATIONS = (2.0, 8.0)
 
 
 class Sample(NamedTuple):
@@ -35,7 +42,27 @@ class Sample(NamedTuple):
         return Sample(*map(torch.cat, zip(self, other, strict=True)))
 
 
-def applies(model: BuiltinModel, example: Example) -> bool:
+def output_changes(
+    model: BuiltinModel, examples: Sequence[Example], first: int, *, is_new_data: bool
+) -> Iterator[tuple[str, Change]]:
+    """Yield the changes of `Workload.output_changes`, if the model has such an output layer."""
+    if not _applies(model, examples[0]):
+        return
+    order = np.random.default_rng(0).permutation(len(examples))[:EXAMPLES_MAX]
+    shuffled, layer = [examples[each] for each in order], model.output_layer
+    sample = sample_of(model, shuffled[:first])
+    shift = rate_shift(sample, _label_counts(model, examples))
+    mistakes = (sample.logits + shift).argmax(1) != sample.labels
+    if shuffled[first:] and (is_new_data or mistakes.float().mean() >= MISTAKES_SHARE):
+        sample = sample.joined(sample_of(model, shuffled[first:]))
+    yield "with this site's rates of the labels", [(layer.bias, shift)]
+    for deviation in DEVIATIONS:
+        weight, bias = refit(sample._replace(logits=sample.logits + shift), deviation)
+        change = [(layer.weight, weight), (layer.bias, bias + shift)]
+        yield "with its output layer fitted to this site", change
+
+
+def _applies(model: BuiltinModel, example: Example) -> bool:
     """Whether a model chooses one label for an example, with a linear layer that has a bias."""
     task, layer = model.task, model.output_layer
     if not (isinstance(task, Classifier) and task.function == "softmax"):
@@ -62,7 +89,7 @@ def sample_of(model: BuiltinModel, examples: Sequence[Example]) -> Sample:
     return Sample(torch.cat(inputs), logits, labels)
 
 
-def label_counts(model: BuiltinModel, examples: Sequence[Example]) -> torch.Tensor:
+def _label_counts(model: BuiltinModel, examples: Sequence[Example]) -> torch.Tensor:
     """Return how many of the examples have each label."""
     labels = torch.tensor([model.task.label_numbers[each.target] for each in examples])
     return labels.bincount(minlength=len(model.task.labels)).float()
