@@ -11,6 +11,7 @@ from typing import Any
 import psutil
 
 import shoal
+from shoal.jobs.view import has_ended
 from shoal.node.common.free_ports import free_ports
 from tests.support.processes import status
 
@@ -53,23 +54,31 @@ def _cpu_s(daemon: psutil.Process) -> float:
     return float(sum(daemon.cpu_times()[:4]))
 
 
+@contextmanager
+def consortium(
+    place: Path, files: str, sites: int, *options: str
+) -> Iterator[tuple[list[shoal.Jobs], list[psutil.Popen]]]:
+    """Run nodes that accept each other's jobs on their `files`. `options` are for `shoal init`."""
+    where = ("--nodes", sites, "--port", free_ports(sites)[0])
+    say("init", place / "sites", *where, "--dataset", f"{DATASET}={place / files}", *options)
+    all_jobs = [shoal.Jobs(each, notify=lambda note: None) for each in nodes_in(place)]
+    with _running(nodes_in(place)) as daemons:
+        while not _is_linked(all_jobs[0], sites):
+            time.sleep(POLL_S)
+        yield all_jobs, daemons
+
+
 def train(place: Path, files: str, sites: int, *settings: str, **options: Any) -> list[float]:
-    """Run one job on the sites' `files`, and return each site's CPU seconds, its own version's too.
+    """Run one job, and return each site's CPU seconds, including those for its own version.
 
     The time to start the daemons and to propose the job is not included.
     """
-    where = ("--nodes", sites, "--port", free_ports(sites)[0])
-    say("init", place / "sites", *where, "--dataset", f"{DATASET}={place / files}", *settings)
-    nodes = nodes_in(place)
-    all_jobs = [shoal.Jobs(each, notify=lambda note: None) for each in nodes]
-    with _running(nodes) as daemons:
-        while not _is_linked(all_jobs[0], sites):
-            time.sleep(POLL_S)
+    with consortium(place, files, sites, *settings) as (all_jobs, daemons):
         all_jobs[0].propose(JOB, dataset=DATASET, **options)
         before = [*map(_cpu_s, daemons)]
         for jobs in all_jobs:
             # Unlike `wait`, this takes next to no time from the nodes.
-            while not (jobs.list() and jobs.list()[0]["state"] in ("finished", "failed")):
+            while not any(map(has_ended, jobs.list())):
                 time.sleep(POLL_S)
             jobs.wait(JOB)
         while any(each.children() for each in daemons):
