@@ -34,6 +34,8 @@ if TYPE_CHECKING:
     from shoal.training.recitation import Reciter
 
 SCREENED_BATCHES = 4
+# Some of a model's tensors, each with what to add to it.
+type Change = Sequence[tuple[torch.Tensor, torch.Tensor]]
 
 
 class Data(Protocol):
@@ -245,6 +247,14 @@ class Workload(ABC):
         """Return at least the items of a source that are in its training split."""
         return ()
 
+    def items(self, source: str, data: Any) -> Iterable[Item]:
+        """Return the items of a source's training and validation splits."""
+        raise AssertionError("only Shoal's own data formats have items")
+
+    def mean_loss(self, model: Any, contents: Sequence[Any]) -> float:
+        """Return only the loss of the contents of some items, which is faster than their score."""
+        raise AssertionError("only Shoal's own data formats have items")
+
     def test_items(self, source: str) -> tuple[list[Item], int]:
         """Return the items that `evaluate_source` scores, and the number of unusable rows."""
         raise AssertionError("only Shoal's own data formats have items")
@@ -276,6 +286,15 @@ class Workload(ABC):
     def reciter(self, module: Any, device: torch.device) -> Reciter:
         """Return an opened checkpoint that generates text, for the test of recitation.py."""
         raise TrainingError("this model does not generate text")
+
+    def output_changes(
+        self, model: Any, data: Any, first: int, *, is_new_data: bool
+    ) -> Iterable[tuple[str, Change]]:
+        """Return ways to fit the output layer to one site, the simplest first, each with a phrase.
+
+        They come from `first` training examples, unless the model has much to learn from the rest.
+        """
+        return ()
 
     # Differential privacy.
 

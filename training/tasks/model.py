@@ -119,6 +119,15 @@ class BuiltinModel(FlatModel):
                 loss.add(output.logits.flatten(0, 1), tensors["labels"].flatten())
         return loss.value()
 
+    def mean_loss(self, batches: Iterable[Sequence[Example]]) -> float:
+        """Return the validation loss per example, without making predictions."""
+        total, count = 0.0, 0
+        for batch in batches:
+            with self._forward(batch) as (output, tensors):
+                total += len(batch) * float(self.task.loss(output, tensors))
+            count += len(batch)
+        return total / count
+
     def score(self, batches: Iterable[Sequence[Example]], predicted: int | None = None) -> Score:
         """If `predicted` is set, metrics other than the loss cover only that many examples."""
         total, weights, count, pairs = 0.0, 0, 0, list[tuple[Any, Any]]()

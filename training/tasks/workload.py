@@ -34,7 +34,7 @@ from shoal.training.privacy.record_gradients import SYNTHETIC_TOKENS
 from shoal.training.scores import FULL_EXAMPLES_MAX, Score, ScreeningLoss, batched
 from shoal.training.settings import Defaults, Machine, WorkloadSettings
 from shoal.training.task import Cursor
-from shoal.training.tasks import fixed_head, linear_probe, plan, pretrained_head
+from shoal.training.tasks import fixed_head, linear_probe, own_output, plan, pretrained_head
 from shoal.training.tasks.base import BuiltinTask
 from shoal.training.tasks.classification import Classifier, TextClassifier
 from shoal.training.tasks.dataset import (
@@ -51,6 +51,7 @@ from shoal.training.tasks.registry import task_of
 from shoal.training.tasks.regression import TextRegressor
 from shoal.training.workload import (
     SCREENED_BATCHES,
+    Change,
     Evaluation,
     Feed,
     ModelRequest,
@@ -323,6 +324,12 @@ class BuiltinWorkload(Workload):
     def trained_items(self, source: str, data: Dataset) -> Iterator[Item]:
         return map(_item, data.train)
 
+    def items(self, source: str, data: Dataset) -> Iterator[Item]:
+        return map(_item, data.examples)
+
+    def mean_loss(self, model: BuiltinModel, contents: Sequence[Example]) -> float:
+        return model.mean_loss(batched(sorted(contents, key=_length), self.task.batch))
+
     def test_items(self, source: str) -> tuple[list[Item], int]:
         with task_errors(self.task.name):
             # In a private evaluation, one record must not decide whether another counts.
@@ -339,6 +346,11 @@ class BuiltinWorkload(Workload):
         from shoal.training.tasks.reciter import TargetReciter
 
         return TargetReciter(self.task, self.scorer(module, device).module, _item)
+
+    def output_changes(
+        self, model: BuiltinModel, data: Dataset, first: int, *, is_new_data: bool
+    ) -> Iterator[tuple[str, Change]]:
+        return own_output.output_changes(model, data.train, first, is_new_data=is_new_data)
 
     @property
     def privacy_obstacle(self) -> str:
