@@ -107,7 +107,9 @@ class _Adapting:
     def _adapted(self, columns: dict[str, list[Fractions]]) -> OwnVersion | None:
         """Add the scores of the shared model, and with enough records those of the own version."""
         report_progress("adapting the model")
-        session = TrainingSession(self._config, (self._workload, self._data))
+        # This training starts from the shared model, and not from the job's initial one.
+        config = self._config.model_copy(update={"teacher": ""})
+        session = TrainingSession(config, (self._workload, self._data))
         weights = read_weights(self._order.model / self._file, session.model)
         shared = Candidate("", weights.clone)
         columns[SHARED] = self._scored(session, [shared] * len(self._held_out.folds))
