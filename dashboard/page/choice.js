@@ -17,7 +17,7 @@ export function drawVerdicts(place, dataset, names, evaluations) {
     () => byId("verdict").content.firstElementChild.cloneNode(true), (table, each) => drawVerdict(table, each, names));
   const offer = place.querySelector("form");
   offer.hidden = useful.slice(0, SHOWN_MAX).some(({ models }) => names.every((name) => models.includes(name)));
-  say(offer.firstElementChild, `${new Intl.ListFormat("en").format(names)} have not been scored on the same rows, so the figures above do not show which is better.`);
+  say(offer.firstElementChild, `Jobs ${new Intl.ListFormat("en-GB").format(names)} have not ${names.length > 2 ? "all " : ""}been scored on the same rows. Their validation results do not show which is better.`);
   if (offer.dataset.names !== String(names)) offer.querySelector("[role=status]").replaceChildren();
   offer.dataset.names = names;
   offer.onsubmit = (event) => score(event, dataset, names.toReversed());

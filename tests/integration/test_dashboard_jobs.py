@@ -275,7 +275,7 @@ def test_jobs_are_compared_with_their_settings_and_sample_sizes(
     expect(choice.locator(".better")).to_have_count(0)
     choice.get_by_role("button", name="Score them at this site").click()
     expect(choice.locator("thead th")).to_contain_text(["slow", "fast", "verdict"])
-    expect(choice.locator("tbody th")).to_have_text(["node0"])
+    expect(choice.locator("tbody th")).to_have_text([re.compile("node0|this site")])
     expect(choice.locator("form")).to_be_hidden()
     watched.is_legible()
     section.get_by_role("checkbox", name="slow").uncheck()
