@@ -211,7 +211,7 @@ def _serve_fit(path: Path, trust: bytes | None, listen: str, key: str, requests:
     watcher = ReleaseWatcher(path, trust=trust, opener=open_fitted) if is_release(path) else None
     first = watcher.first() if watcher else open_fitted(path)
     configure_logging(level="info", output_format="auto", node="serve")
-    asyncio.run(run(watcher, first, listen, key=key, requests_max=requests))
+    asyncio.run(run(watcher, first, path, listen, key=key, requests_max=requests))
 
 
 def read_key(path: Path | None, listen: str, option: str = "--listen") -> str:

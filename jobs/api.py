@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Literal
 from shoal.jobs import dataset_log
 from shoal.jobs.core import budgets, consent
 from shoal.jobs.core.activity import Condition
-from shoal.jobs.core.asking import Frame, members_of, new_name, wake_daemon
+from shoal.jobs.core.asking import Frame, NameTaken, members_of, new_name, wake_daemon
 from shoal.jobs.core.datasets import add_dataset, new_dataset, read_datasets, remove_dataset
 from shoal.jobs.core.description import described, listing
 from shoal.jobs.core.identifiers import choose, finding_lines
@@ -337,20 +337,25 @@ class Jobs:
         Between operators it is differentially private, with an epsilon of 2 by default. With
         `exact`, it has no noise, and each site must consent.
         """
-        job = job or new_name(self.site, kind)
-        return self.propose(
-            job,
-            dataset=dataset,
-            sites=sites,
-            min_sites=min_sites,
-            wait=wait,
-            kind="analysis",
-            analysis=kind,
-            secure_aggregation=secure_aggregation,
-            epsilon=epsilon,
-            exact=exact,
-            **options,
-        )
+        while True:
+            try:
+                return self.propose(
+                    job or new_name(self.site, kind),
+                    dataset=dataset,
+                    sites=sites,
+                    min_sites=min_sites,
+                    wait=wait,
+                    kind="analysis",
+                    analysis=kind,
+                    secure_aggregation=secure_aggregation,
+                    epsilon=epsilon,
+                    exact=exact,
+                    **options,
+                )
+            except NameTaken:
+                # Another command may have taken the new name while this one read the table.
+                if job:
+                    raise
 
     def result(self, job: str, *, report: str | Path | None = None) -> Any:
         """Wait for a job, and return its result. Unless it is an analysis, that is its `outcome`.

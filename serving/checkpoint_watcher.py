@@ -27,7 +27,7 @@ from shoal.node.storage.releases import is_release
 from shoal.node.verify.verify import Proof, trusted_mesh
 from shoal.serving.answers import Origin
 from shoal.serving.errors import RequestError
-from shoal.serving.release_watcher import ReleaseWatcher
+from shoal.serving.release_watcher import ReleaseWatcher, Withdrawals
 from shoal.serving.scheduler import ChatFormat, Engine, Served
 from shoal.serving.text_format import TextFormat
 from shoal.training.data.conversations import messages_of
@@ -100,6 +100,7 @@ class Watcher[T]:
         self._find = newest_checkpoint if newest or average > 1 else chosen_checkpoint
         self.height = 0
         self._seen: object = None
+        self.withdrawals = Withdrawals(directory)
         self.release: ReleaseWatcher[T] | None = None
         if is_release(directory):
             self.release = ReleaseWatcher(

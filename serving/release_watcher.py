@@ -1,18 +1,45 @@
 """Finds, verifies and loads the current version of a release, whose files are not trusted."""
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 import structlog
 
 from shoal.node.common.errors import DamagedError, UserError
-from shoal.node.storage.releases import Reference
-from shoal.node.verify.release import HISTORY, Step, is_later, verify_version
+from shoal.node.storage.releases import Reference, is_release
+from shoal.node.verify.release import HISTORY, Step, is_later, read_history, verify_version
 from shoal.node.verify.verify import Proof
 from shoal.serving.answers import Origin
+from shoal.serving.errors import RequestError
 from shoal.training.errors import TrainingError
 
 log = structlog.get_logger()
+
+
+class Withdrawals:
+    """Stops a server from answering with a version that has been withdrawn since it was loaded."""
+
+    def __init__(self, place: Path) -> None:
+        """`place` is what the server was given, which may be a release or lie in a version."""
+        place = place.absolute()
+        self._directory = next(filter(is_release, (place, *place.parents)), None)
+        inside = place.relative_to(self._directory or place).parts
+        self._folder = inside[0] if inside else ""
+        self._withdrawn: dict[str, Step] = {}
+        self._seen: object = None
+
+    def check(self, origin: Origin | None) -> None:
+        """Raise RequestError if the model that is being served has been withdrawn."""
+        if self._directory is None:
+            return
+        with suppress(OSError, UserError):
+            if (seen := _state([self._directory / HISTORY])) != self._seen:
+                self._seen, history = seen, read_history(self._directory)
+                self._withdrawn |= {each.folder: each for each in history if each.withdrawals}
+        for folder, step in self._withdrawn.items():
+            if folder == self._folder or (origin and origin.version == step.version):
+                raise RequestError(step.withdrawal, status=503, code="model_withdrawn")
 
 
 class ReleaseWatcher[T]:
@@ -48,7 +75,9 @@ class ReleaseWatcher[T]:
         """Load the first version to serve; raises UserError."""
         *earlier, current = self._release.history(self._trust)
         others = {
-            it.folder: it for it in earlier if self._falls_back and it.folder != current.folder
+            it.folder: it
+            for it in earlier
+            if self._falls_back and it.folder != current.folder and not it.withdrawals
         }
         try:
             return self._open(current)

@@ -75,7 +75,7 @@ class Serving:
         """
         thread, more = OneThread("generation"), OnRequest(self._follower, lambda: self.served)
         context = ServerContext(
-            current=lambda: self.served,
+            current=self._current,
             run=thread.run,
             clock=time.time,
             chance=lambda: secrets.randbits(63),
@@ -95,6 +95,10 @@ class Serving:
             for each in (self.served, *others.values()):
                 each.retire()
             thread.close()
+
+    def _current(self) -> Served:
+        self._follower.withdrawals.check(self.served.origin)
+        return self.served
 
     async def follow(self) -> None:
         """Switch to each newer checkpoint once it is verified; never returns."""
@@ -248,6 +252,10 @@ async def run_predictor(
         async for model in newer_ones(watcher):
             log.info("serve.checkpoint", **model.origin.to_json())
 
+    def current() -> Predictor:
+        watcher.withdrawals.check(model.origin)
+        return model
+
     stop, listener = stop_on_signals(), bind(listen)
     log.info(
         "serve.listening",
@@ -258,7 +266,7 @@ async def run_predictor(
     with contextlib.closing(OneThread("prediction")) as thread:
         hosts = () if key else OWN_HOSTS
         app = predictions.make_app(
-            lambda: model,
+            current,
             thread.run,
             key=key,
             hosts=hosts,

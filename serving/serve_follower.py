@@ -54,7 +54,7 @@ async def serve_followed(
         from shoal.serving import serve_table
 
         fits = ReleaseWatcher(directory, opener=serve_table.open_fitted, **which)
-        await serve_table.run(fits, await first(fits), listen, **options)
+        await serve_table.run(fits, await first(fits), directory, listen, **options)
     elif task in TASKS:
         models = Watcher(directory, opener=partial(_open_predictor, task, base), **which)
         await run_predictor(models, await first(models), listen, **options)

@@ -26,7 +26,7 @@ from shoal.node.verify.verify import Proof
 from shoal.serving.answers import Origin
 from shoal.serving.api import READ_MAX_S, AccessGuard, read_body, refuse
 from shoal.serving.errors import RequestError, unsupported
-from shoal.serving.release_watcher import ReleaseWatcher
+from shoal.serving.release_watcher import ReleaseWatcher, Withdrawals
 from shoal.serving.requests import BODY_BYTES_MAX, read_object
 from shoal.serving.serve import OWN_HOSTS, answer, bind, newer_ones, stop_on_signals, url_of
 
@@ -132,11 +132,11 @@ def _is_row(row: object) -> bool:
 
 
 async def run(
-    watcher: ReleaseWatcher[Fitted] | None, fitted: Fitted, listen: str, *, key: str, **options: Any
+    watcher: ReleaseWatcher[Fitted] | None, fitted: Fitted, place: Path, listen: str, *, key: str, **options: Any
 ) -> None:
     """Serve a model and each later version until Ctrl-C or SIGTERM; raises UserError as `bind`.
 
-    `options` are those of `make_app`.
+    `place` has the model or its release, and `options` are those of `make_app`.
     """
 
     async def follow(watcher: ReleaseWatcher[Fitted]) -> None:
@@ -144,7 +144,12 @@ async def run(
         async for fitted in newer_ones(watcher):
             log.info("serve.checkpoint", **fitted.origin.to_json() if fitted.origin else {})
 
+    def current() -> Fitted:
+        withdrawals.check(fitted.origin)
+        return fitted
+
+    withdrawals = Withdrawals(place)
     stop, listener = stop_on_signals(), bind(listen)
     log.info("serve.listening", url=f"{url_of(listener)}predict", family=fitted.model.family)
-    app = make_app(lambda: fitted, key=key, hosts=() if key else OWN_HOSTS, **options)
+    app = make_app(current, key=key, hosts=() if key else OWN_HOSTS, **options)
     await answer(app, listener, stop, follow(watcher) if watcher else stop.wait())

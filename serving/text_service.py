@@ -22,7 +22,7 @@ SERVER_OPTIONS = (
     ("grpc.max_allowed_incoming_connections", 256),
 )
 CALLS_MAX = 256
-CODES = {429: grpc.StatusCode.RESOURCE_EXHAUSTED}
+CODES = {429: grpc.StatusCode.RESOURCE_EXHAUSTED, 503: grpc.StatusCode.UNAVAILABLE}
 NO_KEY = 'the API key is missing or wrong; send it as the metadata "authorization: Bearer KEY"'
 
 

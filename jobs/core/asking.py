@@ -4,7 +4,7 @@ import asyncio
 import itertools
 import time
 from annotationlib import Format
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
@@ -20,11 +20,16 @@ from shoal.jobs.network.service import JobClient, MemberSite
 from shoal.node.common.errors import UnreachableError, UserError
 from shoal.node.network.channels import own_channel
 from shoal.node.storage.enclosing_node import JOBS
+from shoal.node.storage.genesis import load_document
 
 # With a stated minimum, how long the remaining sites may still answer.
 WAIT_S = 30.0
 WAIT_S_MAX = 1e6
 STARTUP_S, NAMES_S, RETRY_S = 5.0, 20.0, 0.2
+
+
+class NameTaken(UserError):
+    """Another job has the name that a proposal is to get."""
 
 
 def ask_daemon[T](site: Site, call: Callable[[JobClient], Awaitable[T]]) -> T:
@@ -126,11 +131,19 @@ class Frame:
 
 
 def new_name(site: Site, prefix: str) -> str:
-    """Return a name for a job whose user has given none."""
+    """Return a name for a job whose user has given none.
+
+    A site cannot know what another is about to propose, so all but the mesh's first add their ids.
+    """
+    first = load_document(site.directory / "genesis")[0].initial_members[0]
+    own = "" if first.node_id == site.identity.node_id else f"-{site.id[:4]}"
+    return free_name(site, (f"{prefix}-{number}{own}" for number in itertools.count(1)))
+
+
+def free_name(site: Site, names: Iterable[str]) -> str:
+    """Return the first of these names that no job has."""
     with site.store() as store:
-        return next(
-            name for number in itertools.count(1) if store.is_free(name := f"{prefix}-{number}")
-        )
+        return next(filter(store.is_free, names))
 
 
 def members_of(site: Site) -> dict[str, str]:
@@ -168,9 +181,9 @@ def _listed(site: Site) -> Sequence[MemberSite]:
 def require_new(store: Store, site: Site, name: str) -> None:
     """Refuse a name that is taken, and a proposal beyond the site's limits."""
     if (found := store.named(name)) and found.name == name:
-        raise UserError(f"the mesh already has a job {name}; choose another name")
+        raise NameTaken(f"the mesh already has a job {name}; choose another name")
     if not store.is_free(name):
-        raise UserError(
+        raise NameTaken(
             f"{site.directory / JOBS / name} holds the files of an earlier job; choose another name"
         )
     store.require_capacity(site.id)

@@ -39,6 +39,8 @@ class Board:
         # What the jobs are doing here. It is only in memory, so that it survives a full disk.
         self.activities: dict[str, Activity] = {}
         self.turns: dict[str, Turn] = {}
+        # The former members that commands and threads read from the node's directory.
+        self.kept_departed: set[str] | None = None
         self._noted: dict[str, Progress] = {}
         self._refreshing = asyncio.Lock()
 

@@ -10,7 +10,7 @@ from shoal.jobs.core.budgets import jobs_on, policy_for, spent_on, total_of
 from shoal.jobs.core.job import ACCEPTED, DECLINED, Job
 from shoal.jobs.core.kind import Line, kind_of
 from shoal.jobs.core.places import full_name
-from shoal.jobs.core.records import Accept, Allow, Body, Decline, End, Propose, Record, Start
+from shoal.jobs.core.records import Accept, Allow, Body, Decline, End, Propose, Record, Resign, Start, Withdraw
 from shoal.jobs.core.site import Site
 from shoal.jobs.core.state import needed_sites
 from shoal.jobs.core.wording import counted, shown_dataset
@@ -130,6 +130,10 @@ def _event(job: Job, record: Record[Body]) -> str:
             what = "accepted" if isinstance(body, Accept) else "declined"
         case Allow():
             what = f"allowed jobs that reveal the updates of {job.site_name(body.site)}"
+        case Resign():
+            what = "gave up its say in the releases of this model"
+        case Withdraw():
+            what = "took its data back"
         case Start():
             what = f"started it with {counted(len(body.accepted), 'site')}"
         case End(root=str(root)):

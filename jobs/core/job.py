@@ -7,7 +7,7 @@ from typing import cast
 
 from shoal.aggregation.sums.groups import MEMBERS_MIN, needed
 from shoal.consensus.quorum import quorum
-from shoal.jobs.core.records import Accept, Allow, Body, Decline, End, Propose, Record, Start, Stop
+from shoal.jobs.core.records import Accept, Allow, Body, Decline, End, Propose, Record, Resign, Start, Stop, Withdraw
 from shoal.node.common.errors import UserError
 from shoal.node.common.terminal import printable
 
@@ -86,9 +86,22 @@ class Job:
         job, sites = named.pop() if len(named) == 1 else (None, 0)
         return job if sites == len(self.participants) else None
 
+    @cached_property
+    def withdrawals(self) -> dict[str, Record[Withdraw]]:
+        """The participants that have taken their data back."""
+        return {it.author: it for it in self._all(Withdraw) if it.author in self.participants}
+
+    @cached_property
+    def resignations(self) -> dict[str, Record[Body]]:
+        """The participants that have no more say in the releases of its model."""
+        resigned = {it.author: it for it in self._all(Resign) if it.author in self.participants}
+        return {**resigned, **self.withdrawals}
+
     def consents(self, site: str) -> Iterator[tuple[str, int]]:
         """Yield who has allowed that a site's updates are worked out, and the order of that."""
         yield from ((it.author, it.order) for it in self._all(Allow) if it.body.site == site)
+        if site in self.withdrawals:
+            yield site, self.withdrawals[site].order
         readable = (each for each in self._all(Accept) if each.body.is_readable)
         yield from ((site, each.order) for each in readable if each.author == site)
 
@@ -128,16 +141,19 @@ class Job:
         """Return the names of several sites as a list for a sentence."""
         return ", ".join(sorted(map(self.site_name, sites)))
 
-    def participant_named(self, text: str) -> str:
-        """Return the participant with this name or start of an id; raises UserError."""
-        sites = self.participants
-        by_id = [each for each in sites if len(text) >= 4 and each.startswith(text.lower())]
+    def participant_named(self, text: str, earlier: Sequence[Job] = ()) -> str:
+        """Return the participant with this name or start of an id; raises UserError.
+
+        It may also be one of an `earlier` job.
+        """
+        names = {it: job.site_name(it) for job in (*earlier, self) for it in job.participants}
+        by_id = [each for each in names if len(text) >= 4 and each.startswith(text.lower())]
         # A site chooses its own name, which could imitate an id.
-        found = by_id or [each for each in sites if self.site_name(each) == f"{text} ({each[:8]})"]
+        found = by_id or [each for each in names if names[each] == f"{text} ({each[:8]})"]
         if len(found) != 1:
-            names = self.site_names(sites)
+            known = ", ".join(sorted(names.values()))
             raise UserError(
-                f'"{text}" does not name one site of job {self.name}, which has {names}'
+                f'"{text}" does not name one site of job {self.name}, which has {known}'
             )
         return found[0]
 

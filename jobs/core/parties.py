@@ -16,8 +16,8 @@ from shoal.jobs.core.site import Site
 from shoal.node.common.atomic_files import write_durably
 from shoal.node.storage.genesis import load_document
 
-# A copy for commands, which cannot open the daemon's ledger. The daemon writes it at each start.
-FILE_NAME = "inviters.json"
+# Copies for commands, which cannot open the daemon's ledger. The daemon writes them at each start.
+FILE_NAME, DEPARTED_FILE = "inviters.json", "departed.json"
 ALL = "*"
 UNKNOWN = "an unknown member"
 
@@ -75,6 +75,20 @@ def keep_inviters(directory: Path, known: Inviters) -> None:
     """Store the daemon's knowledge for commands, if anyone has been invited."""
     if any(each != "" for each in known.inviters.values()):
         write_durably(directory / FILE_NAME, json.dumps(known).encode())
+
+
+def keep_departed(directory: Path, departed: Collection[str]) -> None:
+    """Store the former members for commands, if there are or were any."""
+    if departed or (directory / DEPARTED_FILE).exists():
+        write_durably(directory / DEPARTED_FILE, json.dumps(sorted(departed)).encode())
+
+
+def departed_members(site: Site) -> set[str]:
+    """Return the former members, as the daemon last knew them."""
+    try:
+        return set(json.loads((site.directory / DEPARTED_FILE).read_bytes()))
+    except FileNotFoundError, ValueError, TypeError:
+        return set()
 
 
 def _read_inviters(site: Site) -> Inviters:

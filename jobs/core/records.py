@@ -34,6 +34,8 @@ _SiteName = Annotated[str, Field(max_length=64)]
 _Reason = Annotated[str, Field(max_length=REASON_MAX)]
 _Count = Annotated[int, Field(ge=0, lt=1 << 48)]
 _Amount = Annotated[float, Field(ge=0, le=1e6)]
+# Older records lack such a field, so it is signed only if it has a value.
+_IF_GIVEN = Field(exclude_if=lambda it: not it)
 
 
 class _Strict(BaseModel):
@@ -78,6 +80,8 @@ class Propose(_Strict):
     # The job whose model it continues, and the checkpoint of that to compare with afterwards.
     parent: _Hex | None = None
     parent_height: _Count = 0
+    # The job that it runs again without some of its sites (models/repetitions.py).
+    replaces: Annotated[_Hex | None, _IF_GIVEN] = None
     # Whether each site afterwards compares the model with training alone.
     alone: bool = False
     # For the sites' programs.
@@ -126,6 +130,21 @@ class Allow(_Strict):
     says: Literal["allow"] = "allow"
     # The author, or a member that has left and cannot consent itself.
     site: _Hex
+
+
+class Resign(_Strict):
+    """Gives up a site's say in the releases of a job's model."""
+
+    says: Literal["resign"] = "resign"
+
+
+class Withdraw(_Strict):
+    """Takes a site's data back from a job's model, and from all models that continue it.
+
+    The other sites must train again, so this includes `Allow` and `Resign`.
+    """
+
+    says: Literal["withdraw"] = "withdraw"
 
 
 class Decline(_Strict):
@@ -190,6 +209,8 @@ class StepContent(_Strict):
     model: ReleasedModel
     followers: bool
     note: _Reason
+    # The records by which sites have given up their say. No quorum for this step counts them.
+    resigned: Annotated[list[dict[str, str]], _IF_GIVEN, Field(max_length=2 * SITES_MAX)] = []
 
 
 class Sign(_Strict):
@@ -213,7 +234,18 @@ class Refuse(_Strict):
     reason: _Reason = ""
 
 
-Body = Propose | Accept | Allow | Decline | Start | Stop | End | Sign | Refuse
+class Share(_Strict):
+    """A member asks for a copy of a version, or a site that trained it answers that member."""
+
+    says: Literal["share"] = "share"
+    name: _Name
+    root: _Hex
+    site: _Hex
+    agrees: bool
+
+
+OfRelease = Sign | Refuse | Share
+Body = Propose | Accept | Allow | Resign | Withdraw | Decline | Start | Stop | End | OfRelease
 
 
 class _Content(_Strict):
@@ -267,13 +299,13 @@ def parse_record(text: str, signature: bytes) -> Record[Body]:
         raise PeerError(
             "job-record", f"{'.'.join(map(str, first['loc']))}: {first['msg']}"
         ) from None
-    if isinstance(it.body, Propose | Sign | Refuse) != (it.job is None):
+    if isinstance(it.body, Propose | OfRelease) != (it.job is None):
         raise PeerError("job-record", "only proposals and records of releases name no job")
     own = id_of(text)
     return Record(
         own,
         it.mesh,
-        RELEASE + it.body.name if isinstance(it.body, Sign | Refuse) else it.job or own,
+        RELEASE + it.body.name if isinstance(it.body, OfRelease) else it.job or own,
         it.author,
         it.name,
         it.order,

@@ -21,6 +21,8 @@ from shoal.node.storage.enclosing_node import JOBS
 from shoal.node.storage.genesis import load_document
 
 DATA_CHECK_FILE = "site.json"
+# The folder of a removed job that remains, wholly if the job may have to run again.
+KEPT = "genesis"
 # Why a job failed here. Other sites never learn that.
 FAILURE_FILE = "failure.txt"
 # The summary and the metrics of a finished run, which its process writes last.
@@ -160,6 +162,10 @@ class Site:
     def data_check(self, job: Job) -> DataCheck | None:
         """Return the result of the latest successful check of this site's data."""
         return read_data_check(self.place(job))
+
+    def last_check(self, job: Job) -> DataCheck | None:
+        """Return that result also for a job that was removed, if it was kept for a repetition."""
+        return self.data_check(job) or read_data_check(self.place(job) / KEPT)
 
 
 def read_data_check(place: Path) -> DataCheck | None:

@@ -17,9 +17,9 @@ from shoal.jobs.core.places import name_for
 from shoal.jobs.core.records import (
     RELEASE,
     Body,
+    OfRelease,
     Propose,
     Record,
-    Refuse,
     Sign,
     Start,
     Stop,
@@ -175,7 +175,7 @@ class Store:
             raise Refused("its logical clock is too far ahead", may_pass=True)
         if isinstance(record.body, Propose):
             self._add_job(record, record.body)
-        elif isinstance(record.body, Sign | Refuse):
+        elif isinstance(record.body, OfRelease):
             self._check_for_release(record)
         elif (job := self.job(record.job)) is None:
             raise Refused("its job is unknown", may_pass=True)

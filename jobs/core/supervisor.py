@@ -16,7 +16,7 @@ from shoal.jobs.core.board import Board, logged
 from shoal.jobs.core.consent import is_current, renewed
 from shoal.jobs.core.job import NOT_ASKED, Job
 from shoal.jobs.core.kind import kind_of
-from shoal.jobs.core.parties import Inviters, initial_members, keep_inviters
+from shoal.jobs.core.parties import Inviters, initial_members, keep_departed, keep_inviters
 from shoal.jobs.core.places import claim
 from shoal.jobs.core.processes import first_of
 from shoal.jobs.core.records import REASON_MAX, End, Start, Stop
@@ -61,6 +61,7 @@ class Supervisor:
             group.create_task(self._follow_mesh())
             group.create_task(self.watcher.run())
             group.create_task(self._keep_inviters())
+            group.create_task(self._keep_departed())
             group.create_task(self.runners.serve())
             while True:
                 had_jobs = bool(tasks)
@@ -89,6 +90,16 @@ class Supervisor:
                         await aside(partial(keep_inviters, site.directory, inviters), None)
                         kept = inviters
                 await watch.wait()
+
+    async def _keep_departed(self) -> None:
+        board, watch = self.board, Watch(self._ledger_changed)
+        while True:
+            if (departed := board.departed) != board.kept_departed:
+                with logged():
+                    await aside(partial(keep_departed, board.site.directory, departed), None)
+                    board.kept_departed = departed
+                    board.changed.notify()
+            await watch.wait()
 
     async def _tend(self, job: Job) -> None:
         board = self.board

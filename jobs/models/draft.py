@@ -12,6 +12,8 @@ from typing import Any
 
 from shoal.jobs.addresses import JOB_HOST_SUFFIX
 from shoal.jobs.core.job import Job
+from shoal.jobs.core.places import claim
+from shoal.node.common.atomic_files import write_durably
 from shoal.jobs.core.records import Body, Record
 from shoal.jobs.core.scheduling import SMALL_PARAMETERS
 from shoal.node.common.errors import PeerError, UserError
@@ -65,6 +67,16 @@ def facts_of(genesis: Genesis) -> dict[str, Any]:
 def has_equal_weights(genesis: Genesis) -> bool:
     """Return that field of a proposal. Stored proposals lack it, so it is not among the facts."""
     return genesis.privacy is not None and genesis.is_secure and not genesis.privacy.weighted
+
+
+def restore_draft(job: Job, place: Path, checkpoint: Path) -> None:
+    """Give a site that has only a job's model the draft, which evaluations of that model read."""
+    if not (place / DRAFT).exists():
+        content = json.loads((checkpoint / "genesis.json").read_bytes())
+        draft = {key: it for key, it in content.items() if key not in ("founders", "job")}
+        claim(place, job.id)
+        (place / DRAFT).parent.mkdir(exist_ok=True)
+        write_durably(place / DRAFT, document_bytes(draft))
 
 
 def require_arrived(job: Job, files: Iterable[Path]) -> None:

@@ -19,10 +19,28 @@ def lineage(jobs: JobsById, job_id: str | None) -> Iterator[Job]:
         job_id = job.proposal.parent
 
 
+def contributors(jobs: JobsById, job_id: str | None) -> dict[str, Job]:
+    """Return each site that has trained a model or its ancestors, with the first such job."""
+    return {site: job for job in lineage(jobs, job_id) for site in job.participants}
+
+
+def withdrawn_sites(jobs: JobsById, job_id: str | None) -> dict[str, Job]:
+    """Return the sites that have taken their data back from a model, with the first such job."""
+    return {site: job for job in lineage(jobs, job_id) for site in job.withdrawals}
+
+
+def withdrawal_text(jobs: JobsById, job_id: str | None) -> str:
+    """Return why a model may no longer be continued, released or passed on, or ""."""
+    return "; ".join(
+        f"{job.site_name(site)} has taken its data back from job {job.name}"
+        for site, job in withdrawn_sites(jobs, job_id).items()
+    )
+
+
 def base_for(site: Site, name: str, job_id: str | None) -> str:
     """Return the base model that the site has allowed for a job, its ancestors or all jobs."""
     for job in lineage(site.jobs_by_id(), job_id) if job_id else ():
-        if (checked := site.data_check(job)) and (base := checked.settings.get("train.base")):
+        if (checked := site.last_check(job)) and (base := checked.settings.get("train.base")):
             return str(base)
     return _allowed_base(site.settings.policy.allowed_models, name)
 

@@ -2,34 +2,53 @@
 
 import json
 import shutil
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from shoal.jobs.core.job import Job
 from shoal.jobs.core.kind import ModelForm, form_of
-from shoal.jobs.core.records import Decline, Stop
+from shoal.jobs.core.parties import departed_members, initial_members
+from shoal.jobs.core.records import Body, Record, Decline, Resign, Stop, Withdraw
 from shoal.jobs.core.site import Site
 from shoal.jobs.core.store import Store
 from shoal.jobs.kinds.evaluation.results import signed_evaluations
+from shoal.jobs.models.draft import restore_draft
+from shoal.jobs.models.lineage import base_for
 from shoal.jobs.releases.release import Release
+from shoal.jobs.releases.sharing import readers
+from shoal.node.storage.base_model import adapters_of
 from shoal.node.common.atomic_files import locked, settle, write_durably
 from shoal.node.common.errors import UserError
+from shoal.node.settings.hub import PREFIX, is_downloaded, local_model
 from shoal.node.settings.node_settings import CONFIG_NAME, write_settings
 from shoal.node.storage.checkpoint_dirs import CARD, chosen_checkpoint, complete_checkpoint, kept
 from shoal.node.storage.proofs import prove
-from shoal.node.storage.releases import MODELS, discard, file_facts, install, released_files, share
+from shoal.node.storage.releases import MODELS, discard, discard_withdrawn, file_facts, install, is_sound, released_files, share
 from shoal.node.storage.results import open_fit
 from shoal.node.verify.agreement import CERTIFICATE, RESULT, verify_result
 from shoal.node.verify.formats import Refused
-from shoal.node.verify.release import EVALUATIONS, FIT, HISTORY, Step, history_bytes, read_history
+from shoal.node.verify.release import EVALUATIONS, FIT, HISTORY, Step, history_bytes, read_history, with_withdrawals
 
 
 def releases_in(store: Store, site: Site) -> dict[str, Release]:
     """Return the releases that a site has records of, by name."""
-    found = sorted(store.release_records().items())
-    return {name: Release(name, records, site.id) for name, records in found}
+    return _releases(store, site, store.release_records())
+
+
+def release_in(store: Store, site: Site, name: str) -> Release:
+    """Return the release of a name, which may have no records yet."""
+    return _releases(store, site, {name: store.release_records().get(name, [])})[name]
+
+
+def _releases(
+    store: Store, site: Site, records: Mapping[str, Sequence[Record[Body]]]
+) -> dict[str, Release]:
+    if not records:
+        return {}
+    known = {each.id: each for each in store.jobs()}, departed_members(site), initial_members(site)
+    return {name: Release(name, records[name], site.id, *known) for name in sorted(records)}
 
 
 def place_of(site: Site, name: str) -> Path:
@@ -83,7 +102,7 @@ def _certificate(job: Job) -> bytes:
         it
         for it in job.history
         if it.author in job.participants or it.author == job.proposer
-        if not isinstance(it.body, Decline | Stop)
+        if not isinstance(it.body, Decline | Stop | Resign | Withdraw)
     )
     return json.dumps([each.to_json() for each in needed], indent=1).encode()
 
@@ -94,7 +113,7 @@ def copy_version(site: Site, job: Job, step: Step) -> None:
     directory.mkdir(parents=True, exist_ok=True)
     draft = directory / f".{step.folder}.new"
     with locked(directory):
-        if not (directory / step.folder).is_dir():
+        if not is_sound(directory / step.folder):
             shutil.rmtree(draft, ignore_errors=True)
             try:
                 _fill(draft, place, job, step)
@@ -104,14 +123,35 @@ def copy_version(site: Site, job: Job, step: Step) -> None:
                 )
             finally:
                 shutil.rmtree(draft, ignore_errors=True)
-        # For exports. It is not in the listing, so followers do not get it.
-        if (place / CARD).is_file() and not (directory / step.folder / CARD).exists():
-            share(place / CARD, directory / step.folder / CARD)
+
+
+def _add_own_files(site: Site, job: Job, step: Step, folder: Path) -> None:
+    """Add what is not in a version's listing, and so is never sent."""
+    place = site.place(job)
+    with locked(folder.parent):
+        if not is_sound(folder):
+            return
+        # For exports.
+        if (place / CARD).is_file() and not (folder / CARD).exists():
+            share(place / CARD, folder / CARD)
+        if step.model["task"] == FIT:
+            return
+        restore_draft(job, place, step.place(folder))
+        if (folder / CONFIG_NAME).exists():
+            return
         # The base model and the task's code are this site's own choice.
-        settings = check.settings if (check := site.data_check(job)) else {}
-        own = {name: settings[name] for name in ("train.base", "train.task") if settings.get(name)}
-        if own and not (directory / step.folder / CONFIG_NAME).exists():
-            write_settings(directory / step.folder, own)
+        settings = dict(check.settings) if (check := site.last_check(job)) else {}
+        if not settings.get("train.base") and (lora := adapters_of(step.place(folder))):
+            settings["train.base"] = _local_base(base_for(site, lora.base, job.id))
+        if own := {it: settings[it] for it in ("train.base", "train.task") if settings.get(it)}:
+            write_settings(folder, own)
+
+
+def _local_base(base: str) -> str:
+    """Return the directory of a base model, or "" if it has yet to be downloaded."""
+    if not base.startswith(PREFIX):
+        return base
+    return str(local_model(Path(base), fetch=False)) if is_downloaded(base) else ""
 
 
 def _fill(draft: Path, place: Path, job: Job, step: Step) -> None:
@@ -126,22 +166,29 @@ def _fill(draft: Path, place: Path, job: Job, step: Step) -> None:
             share(each, step.place(draft) / each.relative_to(source))
 
 
-def keep_copies(site: Site) -> list[tuple[Job, Step]]:
+def keep_copies(site: Site) -> list[tuple[Release, Step]]:
     """Bring the releases' directories up to date. Returns the versions that only others have."""
     with site.store() as store:
-        releases = releases_in(store, site).values()
-        jobs = {each.id: each for each in store.jobs()} if releases else {}
+        releases = [*releases_in(store, site).values()]
+    jobs = releases[0].jobs if releases else {}
     evaluations = [*signed_evaluations(site, jobs.values())]
     missing = []
     for release in releases:
-        wanted = {each.folder: each for each in (*release.history, *release.open)}
+        directory = place_of(site, release.name)
+        wanted = {it.folder: it for it in (*release.history, *release.open) if not it.withdrawals}
         for step in wanted.values():
-            if (job := jobs.get(step.model["job"])) and site.id in job.participants:
-                try:
+            if (job := jobs.get(step.model["job"])) is None:
+                continue
+            if site.id in job.participants:
+                with suppress(UserError):
                     copy_version(site, job, step)
-                except UserError:
-                    missing.append((job, step))
-        _keep_history(directory := place_of(site, release.name), release)
+            if is_sound(directory / step.folder):
+                # The daemon reports a damaged copy by itself.
+                with suppress(UserError, FileNotFoundError):
+                    _add_own_files(site, job, step, directory / step.folder)
+            elif site.id in readers(release, step):
+                missing.append((release, step))
+        _keep_history(directory, release)
         roots = {step.model["root"] for step in wanted.values() if directory.is_dir()}
         for job, result, _ in evaluations:
             if any(model.root in roots for model in result.models):
@@ -170,9 +217,11 @@ def _keep_history(directory: Path, release: Release) -> None:
             stored = read_history(directory)
         # While a lost jobs.db fills up again, it has only the older steps.
         is_behind = bool(stored) and (not history or stored[-1].number > history[-1].number)
-        if is_behind and (not history or history[0].id == stored[0].id):
-            return
-        if history and history_bytes(history) != history_bytes(stored):
-            write_durably(directory / HISTORY, history_bytes(history))
-        needed = {each.folder for each in (*history, *release.open)}
-        discard(directory / it.folder for it in release.proposals if it.folder not in needed)
+        is_behind = is_behind and (not history or history[0].id == stored[0].id)
+        newest = with_withdrawals(stored, history) if is_behind else with_withdrawals(history, stored)
+        if newest and history_bytes(newest) != history_bytes(stored):
+            write_durably(directory / HISTORY, history_bytes(newest))
+        discard_withdrawn(directory, (*newest, *release.proposals))
+        if not is_behind:
+            needed = {each.folder for each in (*history, *release.open)}
+            discard(directory / it.folder for it in release.proposals if it.folder not in needed)

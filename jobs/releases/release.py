@@ -4,12 +4,13 @@ verify/release.py decides which steps have taken effect. A proposal takes a numb
 used, so one that fails blocks no other, and only leaves a gap in the versions.
 """
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any
 
-from shoal.jobs.core.records import Body, Record, Refuse
+from shoal.jobs.core.records import Body, Record, Refuse, Sign
+from shoal.jobs.models.lineage import JobsById, lineage, withdrawn_sites
 from shoal.node.common.terminal import printable
 from shoal.node.verify.release import (
     History,
@@ -24,6 +25,8 @@ from shoal.node.verify.release import (
 from shoal.node.verify.verify import quorum
 
 OPEN, DECLINED, WITHDRAWN, SUPERSEDED = "proposed", "declined", "withdrawn", "superseded"
+# Too few of the sites that must sign it are still members.
+BLOCKED = "blocked"
 
 
 @dataclass(frozen=True)
@@ -33,11 +36,29 @@ class Release:
     name: str
     records: Sequence[Record[Body]]
     me: str
+    jobs: JobsById = field(default_factory=dict)
+    # The former members of the mesh.
+    departed: Collection[str] = ()
+    # The nodes that were created together, and so have one operator.
+    initial_members: Collection[str] = ()
 
     @cached_property
     def steps(self) -> list[Step]:
         """Every step that has been proposed."""
-        return steps_in(each.to_json() for each in self.records)
+        signed = [each for each in self.records if isinstance(each.body, Sign)]
+        models = {each.body.step.model.job for each in signed if isinstance(each.body, Sign)}
+        proofs = (each for job in sorted(models) for each in self._withdrawals(job))
+        return steps_in(each.to_json() for each in (*signed, *proofs))
+
+    def _withdrawals(self, job_id: str) -> Iterator[Record[Body]]:
+        """Yield what proves to a follower that a model has been withdrawn, if it has."""
+        if not withdrawn_sites(self.jobs, job_id):
+            return
+        for job in lineage(self.jobs, job_id):
+            yield job.first_record
+            for site, withdrawal in job.withdrawals.items():
+                assert job.start is not None, "it has participants"
+                yield from (job.start, job.participants[site], withdrawal)
 
     @cached_property
     def history(self) -> History:
@@ -49,10 +70,9 @@ class Release:
         arrival = {each.id: number for number, each in enumerate(self.records)}
 
         def precedence(step: Step) -> tuple[bool, int]:
-            times = sorted(
-                arrival[it["id"]] for by, it in step.signatures.items() if by in step.sites
-            )
-            return self.me not in step.signatures, times[quorum(len(step.sites)) - 1]
+            seats = step.seats(step)
+            times = sorted(arrival[it["id"]] for by, it in step.signatures.items() if by in seats)
+            return self.me not in step.signatures, times[quorum(len(seats)) - 1]
 
         firsts = [it for it in self.steps if not misfit((), it) and not shortfall((), it)]
         if not firsts:
@@ -94,16 +114,47 @@ class Release:
     def state(self, step: Step) -> str:
         """Return what has become of a proposal."""
         refusals = self.refusals(step)
-        if refusals.keys() & step.signatures.keys():
+        if step.withdrawals or refusals.keys() & step.signatures.keys():
             return WITHDRAWN
         groups = electorates(self.history, step)
         if any(len(each.keys() - refusals.keys()) < quorum(len(each)) for each in groups):
             return DECLINED
-        return SUPERSEDED if misfit(self.history, step) else OPEN
+        if misfit(self.history, step):
+            return SUPERSEDED
+        return BLOCKED if self.blockage(step) else OPEN
+
+    def blockage(self, step: Step) -> str:
+        """Return whose departure keeps a step from its quorum, and what to do about it, or ""."""
+        if not (gone := self._missed(step)):
+            return ""
+        left = f"{', '.join(sorted(gone.values()))} has left the mesh"
+        renewed = {**step.content, "resigned": self._resignations(step.model)}
+        if not self._missed(Step("", step.mesh, renewed, {})):
+            return f"{left}; propose the version again, which then needs only the other sites"
+        if any(each.keys() <= {*self.departed} for each in electorates(self.history, step)):
+            why = "a name does not pass to other members when all of its sites are gone"
+        else:
+            why = "only `shoal leave` gives up a site's say, so that no expulsion can gain a name"
+        own = step.seats(step)
+        if len(own.keys() - gone.keys()) < quorum(len(own)):
+            remedy = "Train a model with the present members, and release it under a new name"
+        else:
+            remedy = "Release the model under a new name"
+        return f"{left}, and {why}. {remedy}, and invite the followers to that"
+
+    def _missed(self, step: Step) -> dict[str, str]:
+        """Return the former members without which a step cannot get its quorums."""
+        gone, missed = {*self.departed} - step.signatures.keys(), {}
+        for group in electorates(self.history, step):
+            if len(group.keys() - gone - self.refusals(step).keys()) < quorum(len(group)):
+                missed |= {site: group[site] for site in group.keys() & gone}
+        return missed
 
     def obstacle(self, step: Step) -> str:
         """Return why this site may not sign a step, or ""."""
-        if self.me not in self.voters(step):
+        if step.withdrawals:
+            return f"{', '.join(step.withdrawn_by)} has taken its data back from that model"
+        if self.me not in {*self.voters(step), *step.sites}:
             return f"only {', '.join(sorted(self.voters(step).values()))} may sign it"
         if step in self.history:
             return ""
@@ -111,6 +162,8 @@ class Release:
             return why
         if self.state(step) == WITHDRAWN:
             return "it has been withdrawn"
+        if why := self.blockage(step):
+            return why
         # These two rules make a number mean one step, and a version one model.
         for own in (each for each in self.steps if self.me in each.signatures):
             is_taken = own.version == step.version and own.model != step.model
@@ -125,13 +178,16 @@ class Release:
         """Return the steps that this site is asked to sign."""
         current = [it for it in self.history[-1:] if self.me in withholding(self.history, it)]
         steps = (*self.open, *(each for each in current if each.content["followers"]))
-        return [it for it in steps if self.me not in it.signatures and not self.obstacle(it)]
+        unsigned = (each for each in steps if self.me not in each.signatures)
+        return [it for it in unsigned if self.me in self.voters(it) and not self.obstacle(it)]
 
     def next_content(self, model: Mapping[str, Any]) -> dict[str, Any]:
         """Return the place in the history for a proposal of a model."""
         same = [it for it in self.history if _identity(it.model) == _identity(model)]
         version = 1 + max((each.version for each in self.steps), default=0)
+        resigned = self._resignations(model)
         return {
+            **({"resigned": resigned} if resigned else {}),
             "name": self.name,
             "number": 1 + max((each.number for each in self.steps), default=0),
             "parent": self.history[-1].id if self.history else None,
@@ -139,10 +195,17 @@ class Release:
             "model": same[-1].model if same else model,
         }
 
+    def _resignations(self, model: Mapping[str, Any]) -> list[dict[str, str]]:
+        """Return the records by which sites of a model, or of the current one, left their seats."""
+        ids = {model["job"], *(each.model["job"] for each in self.history[-1:])}
+        jobs = (self.jobs[each] for each in sorted(ids & self.jobs.keys()))
+        return [it.to_json() for job in jobs for _, it in sorted(job.resignations.items())]
+
     def previous(self) -> Step | None:
         """Return the version before the current one. Repeated rollbacks go further back."""
+        earlier = (each for each in self.history if each.version < self.history[-1].version)
         return max(
-            (each for each in self.history if each.version < self.history[-1].version),
+            (each for each in earlier if not each.withdrawals),
             key=lambda each: each.number,
             default=None,
         )

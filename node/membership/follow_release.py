@@ -2,7 +2,7 @@
 
 DIR is the release's directory (storage/releases.py), with the invitation and the contacts of
 follow.py. A version is downloaded and verified before release.json names it, so DIR has a working
-model whenever the process ends.
+model whenever the process ends. Only a withdrawal deletes the current version.
 """
 
 import asyncio
@@ -30,18 +30,20 @@ from shoal.node.membership.invitations import (
 from shoal.node.network import transfers
 from shoal.node.network.transfer_messages import WantFile
 from shoal.node.replication.release_download import download_version, fetch_bytes
-from shoal.node.storage.releases import discard, is_release
+from shoal.node.storage.releases import discard, discard_withdrawn, is_release
 from shoal.node.verify.formats import Refused
 from shoal.node.verify.release import (
     HISTORY,
     HISTORY_BYTES_MAX,
     History,
     Step,
+    count_withdrawn,
     history_bytes,
     is_later,
     parse_history,
     read_history,
     verify_version,
+    with_withdrawals,
 )
 
 if TYPE_CHECKING:
@@ -111,6 +113,7 @@ class ReleaseFollower(Polling):
         if is_release(directory):
             self.history = read_history(directory, self._mesh_id)
             self.checked_s = (directory / HISTORY).stat().st_mtime
+            discard_withdrawn(directory, self.history)
             if self._has(self.history[-1]):
                 self.begun.set()
 
@@ -155,16 +158,22 @@ class ReleaseFollower(Polling):
     async def _advance_with(self, member: str, stub: Stub) -> bool:
         held = self.history[-1] if self.history else None
         fetch = partial(_fetch, stub, self._mesh_id, held.content["name"] if held else "")
-        after = held.number if held and self.begun.is_set() else 0
-        if not (data := await fetch_bytes(fetch, f"after/{after}", HISTORY_BYTES_MAX)):
+        after = held.number if held and (self.begun.is_set() or held.withdrawals) else 0
+        known = count_withdrawn(self.history)
+        question = f"after/{after}/{known}" if known else f"after/{after}"
+        if not (data := await fetch_bytes(fetch, question, HISTORY_BYTES_MAX)):
             return False
-        history = await asyncio.to_thread(parse_history, data, self._mesh_id)
+        history: History = await asyncio.to_thread(parse_history, data, self._mesh_id)
+        # A withdrawal must not wait for a download, or depend on the member having later steps.
+        if await asyncio.to_thread(self._withdraw, history):
+            return True
+        history = with_withdrawals(history, self.history)
         step, size = history[-1], 0
         if held is None and self._first_step not in {each.id for each in history}:
             raise Refused("release-order", "the history lacks the step that the invitation names")
         if held and not is_later(history, held) and (after or step.id != held.id):
             raise Refused("release-order", f"the history ends before step {held.number + 1}")
-        if not await asyncio.to_thread(self._has, step):
+        if not (step.withdrawals or await asyncio.to_thread(self._has, step)):
             if self._clock() < self._refused_s.get((member, step.id), 0):
                 raise transfers.FetchFailed(f"its copy of version {step.version} was refused")
             try:
@@ -174,8 +183,24 @@ class ReleaseFollower(Polling):
                 raise
         await asyncio.to_thread(self._switch, history)
         self.history = history
+        if step.withdrawals:
+            log.warning("follow.withdrawn", why=step.withdrawal)
+            return True
         self.begun.set()
         log.info("follow.version", release=step.content["name"], version=step.version, bytes=size)
+        return True
+
+    def _withdraw(self, offered: History) -> bool:
+        """Delete the local versions that a history withdraws, and return whether any is new."""
+        history = with_withdrawals(self.history, offered)
+        pairs = zip(self.history, history, strict=True)
+        if not (new := [now for before, now in pairs if now.withdrawals and not before.withdrawals]):
+            return False
+        write_durably(self._directory / HISTORY, history_bytes(history))
+        self.history = history
+        discard_withdrawn(self._directory, history)
+        for why in dict.fromkeys(each.withdrawal for each in new):
+            log.warning("follow.withdrawn", why=why)
         return True
 
     def _switch(self, history: History) -> None:

@@ -2,6 +2,7 @@
 
     release.json            the signed history; replacing this file switches the version
     v2-ROOT/files.json      the size and the hash of each file that may be sent to others
+    v2-ROOT/damaged.txt     at a site, the files that no longer match that list, if any
     v2-ROOT/checkpoints/7/  the checkpoint without its deltas, or in v2-ROOT/ a regression's result
     evaluations/JOB/        at a site, the signed result of each evaluation of a version
 
@@ -24,7 +25,7 @@ from shoal.node.verify.formats import UNTRUSTED
 from shoal.node.verify.release import HISTORY, History, Step, read_history, verify_version
 from shoal.node.verify.verify import trusted_mesh
 
-MODELS, LISTING = "models", "files.json"
+MODELS, LISTING, DAMAGE = "models", "files.json", "damaged.txt"
 _REFERENCE = re.compile(r"([a-z0-9][a-z0-9_-]*)(?::([0-9]{1,15}))?")
 # The size and the SHA-256 of each file, by its path in the folder.
 Listing = Mapping[str, tuple[int, str]]
@@ -54,10 +55,13 @@ class Reference(NamedTuple):
 
     def folder(self, step: Step) -> Path:
         """Return the folder of a step's version; raises UserError if there is none here."""
+        if step.withdrawals:
+            raise UserError(step.withdrawal)
         if not (folder := self.directory / step.folder).is_dir():
             raise UserError(
                 f"{self.directory} has no copy of version {step.version}. The sites that trained "
-                "it get one while their nodes run, and a follower keeps its latest versions"
+                "it get one while their nodes run, other members ask with `shoal release ask`, and "
+                "a follower keeps its latest versions"
             )
         return folder
 
@@ -122,6 +126,11 @@ def read_listing(folder: Path) -> Listing:
     return {name: (*it,) for name, it in json.loads((folder / LISTING).read_bytes()).items()}
 
 
+def is_sound(folder: Path) -> bool:
+    """Whether a version is here, and has not been found damaged."""
+    return folder.is_dir() and not (folder / DAMAGE).exists()
+
+
 def install(draft: Path, step: Step, listing: Listing) -> None:
     """Verify a draft of a version's folder, and rename it durably; raises Refused."""
     verify_version(draft, step)
@@ -131,7 +140,26 @@ def install(draft: Path, step: Step, listing: Listing) -> None:
     for folder in {draft / it for name in listing for it in Path(name).parents}:
         sync_directory(folder)
     write_durably(draft / LISTING, json.dumps(listing, indent=1).encode())
-    settle(draft, draft.with_name(step.folder))
+    if (folder := draft.with_name(step.folder)).is_dir():
+        _repair(folder, draft)
+    else:
+        settle(draft, folder)
+
+
+def _repair(folder: Path, draft: Path) -> None:
+    """Replace the model in a damaged folder. The site's own files there stay."""
+    for each in [*draft.iterdir()]:
+        discard([folder / each.name])
+        settle(each, folder / each.name)
+    (folder / DAMAGE).unlink(missing_ok=True)
+    shutil.rmtree(draft, ignore_errors=True)
+
+
+def discard_withdrawn(directory: Path, steps: Iterable[Step]) -> None:
+    """Delete the versions that have been withdrawn, with any incomplete copies."""
+    for step in steps:
+        if step.withdrawals:
+            discard([directory / step.folder, *directory.glob(f".{step.folder}.*")])
 
 
 def discard(folders: Iterable[Path]) -> None:

@@ -2,7 +2,7 @@
 
 import hashlib
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
@@ -66,17 +66,18 @@ def checked_record(entry: Mapping[str, str]) -> Record:
     return {**record, "id": hash_of(_DOMAIN, text).hex(), "at": at}
 
 
-def _saying(records: Sequence[Record], word: str) -> list[Record]:
+def saying(records: Iterable[Record], word: str) -> list[Record]:
+    """Return the records of one type."""
     return [each for each in records if each["body"]["says"] == word]
 
 
 def _agreement(entries: Sequence[Mapping[str, str]]) -> Agreement:
     records = [*map(checked_record, entries)]
-    (proposal,), (start,) = _saying(records, "propose"), _saying(records, "start")
+    (proposal,), (start,) = saying(records, "propose"), saying(records, "start")
     whose = {(each["mesh"], each["job"] or each["id"]) for each in records}
     if whose != {(proposal["mesh"], proposal["id"])} or start["author"] != proposal["author"]:
         raise Refused("job-records", "the records do not all belong to one job of one proposer")
-    accepted = [it for it in _saying(records, "accept") if it["id"] in start["body"]["accepted"]]
+    accepted = [it for it in saying(records, "accept") if it["id"] in start["body"]["accepted"]]
     sites = {each["author"] for each in accepted}
     if not len(sites) == len(start["body"]["accepted"]) >= proposal["body"]["minimum"]:
         raise Refused("job-acceptances", "the job started without the acceptances that it needs")
@@ -118,7 +119,7 @@ def verify_result(
     digest = result_digest(directory, name)
     try:
         found = _agreement(json.loads(entries))
-        ends = _saying(found.records, "end")
+        ends = saying(found.records, "end")
         signers = {each["author"] for each in ends if each["body"]["root"] == digest}
     except MALFORMED as error:
         raise Refused("job-records", f"{CERTIFICATE} has malformed records: {error!r}") from None

@@ -4,17 +4,21 @@ A *step* gives a name to a model, as a new version or as an earlier one. It take
 quorums have signed it: one of that model's sites, and one of the sites of the model that has the
 name. Steps have rising numbers and a site signs one step for each, so no two take effect with one
 number, and a reader that remembers its number cannot be taken back.
+
+Only a site's own signature gives up its place in these quorums, or takes its data back. The latter
+*withdraws* each version whose job, or an ancestor of that, had the site as a participant.
 """
 
 import json
 import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
 from shoal.node.common.errors import one_line
-from shoal.node.verify.agreement import MALFORMED, RESULT, Record, checked_record, verify_result
+from shoal.node.verify.agreement import MALFORMED, RESULT, Record, checked_record, saying, verify_result
 from shoal.node.verify.formats import MIB, Refused, hash_of, read_file
 from shoal.node.verify.verify import Proof, quorum, verify_checkpoint
 
@@ -40,6 +44,8 @@ class Step:
     mesh: str
     content: Mapping[str, Any]
     signatures: dict[str, Record]
+    # The sites that have taken their data back from its model, with the records that prove it.
+    withdrawals: dict[str, list[Record]] = field(default_factory=dict)
 
     @property
     def number(self) -> int:
@@ -71,6 +77,30 @@ class Step:
         is_fit = self.model["task"] == FIT
         return folder if is_fit else folder / "checkpoints" / str(int(self.model["height"]))
 
+    @property
+    def withdrawal(self) -> str:
+        """A sentence that says who has withdrawn its version, or ""."""
+        if not self.withdrawals:
+            return ""
+        return one_line(
+            f"version {self.version} of {self.content['name']} has been withdrawn, because "
+            f"{', '.join(self.withdrawn_by)} took its data back"
+        )
+
+    @property
+    def withdrawn_by(self) -> list[str]:
+        """The names of the sites that have taken their data back."""
+        return sorted(str(proof[-1]["name"]) for proof in self.withdrawals.values())
+
+    def seats(self, other: Step) -> Mapping[str, str]:
+        """Return the sites of another step's model, or its own, that have a say in this step."""
+        entries = self.content.get("resigned", ())
+        resigned = {_resignation(it.get("text", ""), it.get("signature", "")) for it in entries}
+        job = other.model["job"]
+        seats = {site: name for site, name in other.sites.items() if (job, site) not in resigned}
+        # A name that all of its sites have left must not fall to whoever remains in the mesh.
+        return seats or other.sites
+
     def lacks(self, sites: Collection[str]) -> int:
         """Return how many more of these sites must sign for their quorum."""
         return max(0, quorum(len(sites)) - len(self.signatures.keys() & sites))
@@ -79,9 +109,22 @@ class Step:
 History = Sequence[Step]
 
 
+@lru_cache(maxsize=1024)
+def _resignation(text: str, signature: str) -> tuple[str, str] | None:
+    """Return the job and the site of a record that gives up that site's say, if it is one."""
+    try:
+        record = checked_record({"text": text, "signature": signature})
+        if record["body"]["says"] in ("resign", "withdraw"):
+            return str(record["job"]), record["author"]
+    except (Refused, *MALFORMED):
+        pass
+    return None
+
+
 def steps_in(entries: Iterable[Mapping[str, str]]) -> list[Step]:
-    """Group signed records by the step that they sign; raises Refused."""
+    """Group signed records by the step that they sign or withdraw; raises Refused."""
     steps: dict[str, Step] = {}
+    of_jobs: dict[str, dict[str, Record]] = {}
     for entry in entries:
         record = {**checked_record(entry), "entry": entry}
         if record["body"]["says"] == "sign":
@@ -89,7 +132,33 @@ def steps_in(entries: Iterable[Mapping[str, str]]) -> list[Step]:
             own = step_id(mesh, content)
             step = steps.setdefault(own, Step(own, mesh, content, {}))
             step.signatures.setdefault(record["author"], record)
+        else:
+            of_jobs.setdefault(record["job"] or record["id"], {})[record["id"]] = record
+    for step in steps.values():
+        step.withdrawals.update(_withdrawals(step.model["job"], of_jobs))
     return [*steps.values()]
+
+
+def _withdrawals(job: str, of_jobs: Mapping[str, Mapping[str, Record]]) -> dict[str, list[Record]]:
+    """Return the proofs that sites of a job, or of its ancestors, have taken their data back.
+
+    A job's id is the hash of its proposal, which names its parent. A proof has these proposals, the
+    start with the site's acceptance, and last the site's withdrawal.
+    """
+    proofs: dict[str, list[Record]] = {}
+    proposals = []
+    while proposal := of_jobs.get(job, {}).get(job):
+        proposals.append(proposal)
+        records = of_jobs[job]
+        withdrawals = {it["author"]: it for it in saying(records.values(), "withdraw")}
+        for start in saying(records.values(), "start"):
+            for accept in saying(records.values(), "accept"):
+                site = accept["author"]
+                is_chosen = accept["id"] in start["body"]["accepted"]
+                if is_chosen and start["author"] == proposal["author"] and site in withdrawals:
+                    proofs[site] = [*proposals, start, accept, withdrawals[site]]
+        job = proposal["body"].get("parent")
+    return proofs
 
 
 def misfit(history: History, step: Step) -> str:
@@ -113,8 +182,8 @@ def misfit(history: History, step: Step) -> str:
 
 def electorates(history: History, step: Step) -> list[Mapping[str, str]]:
     """Return the groups of sites of which a quorum must sign a step after a history."""
-    keepers = [last.sites for last in history[-1:] if last.sites.keys() != step.sites.keys()]
-    return [step.sites, *keepers]
+    own, keepers = step.seats(step), map(step.seats, history[-1:])
+    return [own, *(each for each in keepers if each.keys() != own.keys())]
 
 
 def shortfall(history: History, step: Step) -> int:
@@ -141,14 +210,37 @@ def for_followers(history: History) -> History:
     """Return the history up to the newest version that followers may get, if any."""
     if not (history and history[-1].content["followers"]):
         return ()
+    return ever_offered(history)
+
+
+def ever_offered(history: History) -> History:
+    """Return the history up to the newest version that followers may have got, if any."""
     ends = (at + 1 for at, step in enumerate(history) if not withholding(history, step))
     return history[: max(ends, default=0)]
 
 
 def history_bytes(history: History) -> bytes:
     """Return the content of release.json."""
-    entries = [each["entry"] for step in history for each in step.signatures.values()]
-    return json.dumps(entries, indent=1).encode()
+    return json.dumps(_entries(history, history), indent=1).encode()
+
+
+def _entries(signed: History, withdrawn: History) -> list[Mapping[str, str]]:
+    signatures = [each for step in signed for each in step.signatures.values()]
+    proofs = (proof for step in withdrawn for proof in step.withdrawals.values())
+    records = {each["id"]: each for proof in proofs for each in proof}
+    return [each["entry"] for each in (*signatures, *records.values())]
+
+
+def with_withdrawals(history: History, other: History) -> History:
+    """Return a history with the withdrawals that another copy proves. None is ever undone."""
+    if not any(each.withdrawals for each in other):
+        return history
+    return steps_in(_entries(history, [*history, *other]))
+
+
+def count_withdrawn(history: History) -> int:
+    """Return the number of steps whose version has been withdrawn."""
+    return sum(bool(each.withdrawals) for each in history)
 
 
 def parse_history(data: bytes, trust: bytes | None = None) -> list[Step]:
@@ -184,7 +276,7 @@ def is_later(history: History, held: Step) -> bool:
     later = next((each for each in history if each.number > held.number), None)
     if later is not None:
         is_same = (later.mesh, later.content["name"]) == (held.mesh, held.content["name"])
-        if not is_same or later.lacks(held.sites):
+        if not is_same or later.lacks(later.seats(held)):
             raise Refused(
                 "release-quorum", f"the sites of version {held.version} did not sign what follows"
             )
@@ -249,6 +341,7 @@ def step_facts(history: History, step: Step) -> dict[str, Any]:
             {"node_id": site, "name": str(each["name"]), "at": each["at"]}
             for site, each in step.signatures.items()
         ],
+        "withdrawn_by": step.withdrawn_by,
         "followers": bool(step.content["followers"]),
         "followers_wait_for": [
             str(step.sites[site])
@@ -261,10 +354,11 @@ def step_facts(history: History, step: Step) -> dict[str, Any]:
 def verify_release(directory: Path, history: History) -> dict[str, Any]:
     """Check the models and evaluations beside a checked history, and return all as JSON.
 
-    Raises Refused. Only an earlier version may be missing.
+    Raises Refused. Only an earlier version may be missing, and a withdrawn one is not checked.
     """
     current, evaluations = history[-1], evaluations_in(directory, history[0].mesh)
-    here = {it.version: it for it in history if it is current or (directory / it.folder).exists()}
+    valid = (each for each in history if not each.withdrawals)
+    here = {it.version: it for it in valid if it is current or (directory / it.folder).exists()}
     for step in here.values():
         verify_version(directory / step.folder, step)
     return {
@@ -291,9 +385,11 @@ def proof_lines(facts: Mapping[str, Any]) -> list[str]:
             f"{step['version']}, job {step['job']}, root {step['root'][:16]}",
             f"             signed by {signers}",
         ]
+        if step["withdrawn_by"]:
+            lines.append(f"             withdrawn by {', '.join(step['withdrawn_by'])}")
     for each in facts["evaluations"]:
         versions = {it["version"] for it in facts["history"] if it["root"] in each["roots"]}
         scored = ", ".join(f"version {it}" for it in sorted(versions)) or "a proposed model"
         lines.append(f"evaluated  {scored} in job {each['job']}, whose sites all signed the result")
-    checked = ", ".join(map(str, facts["versions_checked"]))
+    checked = ", ".join(map(str, facts["versions_checked"])) or "none"
     return [*map(one_line, (*lines, f"models     the files of these versions match: {checked}"))]
