@@ -294,8 +294,9 @@ def propose(
         str | None,
         typer.Option(
             "--from",
-            metavar="JOB",
-            help="Continue this job's model, or JOB:CHECKPOINT, and compare the result with it.",
+            metavar="MODEL",
+            help="Continue the model JOB, JOB:CHECKPOINT, RELEASE or RELEASE:VERSION, and compare "
+            "the result with it.",
         ),
     ] = None,
     alone: Annotated[
@@ -595,7 +596,10 @@ def remove(
     directory: Directory,
     job: JobName,
     force: Annotated[
-        bool, typer.Option("--force", help="Even if another site has yet to get the result.")
+        bool,
+        typer.Option(
+            "--force", help="Even if another site, or the retraining of a release, needs them."
+        ),
     ] = False,
     as_json: AsJson = False,
 ) -> None:

@@ -3,7 +3,6 @@ replace, parameters."""
 
 import json
 import sys
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -11,10 +10,13 @@ import typer
 
 from shoal.cli.consent import Consent, consent_in, with_consent
 from shoal.cli.options import AsJson, answer
+from shoal.cli.retraining import Consents, Unmasked, agree_to_retrain
+from shoal.node.common.errors import UserError
 from shoal.node.common.terminal import printable
 
 if TYPE_CHECKING:
     from shoal.consensus.ledger.invitations import Invitation
+    from shoal.jobs.api import Jobs
 
 Directory = Annotated[Path, typer.Argument(help="The directory of your running node.")]
 MemberArgument = Annotated[
@@ -50,6 +52,9 @@ def leave(
     its departure, and stops. A validator keeps running until the remaining validators have taken
     over.
 
+    The site also gives up its say in releases. Its data stays in their models, unless it first runs
+    `shoal release withdraw`.
+
     Example: shoal leave runs/fifth
     """
     from shoal.node.membership import governance
@@ -63,8 +68,14 @@ def leave(
             print(f"handing over: {left.checkpoints} checkpoints left", file=sys.stderr, flush=True)
         reported = left.checkpoints
 
+    def resign() -> None:
+        from shoal.jobs.releases.api import Releases
+
+        Releases(directory).resign()
+
     limit_s = limit if handover else 0.0
-    _print_result(governance.leave(directory, force=force, limit_s=limit_s, report=report), as_json)
+    done = governance.leave(directory, force=force, limit_s=limit_s, report=report, last=resign)
+    _print_result(done, as_json)
 
 
 def admit(
@@ -201,7 +212,8 @@ def retrain(
     without: Annotated[
         str, typer.Option(metavar="MEMBER", help="The member to leave out, by name or id.")
     ],
-    settings: Consent = [],  # noqa: B006 - typer reads the default, nobody changes it
+    unmasked: Unmasked = False,
+    settings: Consents = [],  # noqa: B006 - typer reads the default, nobody changes it
     as_json: AsJson = False,
 ) -> None:
     """Train again without a member, also after training has ended.
@@ -209,9 +221,9 @@ def retrain(
     In a mesh, a quorum of the validators must run the command. The member is then suspended, and
     the mesh returns to the last checkpoint without its updates. `shoal admit` lets it train again.
 
-    For a job, each of the other sites runs the command. The first proposes the same job under a
-    new name, and the others accept that. The earlier result is kept. If the job was secure, the
-    site that is left out must first consent, with `shoal job allow`.
+    For a job, each of the other sites runs the command. Their nodes then repeat the job under a new
+    name, and before it each job with that site whose model it continues. The earlier results are
+    kept. If a job was secure, the site that is left out must first consent, with `shoal job allow`.
 
     Example: shoal retrain runs/mesh/node0 --without 3f2a
     """
@@ -220,8 +232,14 @@ def retrain(
 
     is_job = load_document(directory / "genesis")[0].job
     if is_job:
-        again = partial(_retrain_job, directory, without)
-        _print_result(with_consent(again, consent_in(settings)), as_json)
+        from shoal.jobs.lookup import job_in
+
+        def again(jobs: Jobs) -> str:
+            return jobs.retrain(job_in(directory), without=without, secure_aggregation=not unmasked)
+
+        agree_to_retrain(directory.absolute().parents[1], again, settings, as_json=as_json)
+    elif unmasked:
+        raise UserError("--no-secure-aggregation applies only to a job")
     else:
         _print_result(restoring.retrain(directory, without), as_json)
 
@@ -297,14 +315,6 @@ def parameters(
 
 def _report(line: str) -> None:
     print(line, file=sys.stderr, flush=True)
-
-
-def _retrain_job(place: Path, without: str, agrees: bool) -> str:
-    from shoal.jobs.api import Jobs
-    from shoal.jobs.lookup import job_in
-
-    jobs = Jobs(place.absolute().parents[1], allow_readable_updates=agrees)
-    return jobs.retrain(job_in(place), without=without)
 
 
 def _print_result(sentence: str, as_json: bool) -> None:

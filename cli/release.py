@@ -10,6 +10,7 @@ import typer
 from shoal.cli.consent import with_consent
 from shoal.cli.jobs import Reason
 from shoal.cli.options import AsJson, Directory, answer
+from shoal.cli.retraining import Consents, Unmasked, agree_to_retrain
 from shoal.node.common.terminal import printable
 
 if TYPE_CHECKING:
@@ -145,6 +146,94 @@ def decline(
     Example: shoal release decline runs/study/node1 triage --reason "not validated here"
     """
     _print(_releases(directory).decline(name, reason, proposal=proposal), as_json=as_json)
+
+
+@commands.command()
+def ask(
+    directory: Directory,
+    name: Name,
+    version: Annotated[int | None, typer.Option(min=1, help="Default: the current one.")] = None,
+    as_json: AsJson = False,
+) -> None:
+    """Ask for a copy of a version that others trained.
+
+    The node fetches it once each site whose data the model holds has run `shoal release allow`.
+
+    Example: shoal release ask runs/fifth triage
+    """
+    _print(_releases(directory).ask(name, version=version), as_json=as_json)
+
+
+@commands.command()
+def allow(
+    directory: Directory,
+    name: Name,
+    member: Annotated[str, typer.Argument(help="The member that has asked, by name or id.")],
+    version: Annotated[int | None, typer.Option(min=1, help="If it has asked for several.")] = None,
+    refuse: Annotated[bool, typer.Option("--refuse", help="Refuse instead.")] = False,
+    allow_recitation: AllowRecitation = False,
+    as_json: AsJson = False,
+) -> None:
+    """Let a member have the version that it asked for.
+
+    Example: shoal release allow runs/study/node0 triage fifth
+    """
+    release = _signed(
+        directory,
+        lambda it: it.allow(name, member, version=version, refuse=refuse),
+        allow_recitation,
+    )
+    _print(release, as_json=as_json)
+
+
+@commands.command()
+def withdraw(
+    directory: Directory,
+    name: Name,
+    yes: Annotated[bool, typer.Option("--yes", help="Agree without being asked.")] = False,
+    as_json: AsJson = False,
+) -> None:
+    """Take this site's data back from a release.
+
+    Sites and followers delete each version that holds it, and the other sites train the current one
+    again without it. This cannot be undone, and the difference between the models can reveal this
+    site's updates. The command first says what it would do, and what it cannot recall.
+
+    Example: shoal release withdraw runs/study/node2 triage
+    """
+    from shoal.jobs.releases.view import summary
+
+    release = with_consent(lambda agreed: _releases(directory).withdraw(name, agree=agreed), yes)
+    lines = [
+        f"withdrawn: {', '.join(release['withdrawn']) or 'only proposals'}",
+        "cannot be recalled:",
+        *(printable(f"  {each}") for each in release["cannot_be_recalled"]),
+        summary(release),
+    ]
+    answer(release, lines, as_json=as_json)
+
+
+@commands.command()
+def retrain(
+    directory: Directory,
+    name: Name,
+    unmasked: Unmasked = False,
+    settings: Consents = [],  # noqa: B006 - typer reads the default, nobody changes it
+    as_json: AsJson = False,
+) -> None:
+    """Agree to replace a version that was withdrawn.
+
+    The node repeats each job in the version's history from the first that had the withdrawn data,
+    and signs the result as the next version. Each job costs its privacy budget again.
+
+    Example: shoal release retrain runs/study/node0 triage
+    """
+    agree_to_retrain(
+        directory,
+        lambda jobs: jobs.retrain_release(name, secure_aggregation=not unmasked),
+        settings,
+        as_json=as_json,
+    )
 
 
 @commands.command()

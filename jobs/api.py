@@ -19,10 +19,10 @@ from shoal.jobs.core.job import Job
 from shoal.jobs.core.kind import JobResult, kind_named, kind_of
 from shoal.jobs.core.places import clear_out
 from shoal.jobs.core.records import REASON_MAX, Allow, Decline, Start, Stop
-from shoal.jobs.core.site import DataCheck, Site, keep_data_check
+from shoal.jobs.core.site import DATA_CHECK_FILE, KEPT, DataCheck, Site, keep_data_check
 from shoal.jobs.core.standing import Standing
 from shoal.jobs.core.state import FAULTS
-from shoal.jobs.models.draft import DRAFT
+from shoal.jobs.models.draft import ANCHOR, DRAFT, TOKENIZER
 from shoal.jobs.view import has_ended, state_line
 from shoal.node.common.errors import UserError
 from shoal.node.common.grpc_environment import configure_grpc
@@ -193,8 +193,8 @@ class Jobs:
 
         `options` are those of `shoal job propose`, such as `model="hub:NAME"`, `lora=True`,
         `epochs=2`, `secure_aggregation=False`, `labels_from` and `alone`. Pass those of `--set` as
-        a dictionary, `settings={"mesh.learning_rate": 1e-3}`. `from_job` is `--from`.
-        `identifiers` is stored with the dataset, as by `add_dataset`.
+        a dictionary, `settings={"mesh.learning_rate": 1e-3}`. `from_job` is `--from`: a job or a
+        release. `identifiers` is stored with the dataset, as by `add_dataset`.
 
         With another `kind`, this proposes a job of that kind, with that kind's options.
         """
@@ -218,14 +218,25 @@ class Jobs:
 
         return plan_training(self._frame(job, dataset, sites, min_sites, wait), **options)
 
-    def retrain(self, job: str, *, without: str) -> str:
+    def retrain(self, job: str, *, without: str, secure_aggregation: bool = True) -> str:
         """Run `shoal retrain` for a job, and return what this site has done.
 
-        The first site proposes the job again without the named one, and the others accept that.
+        The site agrees to repeat the job without the named one, and before it each ancestor that
+        holds that site's data. Its node proposes or accepts these jobs in turn.
+        `secure_aggregation=False` agrees to readable updates where too few sites remain.
         """
-        from shoal.jobs.kinds.model.retraining import retrain_job
+        from shoal.jobs.releases.retraining_steps import retrain_job
 
-        return retrain_job(self.site, self.site.job(job), without)
+        return retrain_job(self.site, self.site.job(job), without, keeps_masks=secure_aggregation)
+
+    def retrain_release(self, name: str, *, secure_aggregation: bool = True) -> str:
+        """Run `shoal release retrain`, and return what this site has done.
+
+        This is `retrain` for a withdrawn version, and also signs the result as the next one.
+        """
+        from shoal.jobs.releases.retraining_steps import retrain_release
+
+        return retrain_release(self.site, name, keeps_masks=secure_aggregation)
 
     def propose_program(
         self,
@@ -575,8 +586,12 @@ class Jobs:
     def remove(self, job: str, *, force: bool = False) -> Facts:
         """Delete the files of a job that has ended. Its records and spent budget remain.
 
-        With `force`, do so even if another site still needs them to get the result.
+        If a release descends from it, so do its initial weights, from which it runs again if a site
+        takes its data back. `force` deletes those too, and does not wait for another site that
+        still needs the files to get the result.
         """
+        from shoal.jobs.releases.copies import may_be_repeated
+
         found = self.site.job(job)
         is_running = self.site.id in found.participants and self.site.id not in found.ends
         if is_running or not has_ended(self._facts(found)):
@@ -586,8 +601,14 @@ class Jobs:
                 f"{found.site_names(late)} has not finished job {found.name}, and needs these "
                 "files to get the result; wait for it, or remove them anyway with --force"
             )
+        place, checked = self.site.place(found), self.site.data_check(found)
         # The draft is small, and `show` needs it.
-        clear_out(self.site.place(found), keeping=DRAFT)
+        kept = [DRAFT]
+        if not force and may_be_repeated(self.site, found):
+            if checked:
+                keep_data_check(place / KEPT, checked)
+            kept += [ANCHOR, TOKENIZER, f"{KEPT}/{DATA_CHECK_FILE}"]
+        clear_out(place, keeping=kept)
         return self._facts(found)
 
     def _late_sites(self, job: Job) -> Names:

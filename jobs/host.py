@@ -36,12 +36,17 @@ class SiteHost:
         self._me = self._board.site.id
 
     async def receive(self, caller: bytes, records: Sequence[Signed]) -> Pushed:
-        """Store the records that are new and valid."""
+        """Store the records that are new and valid.
+
+        For this node's operator, `deferred` says whether the node has yet to pass any on.
+        """
         try:
-            return await exchange.receive(self._board, records)
+            pushed = await exchange.receive(self._board, records)
         except UserError as error:
             log.error("job.store-failed", why=str(error))
             raise PeerError("job-store", "this node cannot store records") from None
+        is_operator = caller.hex() == self._me
+        return pushed._replace(deferred=self._board.has_unsent) if is_operator else pushed
 
     async def sites(self, caller: bytes) -> list[MemberSite]:
         """Return the members, for this node's operator."""

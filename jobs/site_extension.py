@@ -12,6 +12,7 @@ from shoal.jobs.host import SiteHost
 from shoal.jobs.metrics import job_families
 from shoal.jobs.network.service import JobServices
 from shoal.jobs.releases.host import ReleaseHost
+from shoal.jobs.releases.retraining_host import RetrainingHost
 from shoal.node.common.errors import UserError
 from shoal.node.daemon.extension import Extension
 from shoal.node.daemon.node_state import NodeState
@@ -35,10 +36,11 @@ class SiteExtension(Extension):
         self.services = JobServices(host, self._list_jobs)
 
     async def run(self) -> None:
-        """Supervise the jobs, and keep the copies of releases complete, until cancelled."""
+        """Supervise the jobs, the copies of releases and their retraining, until cancelled."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._supervisor.run())
             group.create_task(self._releases.run())
+            group.create_task(RetrainingHost(self._supervisor.board).run())
 
     def metrics(self) -> Iterator[Metric]:
         """Yield the states of the jobs."""

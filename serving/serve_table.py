@@ -132,7 +132,13 @@ def _is_row(row: object) -> bool:
 
 
 async def run(
-    watcher: ReleaseWatcher[Fitted] | None, fitted: Fitted, place: Path, listen: str, *, key: str, **options: Any
+    watcher: ReleaseWatcher[Fitted] | None,
+    fitted: Fitted,
+    place: Path,
+    listen: str,
+    *,
+    key: str,
+    **options: Any,
 ) -> None:
     """Serve a model and each later version until Ctrl-C or SIGTERM; raises UserError as `bind`.
 

@@ -4,7 +4,7 @@ import asyncio
 import itertools
 import time
 from annotationlib import Format
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
@@ -26,6 +26,7 @@ from shoal.node.storage.genesis import load_document
 WAIT_S = 30.0
 WAIT_S_MAX = 1e6
 STARTUP_S, NAMES_S, RETRY_S = 5.0, 20.0, 0.2
+DELIVERY_S = 30.0
 
 
 class NameTaken(UserError):
@@ -55,6 +56,13 @@ def wake_daemon(site: Site) -> bool:
         ask_daemon(site, JobClient.push)
         return True
     return False
+
+
+def await_delivery(site: Site) -> None:
+    """Wait a while until the daemon has sent its records to all members that it can reach."""
+    deadline = time.monotonic() + DELIVERY_S
+    while ask_daemon(site, JobClient.push).deferred and time.monotonic() < deadline:
+        time.sleep(RETRY_S)
 
 
 @dataclass(frozen=True)
@@ -137,11 +145,7 @@ def new_name(site: Site, prefix: str) -> str:
     """
     first = load_document(site.directory / "genesis")[0].initial_members[0]
     own = "" if first.node_id == site.identity.node_id else f"-{site.id[:4]}"
-    return free_name(site, (f"{prefix}-{number}{own}" for number in itertools.count(1)))
-
-
-def free_name(site: Site, names: Iterable[str]) -> str:
-    """Return the first of these names that no job has."""
+    names = (f"{prefix}-{number}{own}" for number in itertools.count(1))
     with site.store() as store:
         return next(filter(store.is_free, names))
 

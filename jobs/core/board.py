@@ -39,6 +39,8 @@ class Board:
         # What the jobs are doing here. It is only in memory, so that it survives a full disk.
         self.activities: dict[str, Activity] = {}
         self.turns: dict[str, Turn] = {}
+        # The number of the newest record that each peer has been sent.
+        self.supplied: dict[str, int] = {}
         # The former members that commands and threads read from the node's directory.
         self.kept_departed: set[str] | None = None
         self._noted: dict[str, Progress] = {}
@@ -53,6 +55,11 @@ class Board:
     def present(self) -> set[str]:
         """This node, and the members that it has a link to."""
         return {self.site.id, *(each.hex() for each in self.links.connected)}
+
+    @property
+    def has_unsent(self) -> bool:
+        """Whether a member that this node has a link to may lack one of its records."""
+        return any(self.supplied.get(it.hex(), 0) < self.last for it in self.links.connected)
 
     def client(self, site: str, *, is_bulk: bool = False) -> JobClient:
         """Return a client for a member, by whichever route the mesh reaches it."""

@@ -140,6 +140,12 @@ def check_data(site: Site, job: Job, options: Mapping[str, object]) -> DataCheck
     return kind_of(job).check(site, job, review(site, job), given)
 
 
+def earlier_options(site: Site, job: Job) -> dict[str, object]:
+    """Return the operator's choices for a job that runs again. Only its data may have changed."""
+    settings = checked.settings if (checked := site.last_check(job)) else {}
+    return {name: value for name, value in settings.items() if name != "train.data"}
+
+
 def acceptance(
     store: Store, site: Site, job: Job, checked: DataCheck, *, is_automatic: bool = False
 ) -> Accept:

@@ -7,6 +7,7 @@ input holds the daemon's settings. The output says why the job was not accepted.
 import json
 import os
 import sys
+from collections.abc import Callable
 
 from shoal.jobs.core.consent import decide
 from shoal.jobs.core.processes import when_input_closes
@@ -15,16 +16,16 @@ from shoal.node.settings.node_settings import Settings
 from shoal.training.process import limit_threads, take_stdout
 
 
-def main() -> None:
-    """Decide, and print the reason for not accepting."""
+def answer_with(act: Callable[[Site, str], str]) -> None:
+    """Act for the daemon's site on the process's argument, and print what stood in the way."""
     site = Site.of(Settings(**json.loads(sys.stdin.buffer.readline())))
     when_input_closes(lambda: os._exit(1))
     limit_threads(site.settings.train.threads)
     with os.fdopen(take_stdout(), "w", encoding="utf-8", errors="replace") as answer:
-        answer.write(decide(site, site.job(sys.argv[1])))
+        answer.write(act(site, sys.argv[1]))
     # Unloading PyTorch would take another second.
     os._exit(0)
 
 
 if __name__ == "__main__":
-    main()
+    answer_with(lambda site, job: decide(site, site.job(job)))

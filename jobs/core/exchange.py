@@ -130,6 +130,7 @@ class _Supplier:
             if pushed.deferred and self._deferred_after is None:
                 self._deferred_after = self._sent
             self._sent = rows[-1].number
+        board.supplied[self._peer] = self._sent
 
 
 async def probe(board: Board, peer: bytes, timeout_s: float) -> str:

@@ -10,7 +10,18 @@ from shoal.jobs.core.budgets import jobs_on, policy_for, spent_on, total_of
 from shoal.jobs.core.job import ACCEPTED, DECLINED, Job
 from shoal.jobs.core.kind import Line, kind_of
 from shoal.jobs.core.places import full_name
-from shoal.jobs.core.records import Accept, Allow, Body, Decline, End, Propose, Record, Resign, Start, Withdraw
+from shoal.jobs.core.records import (
+    Accept,
+    Allow,
+    Body,
+    Decline,
+    End,
+    Propose,
+    Record,
+    Resign,
+    Start,
+    Withdraw,
+)
 from shoal.jobs.core.site import Site
 from shoal.jobs.core.state import needed_sites
 from shoal.jobs.core.wording import counted, shown_dataset

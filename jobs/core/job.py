@@ -7,7 +7,19 @@ from typing import cast
 
 from shoal.aggregation.sums.groups import MEMBERS_MIN, needed
 from shoal.consensus.quorum import quorum
-from shoal.jobs.core.records import Accept, Allow, Body, Decline, End, Propose, Record, Resign, Start, Stop, Withdraw
+from shoal.jobs.core.records import (
+    Accept,
+    Allow,
+    Body,
+    Decline,
+    End,
+    Propose,
+    Record,
+    Resign,
+    Start,
+    Stop,
+    Withdraw,
+)
 from shoal.node.common.errors import UserError
 from shoal.node.common.terminal import printable
 

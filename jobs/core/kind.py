@@ -11,7 +11,7 @@ from functools import cache
 from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
-from shoal.jobs.core.asking import Frame
+from shoal.jobs.core.asking import Asking, Frame
 from shoal.jobs.core.datasets import Dataset
 from shoal.jobs.core.job import Job
 from shoal.jobs.core.safeguards import Safeguards
@@ -64,6 +64,17 @@ class JobResult(NamedTuple):
     value: Any
     notes: Sequence[str] = ()
     report: Callable[[], str] | None = None
+
+
+class Repetition(NamedTuple):
+    """How a job is to run again (models/repetitions.py)."""
+
+    ask: Asking
+    is_secure: bool
+    # The job whose model replaces the initial weights, if they must be replaced.
+    start: Job | None
+    # Whether the site's policy proposes it, and not its operator.
+    is_automatic: bool
 
 
 class ModelForm(Enum):
@@ -128,6 +139,16 @@ class Kind(ABC):
     def model_form(self, job: Job) -> ModelForm | None:
         """Return the form of the model that a job produces, if any."""
         return None
+
+    def repeat(self, site: Site, job: Job, how: Repetition) -> Job:
+        """Propose a job with a model again, to fewer sites."""
+        from shoal.jobs.core.propose import proposal_again, publish
+
+        return publish(site, proposal_again(job, how), is_automatic=how.is_automatic)
+
+    def is_repetition(self, site: Site, again: Job, job: Job, *, has_new_start: bool) -> bool:
+        """Whether the files of a proposal agree with those of the job that it repeats."""
+        return True
 
 
 @cache

@@ -5,7 +5,7 @@ in it therefore follow the directories, and not the order in which the records a
 """
 
 import shutil
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from pathlib import Path
 
@@ -32,18 +32,16 @@ def claim(place: Path, job_id: str) -> None:
             write_durably(place / ID_FILE, f"{job_id}\n".encode())
 
 
-def clear_out(place: Path, *, keeping: str) -> None:
-    """Delete a job's files, except its mark and one file in a subdirectory."""
+def clear_out(place: Path, *, keeping: Collection[str]) -> None:
+    """Delete a job's files, except its mark and some entries of its subdirectories."""
     if not place.is_dir():
         return
-    kept = place / keeping
+    kept = {place / each for each in keeping}
+    folders = {each.parent for each in kept}
     # Whoever writes here after the job's end holds this lock, and first checks what is left.
     with locked(place):
-        for each in {*place.glob("*"), *kept.parent.glob("*")} - {
-            place / ID_FILE,
-            kept,
-            kept.parent,
-        }:
+        found = {each for folder in (place, *folders) for each in folder.glob("*")}
+        for each in found - {place / ID_FILE, *kept, *folders}:
             if each.is_dir() and not each.is_symlink():
                 shutil.rmtree(each)
             else:

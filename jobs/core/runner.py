@@ -11,7 +11,7 @@ from shoal.jobs.core.files import pieces_of
 from shoal.jobs.core.job import UNDECIDED, Job
 from shoal.jobs.core.processes import exit_text, running
 from shoal.jobs.core.records import REASON_MAX, End
-from shoal.jobs.core.site import DataCheck
+from shoal.jobs.core.site import DataCheck, Site
 from shoal.jobs.network.service import Streams
 from shoal.node.common.errors import PeerError, UserError
 from shoal.node.settings.node_settings import PolicySettings
@@ -32,6 +32,17 @@ def accepts_automatically(policy: PolicySettings, job: Job) -> bool:
     """Whether the site's policy decides on a job without the operator."""
     is_trusted = not policy.accept_from or job.proposer in policy.accept_from
     return job.proposal.kind in policy.accept_jobs and is_trusted
+
+
+async def decided_by(module: str, site: Site, argument: str) -> str:
+    """Run a process that acts for the site (deciding.py). Returns why it could not, or ""."""
+    async with running(module, argument, answers=True) as process:
+        assert process.stdin is not None and process.stdout is not None
+        settings = site.settings.model_dump_json(exclude_unset=True, exclude={"node": {"proxy"}})
+        process.stdin.write(settings.encode() + b"\n")
+        why = (await process.stdout.read()).decode(errors="replace").strip()
+        code = await process.wait()
+        return f"the check of the data {exit_text(code)}; see the node's log" if code else why
 
 
 class Runner(ABC):
@@ -76,15 +87,8 @@ class Runner(ABC):
 
     async def decide(self, job: Job) -> str:
         """Check the data in a process, and decide. Returns why the job was not accepted, or ""."""
-        async with self._checking, running(DECIDING, job.id, answers=True) as process:
-            assert process.stdin is not None and process.stdout is not None
-            settings = self.board.site.settings.model_dump_json(
-                exclude_unset=True, exclude={"node": {"proxy"}}
-            )
-            process.stdin.write(settings.encode() + b"\n")
-            why = (await process.stdout.read()).decode(errors="replace").strip()
-            code = await process.wait()
-            return f"the check of the data {exit_text(code)}; see the node's log" if code else why
+        async with self._checking:
+            return await decided_by(DECIDING, self.board.site, job.id)
 
     async def decided(self, job: Job, why: str) -> None:
         """Take note of an automatic decision, or of why there is none."""

@@ -147,6 +147,11 @@ class Store:
             found.setdefault(record.job.removeprefix(RELEASE), []).append(record)
         return found
 
+    def has_withdrawals(self) -> bool:
+        """Whether any site has taken its data back."""
+        query = "SELECT id FROM records WHERE json_extract(text, '$.body.says') = ? LIMIT 1"
+        return bool(self._column(query, "withdraw"))
+
     def has(self, record_id: str) -> bool:
         """Whether a record is stored."""
         return bool(self._column("SELECT id FROM records WHERE id = ?", record_id))

@@ -13,9 +13,9 @@ from typing import Any
 from shoal.jobs.addresses import JOB_HOST_SUFFIX
 from shoal.jobs.core.job import Job
 from shoal.jobs.core.places import claim
-from shoal.node.common.atomic_files import write_durably
 from shoal.jobs.core.records import Body, Record
 from shoal.jobs.core.scheduling import SMALL_PARAMETERS
+from shoal.node.common.atomic_files import write_durably
 from shoal.node.common.errors import PeerError, UserError
 from shoal.node.identity.identity import id_text
 from shoal.node.settings.access import Access
@@ -113,6 +113,14 @@ def read_draft(job: Job, place: Path) -> Genesis:
     if not is_consistent:
         raise UserError(f"job {job.name} is invalid: its proposal and its draft disagree")
     return genesis
+
+
+def parse_draft(content: Mapping[str, Any], job: Job) -> Genesis:
+    """Return the genesis for a changed copy of a job's draft; raises UserError."""
+    try:
+        return _with_members(content, {job.proposer: job.proposal.size or 1})
+    except PeerError as error:
+        raise UserError(f"job {job.name} cannot be changed in this way: {error}") from None
 
 
 def job_genesis(job: Job, place: Path) -> Genesis:

@@ -24,6 +24,16 @@ def contributors(jobs: JobsById, job_id: str | None) -> dict[str, Job]:
     return {site: job for job in lineage(jobs, job_id) for site in job.participants}
 
 
+def inheritance_text(jobs: JobsById, job: Job) -> str:
+    """Say what a job's model holds of the sites that take no part in it, or return ""."""
+    sites, earlier = job.participants or job.proposal.sites, dict[str, list[str]]()
+    for site, first in contributors(jobs, job.proposal.parent).items():
+        if site not in sites:
+            earlier.setdefault(first.name, []).append(first.site_name(site))
+    parts = (f"what {', '.join(names)} contributed to job {it}" for it, names in earlier.items())
+    return f"the model also holds {' and '.join(parts)}" if earlier else ""
+
+
 def withdrawn_sites(jobs: JobsById, job_id: str | None) -> dict[str, Job]:
     """Return the sites that have taken their data back from a model, with the first such job."""
     return {site: job for job in lineage(jobs, job_id) for site in job.withdrawals}

@@ -7,15 +7,29 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from shoal.jobs.core.asking import wake_daemon
+from shoal.jobs.core.asking import await_delivery, wake_daemon
+from shoal.jobs.core.kind import form_of
 from shoal.jobs.core.protection import has_one_operator
-from shoal.jobs.core.records import NAME_PATTERN, NAME_RULE, REASON_MAX, Refuse, Sign, StepContent
+from shoal.jobs.core.records import (
+    NAME_PATTERN,
+    NAME_RULE,
+    REASON_MAX,
+    Refuse,
+    Resign,
+    Share,
+    Sign,
+    StepContent,
+    Withdraw,
+)
 from shoal.jobs.core.site import Site
 from shoal.jobs.core.store import Store
-from shoal.jobs.releases import recitation
-from shoal.jobs.releases.copies import keep_copies, model_of, place_of, releases_in
+from shoal.jobs.models.lineage import withdrawal_text
+from shoal.jobs.releases import recitation, withdrawal
+from shoal.jobs.releases.copies import keep_copies, model_of, place_of, release_in, releases_in
 from shoal.jobs.releases.facts import Facts, list_releases, release_facts
 from shoal.jobs.releases.release import OPEN, Release
+from shoal.jobs.releases.retraining import of_release
+from shoal.jobs.releases.sharing import readers, requests
 from shoal.jobs.releases.view import summary
 from shoal.node.common.errors import UserError
 from shoal.node.common.grpc_environment import configure_grpc
@@ -25,6 +39,7 @@ from shoal.node.storage.releases import Reference
 from shoal.node.verify.release import Step, step_id
 
 POLL_S = 0.2
+TO_WITHDRAW = "--yes (in Python, agree=True)"
 TO_SIGN = "--allow-recitation (in Python, shoal.Releases(DIR, allow_recitation=True))"
 Listing = list[Facts]
 
@@ -123,12 +138,12 @@ class Releases:
         """Propose to return to an earlier version, by default the one before the current one."""
 
         def model(release: Release) -> Mapping[str, Any]:
-            if not release.history:
-                raise UserError(f"release {name} has no version yet")
-            if to is not None:
-                return Reference(place_of(self.site, name), to).step(release.history).model
+            if to is not None or not release.history:
+                return self._version(release, to).model
             if (previous := release.previous()) is None:
-                raise UserError(f"release {name} has no version before its current one")
+                raise UserError(
+                    f"release {name} has no version before its current one that it can return to"
+                )
             return previous.model
 
         return self._propose(name, model, None, note)
@@ -141,7 +156,7 @@ class Releases:
         note: str,
     ) -> Facts:
         with self.site.store() as store:
-            release = releases_in(store, self.site).get(name) or Release(name, (), self.site.id)
+            release = release_in(store, self.site, name)
         current = release.history[-1] if release.history else None
         if followers is None:
             followers = bool(current and current.content["followers"])
@@ -153,6 +168,8 @@ class Releases:
         ):
             raise UserError(f"that is already the current version of {name}, {current.version}")
         content = step.model_dump(mode="json")
+        if why := withdrawal_text(release.jobs, step.model.job):
+            raise UserError(f"version {step.version} of {name} cannot be signed: {why}")
         mesh = self.site.mesh
         return self._sign(release, Step(step_id(mesh, content), mesh, content, {}))
 
@@ -178,26 +195,113 @@ class Releases:
             self.site.say(store, None, body)
         return self._changed(name)
 
-    def wait(self, name: str, *, timeout: float | None = None) -> Facts:
-        """Wait until no proposal is open, and this site has its copy of the current version.
+    def ask(self, name: str, *, version: int | None = None) -> Facts:
+        """Ask the sites that trained a version, by default the current one, for a copy of it."""
+        with self.site.store(writes=True) as store:
+            release = self._known(store, name)
+            step = self._version(release, version)
+            me = self.site.id
+            if me not in {*readers(release, step), *(it.site for it in requests(release, step))}:
+                body = Share(name=name, root=step.model["root"], site=me, agrees=True)
+                self.site.say(store, None, body)
+        return self._changed(name)
 
-        Raises UserError if the newest proposal has failed.
+    def allow(
+        self, name: str, member: str, *, version: int | None = None, refuse: bool = False
+    ) -> Facts:
+        """Let a member have the version that it has asked for, or refuse that.
+
+        `member` is a name or the start of an id. Pass `version` if it has asked for several.
+        """
+        with self.site.store() as store:
+            release = self._known(store, name)
+        steps = {it.folder: it for it in release.history if version in (None, it.version)}.values()
+        asked = [(step, each) for step in steps for each in requests(release, step)]
+        by_id = [it for it in asked if len(member) >= 4 and it[1].site.startswith(member.lower())]
+        # A member chooses its own name, which could imitate an id.
+        found = by_id or [each for each in asked if each[1].name == member]
+        found = [each for each in found if self.site.id in each[1].owners]
+        found = [each for each in found if self.site.id in each[1].undecided] or found
+        if len(found) != 1:
+            raise UserError(
+                f'"{member}" has {"several requests" if found else "no request"} for {name} that '
+                f"this site decides on; see `shoal release show {self.site.directory} {name}`, "
+                "and give the member's id and --version"
+            )
+        ((step, request),) = found
+        if not refuse:
+            self._review(name, step.model)
+        body = Share(name=name, root=step.model["root"], site=request.site, agrees=not refuse)
+        with self.site.store(writes=True) as store:
+            self.site.say(store, None, body)
+        return self._changed(name)
+
+    def _version(self, release: Release, version: int | None) -> Step:
+        if not release.history:
+            raise UserError(f"release {release.name} has no version yet")
+        step = Reference(place_of(self.site, release.name), version).step(release.history)
+        if step.withdrawals:
+            raise UserError(step.withdrawal)
+        return step
+
+    def withdraw(self, name: str, *, agree: bool = False) -> Facts:
+        """Take this site's data back from all versions of a release. This cannot be undone.
+
+        Sites and followers delete those versions, and the other sites train the current one again.
+        Without `agree`, this only raises an error that says what the site would consent to. The
+        result also has `withdrawn`, which lists the versions, and `cannot_be_recalled`.
+        """
+        with self.site.store(writes=True) as store:
+            jobs = withdrawal.jobs_with(self._known(store, name), self.site.id)
+            if not jobs:
+                raise UserError(f"no version of {name} has been trained on this site's data")
+            versions = withdrawal.versions_with(releases_in(store, self.site).values(), jobs)
+            new = [each for each in jobs if self.site.id not in each.withdrawals]
+            if new and not agree:
+                raise NeedsConsent(withdrawal.risk_of(jobs, versions), TO_WITHDRAW, "")
+            for job in new:
+                self.site.say(store, job, Withdraw())
+        facts = self._changed(name)
+        remaining = withdrawal.beyond_recall(jobs)
+        if retraining := of_release(self.site, self._with_copies(name)):
+            remaining += withdrawal.what_is_kept(self.site, retraining.jobs, retraining.plan)
+        return facts | {"withdrawn": versions, "cannot_be_recalled": remaining}
+
+    def resign(self) -> None:
+        """Give up this site's say in the releases of its models so far, as `shoal leave` does.
+
+        The other sites of a version can then replace it alone. This site's data stays in it.
+        """
+        me = self.site.id
+        own = (
+            it for it in self.site.jobs_by_id().values() if me in it.participants and form_of(it)
+        )
+        if jobs := [each for each in own if me not in each.resignations]:
+            with self.site.store(writes=True) as store:
+                for job in jobs:
+                    self.site.say(store, job, Resign())
+        # Once the site has left, nobody takes its records any more.
+        await_delivery(self.site)
+
+    def wait(self, name: str, *, timeout: float | None = None) -> Facts:
+        """Wait until no proposal is open, and this site has the copies that it is to get.
+
+        This includes the version that replaces a withdrawn one. Raises UserError if the newest
+        proposal has failed, or if a request of this site has been refused.
         """
         deadline = time.monotonic() + (float("inf") if timeout is None else timeout)
         if not wake_daemon(self.site):
             self._notify(
                 f"the node is not running; start it with `shoal run {self.site.directory}`"
             )
-        while True:
-            facts = release_facts(self.site, self._with_copies(name))
-            states = [each["state"] for each in facts["proposals"]]
-            if OPEN not in states and states and not _is_last(facts):
-                raise UserError(f"the last proposal for {name} was {states[-1]}", 1)
-            if OPEN not in states and (facts["history"][-1]["is_here"] or not facts["is_yours"]):
-                return facts
+        told = None
+        while not _is_settled(facts := release_facts(self.site, self._with_copies(name))):
+            if facts["retraining"] and facts["retraining"]["next"] != told:
+                self._progress(told := facts["retraining"]["next"])
             if time.monotonic() > deadline:
                 raise UserError(f"after {timeout:g} s, {summary(facts)}", 1)
             time.sleep(POLL_S)
+        return facts
 
     def _known(self, store: Store, name: str) -> Release:
         found = releases_in(store, self.site).get(name)
@@ -231,7 +335,7 @@ class Releases:
         self._review(name, step.model)
         # The test may take minutes, in which the records must stay open to the daemon.
         with self.site.store(writes=True) as store:
-            _require_signable(releases_in(store, self.site).get(name, release), step)
+            _require_signable(release_in(store, self.site, name), step)
             self.site.say(store, None, Sign(step=StepContent(**step.content)))
         return self._changed(name)
 
@@ -246,6 +350,29 @@ def _require_signable(release: Release, step: Step) -> None:
         raise UserError(
             printable(f"version {step.version} of {release.name} cannot be signed: {why}")
         )
+
+
+def _is_settled(facts: Facts) -> bool:
+    """Whether there is nothing left to wait for; raises UserError if waiting is of no use."""
+    if any(each["state"] == OPEN for each in facts["proposals"]):
+        return False
+    if retraining := facts["retraining"]:
+        if not retraining["is_possible"]:
+            raise UserError(summary(facts), 1)
+        if all(each["withdrawn_by"] for each in facts["proposals"]):
+            return False
+    if facts["proposals"] and not _is_last(facts):
+        last = facts["proposals"][-1]
+        why = f": {last['blocked_by']}" if last["blocked_by"] else ""
+        raise UserError(f"the last proposal for {facts['name']} was {last['state']}{why}", 1)
+    own = [each for each in facts["requests"] if each["is_yours"]]
+    if any(each["refused_by"] and each["version"] == facts["version"] for each in own):
+        raise UserError(summary(facts), 1)
+    wanted = {each["version"] for each in own if not each["refused_by"]}
+    wanted |= {facts["version"]} if facts["gets_copy"] else set()
+    return not retraining and all(
+        it["is_here"] for it in facts["history"] if it["version"] in wanted
+    )
 
 
 def _is_last(facts: Facts) -> bool:

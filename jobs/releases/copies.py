@@ -10,26 +10,43 @@ from typing import Any
 from shoal.jobs.core.job import Job
 from shoal.jobs.core.kind import ModelForm, form_of
 from shoal.jobs.core.parties import departed_members, initial_members
-from shoal.jobs.core.records import Body, Record, Decline, Resign, Stop, Withdraw
+from shoal.jobs.core.records import Body, Decline, Record, Resign, Stop, Withdraw
 from shoal.jobs.core.site import Site
 from shoal.jobs.core.store import Store
 from shoal.jobs.kinds.evaluation.results import signed_evaluations
 from shoal.jobs.models.draft import restore_draft
-from shoal.jobs.models.lineage import base_for
+from shoal.jobs.models.lineage import base_for, lineage
 from shoal.jobs.releases.release import Release
 from shoal.jobs.releases.sharing import readers
-from shoal.node.storage.base_model import adapters_of
 from shoal.node.common.atomic_files import locked, settle, write_durably
 from shoal.node.common.errors import UserError
 from shoal.node.settings.hub import PREFIX, is_downloaded, local_model
 from shoal.node.settings.node_settings import CONFIG_NAME, write_settings
+from shoal.node.storage.base_model import adapters_of
 from shoal.node.storage.checkpoint_dirs import CARD, chosen_checkpoint, complete_checkpoint, kept
 from shoal.node.storage.proofs import prove
-from shoal.node.storage.releases import MODELS, discard, discard_withdrawn, file_facts, install, is_sound, released_files, share
+from shoal.node.storage.releases import (
+    MODELS,
+    discard,
+    discard_withdrawn,
+    file_facts,
+    install,
+    is_sound,
+    released_files,
+    share,
+)
 from shoal.node.storage.results import open_fit
 from shoal.node.verify.agreement import CERTIFICATE, RESULT, verify_result
 from shoal.node.verify.formats import Refused
-from shoal.node.verify.release import EVALUATIONS, FIT, HISTORY, Step, history_bytes, read_history, with_withdrawals
+from shoal.node.verify.release import (
+    EVALUATIONS,
+    FIT,
+    HISTORY,
+    Step,
+    history_bytes,
+    read_history,
+    with_withdrawals,
+)
 
 
 def releases_in(store: Store, site: Site) -> dict[str, Release]:
@@ -49,6 +66,26 @@ def _releases(
         return {}
     known = {each.id: each for each in store.jobs()}, departed_members(site), initial_members(site)
     return {name: Release(name, records[name], site.id, *known) for name in sorted(records)}
+
+
+def readers_of(site: Site, job: Job) -> set[str]:
+    """Return the members that get a job's model as the version of a release."""
+    with site.store() as store:
+        releases = releases_in(store, site).values()
+    steps = ((each, it) for each in releases for it in each.history if it.model["job"] == job.id)
+    return {member for release, step in steps for member in readers(release, step)}
+
+
+def may_be_repeated(site: Site, job: Job) -> bool:
+    """Whether a release descends from a job, which must run again if a site withdraws."""
+    with site.store() as store:
+        releases = releases_in(store, site).values()
+    for release in releases:
+        valid = (each for each in release.history if not each.withdrawals)
+        for step in (*valid, *release.history[-1:]):
+            if any(each.id == job.id for each in lineage(release.jobs, step.model["job"])):
+                return True
+    return False
 
 
 def place_of(site: Site, name: str) -> Path:
@@ -218,7 +255,9 @@ def _keep_history(directory: Path, release: Release) -> None:
         # While a lost jobs.db fills up again, it has only the older steps.
         is_behind = bool(stored) and (not history or stored[-1].number > history[-1].number)
         is_behind = is_behind and (not history or history[0].id == stored[0].id)
-        newest = with_withdrawals(stored, history) if is_behind else with_withdrawals(history, stored)
+        newest = (
+            with_withdrawals(stored, history) if is_behind else with_withdrawals(history, stored)
+        )
         if newest and history_bytes(newest) != history_bytes(stored):
             write_durably(directory / HISTORY, history_bytes(newest))
         discard_withdrawn(directory, (*newest, *release.proposals))

@@ -1,15 +1,19 @@
 """Releases as plain facts, for `--json`, the Python API and the dashboard."""
 
 from collections.abc import Iterator, Sequence
+from pathlib import Path
 from typing import Any
 
 from shoal.analysis.scoring.result import Evaluation
 from shoal.jobs.core.site import Site
 from shoal.jobs.kinds.evaluation.follow_ups import follow_ups, proposed_for
-from shoal.jobs.models.lineage import JobsById
+from shoal.jobs.models.lineage import JobsById, contributors
 from shoal.jobs.releases import recitation
 from shoal.jobs.releases.copies import place_of, releases_in
-from shoal.jobs.releases.release import Release
+from shoal.jobs.releases.release import BLOCKED, Release
+from shoal.jobs.releases.retraining import of_release
+from shoal.jobs.releases.sharing import reached_by, readers, requests
+from shoal.node.storage.releases import DAMAGE, is_sound
 from shoal.node.verify.release import (
     Step,
     electorates,
@@ -38,7 +42,8 @@ def release_facts(site: Site, release: Release) -> Facts:
     history, place = release.history, place_of(site, release.name)
     awaiting, offered = release.awaiting(), for_followers(history)
 
-    evaluations, jobs = evaluations_in(place, site.mesh), site.jobs_by_id()
+    evaluations, jobs = evaluations_in(place, site.mesh), release.jobs
+    retraining = of_release(site, release) if history and history[-1].withdrawals else None
 
     def facts(step: Step) -> Facts:
         refusals, voters = release.refusals(step), release.voters(step)
@@ -48,7 +53,11 @@ def release_facts(site: Site, release: Release) -> Facts:
             "awaits_you": step in awaiting and site.id not in refusals,
             "evaluations": [each for each in evaluations if step.model["root"] in each["roots"]],
             "not_compared": [*not_compared(jobs, step.model["job"], evaluations)],
-            "is_here": (place / step.folder).is_dir(),
+            "earlier_sites": sorted(_earlier_sites(jobs, step)),
+            "also_goes_to": sorted(reached_by(release, step).values()),
+            "departed": sorted(step.sites[it] for it in step.sites.keys() & {*release.departed}),
+            "is_here": is_sound(place / step.folder),
+            "damaged": _damage(place / step.folder),
             "recitation": _recitation(site, jobs, release, step),
         }
 
@@ -58,19 +67,52 @@ def release_facts(site: Site, release: Release) -> Facts:
         "version": history[-1].version if history else None,
         "task": (history or release.proposals)[-1].model["task"],
         "is_yours": bool(history) and site.id in history[-1].sites,
+        "gets_copy": bool(history) and site.id in readers(release, history[-1]),
+        "retraining": retraining and retraining.facts(),
+        "requests": [*_requests(site, release)],
         "directory": str(place),
-        "followers_get": offered[-1].version if offered else None,
+        "followers_get": offered[-1].version if offered and not offered[-1].withdrawals else None,
         "history": [*map(facts, history)],
         "proposals": [
             facts(each)
             | {
                 "state": release.state(each),
+                "blocked_by": release.blockage(each) if release.state(each) == BLOCKED else "",
                 "needs": shortfall(history, each),
                 "quorums": open_quorums(release, each),
             }
             for each in recent
         ],
     }
+
+
+def _earlier_sites(jobs: JobsById, step: Step) -> Iterator[str]:
+    """Yield the sites that have trained only the ancestors of a step's model."""
+    for site, job in contributors(jobs, step.model["job"]).items():
+        if site not in step.sites:
+            yield job.participants[site].name
+
+
+def _damage(folder: Path) -> str:
+    """Return the names of the files that the daemon has found damaged, or ""."""
+    try:
+        return (folder / DAMAGE).read_text("utf-8", errors="replace")
+    except FileNotFoundError:
+        return ""
+
+
+def _requests(site: Site, release: Release) -> Iterator[Facts]:
+    for step in {each.folder: each for each in release.history}.values():
+        for each in requests(release, step):
+            yield {
+                "version": step.version,
+                "name": each.name,
+                "node_id": each.site,
+                "waits_for": sorted(each.undecided.values()),
+                "refused_by": sorted(each.refused.values()),
+                "awaits_you": site.id in each.undecided and not each.refused,
+                "is_yours": each.site == site.id,
+            }
 
 
 def _recitation(site: Site, jobs: JobsById, release: Release, step: Step) -> Facts | None:
@@ -85,7 +127,7 @@ def _recitation(site: Site, jobs: JobsById, release: Release, step: Step) -> Fac
 
 def open_quorums(release: Release, step: Step) -> list[Facts]:
     """Return how many signatures each group of sites still owes, and who can give them."""
-    decided = {*step.signatures, *release.refusals(step)}
+    decided = {*step.signatures, *release.refusals(step), *release.departed}
     return [
         {"needs": step.lacks(group), "of": sorted(group[it] for it in group.keys() - decided)}
         for group in electorates(release.history, step)

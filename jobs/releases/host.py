@@ -18,8 +18,8 @@ from shoal.jobs.core.files import fetch_file
 from shoal.jobs.core.store import Store
 from shoal.jobs.network.messages import DATA_BYTES_MAX
 from shoal.jobs.releases.copies import keep_copies, place_of, releases_in
-from shoal.jobs.releases.release import Release
 from shoal.jobs.releases.damage import Inspector
+from shoal.jobs.releases.release import Release
 from shoal.jobs.releases.sharing import readers
 from shoal.node.common.clock import now_ms
 from shoal.node.common.errors import PeerError, UserError
@@ -30,7 +30,14 @@ from shoal.node.network.transfer_messages import WantFile
 from shoal.node.network.transfers import FetchFailed
 from shoal.node.replication.release_download import download_version
 from shoal.node.storage.releases import LISTING, MODELS, is_sound, read_listing
-from shoal.node.verify.release import History, Step, count_withdrawn, ever_offered, for_followers, history_bytes
+from shoal.node.verify.release import (
+    History,
+    Step,
+    count_withdrawn,
+    ever_offered,
+    for_followers,
+    history_bytes,
+)
 
 log = structlog.get_logger()
 
@@ -56,7 +63,7 @@ class ReleaseHost:
         seen, pause_s, is_complete = None, AGAIN_S, True
         while True:
             has_changed = False
-            if self._by_step:
+            if board.last:
                 with logged():
                     has_changed = await aside(self._inspector.look, None)
             state = board.last, board.kept_departed

@@ -62,6 +62,12 @@ def checked(site: Site, name: str, model: Mapping[str, Any]) -> Facts:
     return facts
 
 
+def ensure_tested(site: Site, name: str, model: Mapping[str, Any]) -> None:
+    """Test a model, unless that does not apply to it or has been done."""
+    if applies(site, site.jobs_by_id(), model) and stored(site, model) is None:
+        checked(site, name, model)
+
+
 def _path(site: Site, model: Mapping[str, Any]) -> Path:
     return site.directory / "recitation" / f"{bytes.fromhex(model['root']).hex()}.json"
 

@@ -91,6 +91,10 @@ class Release:
             if step not in self.history and step.signatures.keys() & self.voters(step)
         ]
 
+    def is_proposed(self, step: Step) -> bool:
+        """Whether a step has taken effect, or has been proposed by a site with a say in it."""
+        return step in self.history or step in self.proposals
+
     @property
     def open(self) -> list[Step]:
         """The proposals that can still take effect."""

@@ -15,16 +15,42 @@ from shoal.node.common.errors import one_line
 def summary(release: Mapping[str, Any]) -> str:
     """Return the state of a release in one line."""
     parts = [f"version {release['version']}" if release["version"] else "no version yet"]
+    for last in release["history"][-1:]:
+        if last["withdrawn_by"]:
+            parts = [f"{parts[0]} was withdrawn by {', '.join(last['withdrawn_by'])}"]
+        elif last["followers_wait_for"]:
+            parts.append(_followers_wait(last))
     for each in release["proposals"]:
         if each["state"] == OPEN:
             owed = (f"{it['needs']} more of {', '.join(it['of'])}" for it in each["quorums"])
             parts.append(f"{_what(each)} needs {' and '.join(dict.fromkeys(owed))}")
-    for last in release["history"][-1:]:
-        if last["followers_wait_for"]:
-            parts.append(f"followers get it once {', '.join(last['followers_wait_for'])} accepts")
+    if release["retraining"] and not any(map(is_open, release["proposals"])):
+        parts.append(release["retraining"]["next"])
+    for last in release["proposals"][-1:]:
+        if last["blocked_by"]:
+            parts.append(f"{_what(last)} cannot take effect: {last['blocked_by']}")
+    for version in sorted({each["version"] for each in release["history"] if each["damaged"]}):
+        parts.append(f"this site's copy of version {version} is damaged")
+    parts += filter(None, (_request(release["name"], each) for each in release["requests"]))
     if any(each["awaits_you"] for each in (*release["history"], *release["proposals"])):
         parts.append("awaits your decision")
     return one_line(f"release {release['name']}: {'; '.join(parts)}")
+
+
+def _followers_wait(step: Mapping[str, Any]) -> str:
+    if gone := [each for each in step["followers_wait_for"] if each in step["departed"]]:
+        return f"followers cannot get it, because {', '.join(gone)} has left without accepting"
+    return f"followers get it once {', '.join(step['followers_wait_for'])} accepts"
+
+
+def _request(name: str, request: Mapping[str, Any]) -> str:
+    asks = f"{request['name']} asks for version {request['version']}"
+    if request["refused_by"]:
+        return f"{asks}, which {', '.join(request['refused_by'])} refuses"
+    if request["awaits_you"]:
+        answer = f"shoal release allow DIR {name} {request['node_id'][:8]}"
+        return f"{asks}, to which `{answer}` agrees"
+    return f"{asks}, which needs {', '.join(request['waits_for'])}" if request["waits_for"] else ""
 
 
 def _what(step: Mapping[str, Any]) -> str:
@@ -67,13 +93,20 @@ def step_statements(step: Mapping[str, Any]) -> tuple[str, list[tuple[str, str]]
         followers = "any device that a site of this release invites gets the model and its proof"
         if waits := ", ".join(step["followers_wait_for"]):
             followers += f", after {waits} has accepted"
+    model = f"{checkpoint}job {step['job']}, by {', '.join(step['sites'])}"
+    if earlier := ", ".join(step["earlier_sites"]):
+        model += f"; it also holds what {earlier} contributed to its ancestors"
+    withdrawn, others, damaged = step["withdrawn_by"], step["also_goes_to"], step["damaged"]
     details = [
-        ("model", f"{checkpoint}job {step['job']}, by {', '.join(step['sites'])}"),
+        ("model", model),
+        ("withdrawn", f"{', '.join(withdrawn)} took its data back" if withdrawn else ""),
+        ("damaged", damaged and f"{damaged}; the node replaces that from another site's copy"),
+        ("copies", f"it also goes to {', '.join(others)}" if others else ""),
         ("root", step["root"]),
         ("note", step["note"]),
         ("signed", ", ".join(f"{it['name']} ({it['node_id'][:8]})" for it in step["signed"])),
         *(("declined", f"{it['name']}: {it['reason']}") for it in step.get("declined", ())),
-        ("followers", followers),
+        ("followers", "" if withdrawn else followers),
         *_recitation(step.get("recitation")),
         *(line for it in step["evaluations"] for line in _scores(it, step["root"])),
         *(("warning", f"not compared {it}") for it in step.get("not_compared", ())),

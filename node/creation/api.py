@@ -136,7 +136,7 @@ def _measure(
     tensors, constants = _shared(weights, statistics, is_exact=is_exact)
     flat = torch.cat([each.detach().float().cpu().flatten() for each in tensors.values()])
     shapes = [(name, tuple(each.shape)) for name, each in tensors.items()]
-    anchor = anchor_of(shapes, flat, is_exact=is_exact).with_constants(_encoded(constants))
+    anchor = anchor_of(shapes, flat, is_exact=is_exact).with_constants(encoded(constants))
     measured = Measurements(
         config=weights.config,
         schema=anchor.schema,
@@ -210,7 +210,7 @@ def _fits_fixed_point(tensor: torch.Tensor) -> bool:
     return not largest or FIXED_POINT_MIN <= largest < max(FRACTION_BITS_BELOW)
 
 
-def _encoded(constants: Mapping[str, torch.Tensor]) -> dict[TensorSchema, bytes]:
+def encoded(constants: Mapping[str, torch.Tensor]) -> dict[TensorSchema, bytes]:
     """Return each constant's type and bytes, as safetensors stores them; raises UserError."""
     copies = {name: each.detach().cpu().contiguous().clone() for name, each in constants.items()}
     found = dict(deserialize(save(copies)))  # type: ignore[no-untyped-call]

@@ -194,7 +194,9 @@ class ReleaseFollower(Polling):
         """Delete the local versions that a history withdraws, and return whether any is new."""
         history = with_withdrawals(self.history, offered)
         pairs = zip(self.history, history, strict=True)
-        if not (new := [now for before, now in pairs if now.withdrawals and not before.withdrawals]):
+        if not (
+            new := [now for before, now in pairs if now.withdrawals and not before.withdrawals]
+        ):
             return False
         write_durably(self._directory / HISTORY, history_bytes(history))
         self.history = history

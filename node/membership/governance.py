@@ -148,11 +148,12 @@ def leave(
     force: bool,
     limit_s: float,
     report: Callable[[Outstanding], None],
+    last: Callable[[], None] = lambda: None,
 ) -> str:
     """Hand over the checkpoints that depend on this node, then leave the mesh; raises UserError.
 
-    `limit_s` is the time limit for the handover, or 0 to skip it. The node stops by itself once it
-    is no longer needed.
+    `limit_s` is the time limit for the handover, or 0 to skip it. `last` is called when only the
+    announcement is left. The node stops by itself once it is no longer needed.
     """
 
     async def work() -> str:
@@ -160,6 +161,7 @@ def leave(
         require_validators(status, force=force or status.role != "validator")
         if limit_s:
             await _hand_over(directory, node, limit_s, report)
+        await asyncio.to_thread(last)
         unsigned = Leave(member=identity.node_id, time_ms=now_ms())
         signature = identity.sign(unsigned.signed_bytes(mesh_id))
         operation = operation_bytes(replace(unsigned, signature=signature))

@@ -50,14 +50,21 @@ def retrain(directory: Path, member: str) -> str:
         others = status.consensus.members - sum(each.suspended for each in status.harms) - 1
         if genesis.is_secure and others < MEMBERS_MIN:
             raise UserError(
-                f"secure aggregation needs {MEMBERS_MIN} members, but only {others} would be left"
+                f"secure aggregation needs {MEMBERS_MIN} members, but only {others} would be left; "
+                "add one with `shoal invite`, or create a new mesh without secure aggregation"
             )
         clean = dict(status.restore.clean_heights).get(chosen.hex())
         if clean is None:
             raise UserError(f"the model has no update of {member}")
         return await _vote(directory, node, clean, chosen, ChangeKind.SET_ASIDE)
 
-    return asyncio.run(work())
+    done = asyncio.run(work())
+    if not genesis.origin:
+        return done
+    return (
+        f"{done}. The mesh started from {genesis.origin[0]}, so whatever the member contributed to "
+        "that stays in the model"
+    )
 
 
 def expel(directory: Path, member: str, *, force: bool, restores: bool) -> str:

@@ -18,7 +18,14 @@ from pathlib import Path
 from typing import Any
 
 from shoal.node.common.errors import one_line
-from shoal.node.verify.agreement import MALFORMED, RESULT, Record, checked_record, saying, verify_result
+from shoal.node.verify.agreement import (
+    MALFORMED,
+    RESULT,
+    Record,
+    checked_record,
+    saying,
+    verify_result,
+)
 from shoal.node.verify.formats import MIB, Refused, hash_of, read_file
 from shoal.node.verify.verify import Proof, quorum, verify_checkpoint
 

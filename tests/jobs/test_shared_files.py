@@ -45,7 +45,7 @@ def test_a_removal_and_a_certificate_that_overlap_leave_nothing(
     removals = []
 
     def remove():
-        clear_out(tmp_path, keeping=DRAFT)
+        clear_out(tmp_path, keeping=[DRAFT])
 
     def remove_then_lock(*arguments):
         monkeypatch.setattr(fcntl, "flock", flock)

@@ -6,6 +6,7 @@ from pathlib import Path
 
 from shoal.analysis.scoring.result import ModelId
 from shoal.jobs.core.site import Site
+from shoal.jobs.models.naming import stored_model
 from shoal.node.common.atomic_files import write_durably
 from shoal.node.common.errors import UserError
 from shoal.node.storage.checkpoint_dirs import kept
@@ -28,9 +29,8 @@ def copy_model(site: Site, model: ModelId, place: Path, number: int) -> bool:
     listing = place / f"{folder_of(number)}.json"
     with site.store() as store:
         job = store.job(model.job)
-    if job is None or site.id not in job.ends or listing.exists():
+    if job is None or listing.exists() or not (source := stored_model(site, job, model.height)):
         return listing.exists()
-    source = site.place(job) / (f"checkpoints/{model.height}" if model.height else "")
     with kept([source] if model.height else []):
         files = released_files(source) if model.height else [source / RESULT, source / CERTIFICATE]
         if not (files and all(map(Path.is_file, files))):

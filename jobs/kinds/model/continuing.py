@@ -19,7 +19,7 @@ from shoal.jobs.kinds.evaluation.outcome import later_jobs
 from shoal.jobs.kinds.evaluation.results import evaluated
 from shoal.jobs.models.draft import read_draft
 from shoal.jobs.models.labels import common_labels, labels_by_record
-from shoal.jobs.models.naming import model_named
+from shoal.jobs.models.naming import model_named, stored_model
 from shoal.jobs.view import has_ended
 from shoal.node.common.errors import UserError
 from shoal.node.storage.genesis import Genesis
@@ -46,12 +46,13 @@ class Parent(NamedTuple):
 
 
 def parent_named(site: Site, text: str) -> Parent:
-    """Return the model JOB or JOB:HEIGHT; raises UserError."""
+    """Return the model of a job or of a release; raises UserError."""
     job, model = model_named(site, text)
     if form_of(job) is ModelForm.FIT:
         raise UserError(f"job {job.name} is a regression, which cannot be continued; fit it again")
-    place = site.place(job)
-    return Parent(job, model.height, place / f"checkpoints/{model.height}", read_draft(job, place))
+    if (checkpoint := stored_model(site, job, model.height)) is None:
+        raise UserError(f"this site does not store the model {text}")
+    return Parent(job, model.height, checkpoint, read_draft(job, site.place(job)))
 
 
 def continued(

@@ -39,7 +39,8 @@ def check_model(site: Site, job: Job, dataset: Dataset, options: Mapping[str, ob
     chosen |= {"train.data": source, "train.program": genesis.workload.needs_program}
     chosen |= options
     if genesis.lora and not chosen.get("train.base"):
-        chosen["train.base"] = base_for(site, genesis.lora.base, job.proposal.parent)
+        earlier = job.proposal.replaces or job.proposal.parent
+        chosen["train.base"] = base_for(site, genesis.lora.base, earlier)
     require_options(genesis, chosen, of="job")
     with _as_misfit():
         checked = _fitting(place, genesis, dataset, chosen)

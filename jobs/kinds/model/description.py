@@ -9,11 +9,12 @@ from shoal.jobs.core.job import Job
 from shoal.jobs.core.kind import Description, Line
 from shoal.jobs.core.protection import has_one_operator
 from shoal.jobs.core.site import Site
+from shoal.jobs.core.state import joined
 from shoal.jobs.core.wording import TO_SITES, counted, shown_dataset, under_noise
 from shoal.jobs.kinds.evaluation.description import disclosed_scores, owners_lines
 from shoal.jobs.kinds.model.needs import needs_lines
 from shoal.jobs.kinds.model.safeguards import checked_draft
-from shoal.jobs.models.lineage import lineage
+from shoal.jobs.models.lineage import inheritance_text, lineage
 from shoal.node.membership.readable_updates import EPSILON_MAX
 from shoal.node.settings.disclosures import Disclosed
 from shoal.node.settings.toml_file import assignments
@@ -105,7 +106,8 @@ def _reveals(job: Job, genesis: Genesis) -> Iterator[str]:
 
 
 def _notes(site: Site, job: Job, genesis: Genesis) -> Iterator[Line]:
-    yield from (("origin", each) for each in origin_lines(genesis.origin)[:1])
+    if origin := joined(*origin_lines(genesis.origin)[:1], *_descent(site, job)):
+        yield "origin", origin
     if genesis.workload.runs_user_code:
         yield (
             "runs",
@@ -125,6 +127,16 @@ def _notes(site: Site, job: Job, genesis: Genesis) -> Iterator[Line]:
         yield "afterwards", "; ".join(clauses)
 
 
+def _descent(site: Site, job: Job) -> Iterator[str]:
+    """Say which job this one claims to repeat, and which absent sites its model holds even so."""
+    if not (job.proposal.parent or job.proposal.replaces):
+        return
+    jobs = site.jobs_by_id()
+    if replaced := jobs.get(job.proposal.replaces or ""):
+        yield f"the proposer says that it repeats job {replaced.name}"
+    yield from filter(None, [inheritance_text(jobs, job)])
+
+
 def _program(site: Site, job: Job) -> str:
     dataset = shown_dataset(site, job)
     return " ".join(dataset.command if dataset else ()) or "a program that you start"
@@ -132,6 +144,7 @@ def _program(site: Site, job: Job) -> str:
 
 def _details(site: Site, job: Job, genesis: Genesis, disclosed: Disclosed) -> Iterator[Line]:
     yield from _model_details(job, genesis)
+    yield from (("origin", each) for each in _descent(site, job))
     yield from _training_details(job, genesis)
     unprotected = "none: the other sites of the job see this site's updates"
     text = privacy_text(genesis.privacy, genesis.origin) if genesis.privacy else unprotected

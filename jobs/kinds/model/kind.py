@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, override
 from shoal.jobs.core.asking import Frame
 from shoal.jobs.core.datasets import Dataset
 from shoal.jobs.core.job import Job
-from shoal.jobs.core.kind import Description, Kind, LogEntry, ModelForm
+from shoal.jobs.core.kind import Description, Kind, LogEntry, ModelForm, Repetition
 from shoal.jobs.core.site import DataCheck, Site
 from shoal.jobs.core.standing import FRESH_S, Standing
 from shoal.jobs.kinds.model.continuing import is_following_up
@@ -53,6 +53,18 @@ class ModelKind(Kind):
     def disclosed(self, site: Site, job: Job) -> LogEntry:
         work = f"training of {job.proposal.origin or 'a model'}"
         return LogEntry(work, "model updates, and the trained model")
+
+    @override
+    def repeat(self, site: Site, job: Job, how: Repetition) -> Job:
+        from shoal.jobs.kinds.model.repeating import propose_again
+
+        return propose_again(site, job, how)
+
+    @override
+    def is_repetition(self, site: Site, again: Job, job: Job, *, has_new_start: bool) -> bool:
+        from shoal.jobs.kinds.model.repeating import has_same_draft
+
+        return has_same_draft(site, again, job, has_new_start=has_new_start)
 
 
 class Training(ModelKind):

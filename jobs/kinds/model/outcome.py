@@ -7,18 +7,23 @@ from shoal.jobs.core.job import Job
 from shoal.jobs.core.site import Attendance, Site, read_attendance, read_outcome
 from shoal.jobs.core.state import dropout_text
 from shoal.jobs.kinds.evaluation.outcome import with_follow_ups
+from shoal.jobs.models.lineage import JobsById, contributors, withdrawal_text
 
 
 def model_outcome(site: Site, job: Job) -> dict[str, Any]:
     """Return the summary and the metrics of a run, with its dropouts and its comparisons."""
     outcome = read_outcome(place := site.place(job))
-    if notes := [*_dropout_notes(job, read_attendance(place))]:
+    jobs = site.jobs_by_id() if job.proposal.parent else {job.id: job}
+    notes = [*_dropout_notes(jobs, job, read_attendance(place))]
+    if why := withdrawal_text(jobs, job.id):
+        notes.append(f"Warning: {why}. Delete this model with `shoal job remove`.")
+    if notes:
         summary = outcome.get("summary", [])
         outcome["summary"] = [*summary[:1], *notes, *summary[1:]]
     return with_follow_ups(site, job, outcome)
 
 
-def _dropout_notes(job: Job, attendance: Attendance) -> Iterator[str]:
+def _dropout_notes(jobs: JobsById, job: Job, attendance: Attendance) -> Iterator[str]:
     left, newest = job.dropouts(()), max(attendance.last.values(), default=0)
     # The end of a job that is stopped is no dropout.
     if not any(map(job.has_finished, job.ends)):
@@ -29,5 +34,7 @@ def _dropout_notes(job: Job, attendance: Attendance) -> Iterator[str]:
             yield f"Note: {what}."
         elif height:
             yield f"Note: {what}. Its last update is in checkpoint {height} of {newest}."
+        elif first := contributors(jobs, job.proposal.parent).get(site):
+            yield f"Note: {what}. The model still holds its updates from job {first.name}."
         else:
             yield f"Note: {what}. The model has none of its updates."

@@ -1,14 +1,13 @@
 """Turn a mesh of one node into the proposal of a job. All calls block, and raise UserError."""
 
 import hashlib
-import shutil
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 from shoal.jobs.core.asking import Asking, members_of
 from shoal.jobs.core.job import Job
-from shoal.jobs.core.propose import publish, staging
+from shoal.jobs.core.propose import publish
 from shoal.jobs.core.records import Propose
 from shoal.jobs.core.site import DataCheck, Site
 from shoal.jobs.kinds.evaluation.owners import owners_needed
@@ -22,9 +21,10 @@ from shoal.jobs.models.draft import (
     draft_of,
     facts_of,
     has_equal_weights,
-    read_draft,
     require_alone,
 )
+from shoal.jobs.models.lineage import withdrawal_text
+from shoal.jobs.releases.copies import readers_of
 from shoal.node.common.atomic_files import write_durably
 from shoal.node.common.errors import UserError
 from shoal.node.common.memory import needed_bytes
@@ -84,7 +84,8 @@ def publish_model(
         (node / each).unlink()
     write_durably(node / DRAFT, draft)
     memory = checked.memory_bytes or needed_bytes(genesis.schema.weights.layout.total)
-    return _publish(
+    require_proposable(site, proposal)
+    return publish(
         site, proposal, node, checked._replace(size=size, settings=settings, memory_bytes=memory)
     )
 
@@ -102,7 +103,7 @@ def _descent(site: Site, ask: Asking, genesis: Genesis) -> dict[str, Any]:
     # Two jobs may have one name, and this site has trained only one of them.
     if (parent := min(found, key=lambda it: site.id not in it.participants, default=None)) is None:
         return {}
-    owners = owners_needed(jobs, [parent.id], ask.sites)
+    owners = owners_needed(jobs, [parent.id], ask.sites.keys() - readers_of(site, parent))
     needed = owners and owners & members_of(site).keys()
     if absent := needed - ask.sites.keys():
         names = ", ".join(sorted(members_of(site)[each] or each[:8] for each in absent))
@@ -114,25 +115,8 @@ def _descent(site: Site, ask: Asking, genesis: Genesis) -> dict[str, Any]:
     return {"parent": parent.id, "needed": sorted(needed)}
 
 
-def propose_again(site: Site, ask: Asking, job: Job, draft: bytes, checked: DataCheck) -> Job:
-    """Propose the model of an earlier job, from the same initial weights, with a new draft."""
-    place = site.place(job)
-    genesis = read_draft(job, place)
-    frame = {"name", "dataset", "sites", "minimum", "wait_s", "needed", "has_equal_weights"}
-    proposal = ask.proposal(
-        max(genesis.parameters.min_members, genesis.parameters.min_updates),
-        has_equal_weights=has_equal_weights(genesis),
-        **job.proposal.model_dump(exclude=frame) | {"draft": hashlib.sha256(draft).hexdigest()},
-    )
-    permitted_model(site, proposal, genesis)
-    with staging(site) as directory:
-        shutil.copytree(place / "genesis", directory / "job/genesis")
-        (directory / "job/genesis/genesis.json").unlink()
-        write_durably(directory / "job" / DRAFT, draft)
-        return _publish(site, proposal, directory / "job", checked)
-
-
-def _publish(site: Site, proposal: Propose, files: Path, checked: DataCheck) -> Job:
-    if why := refusal_to_propose(site, proposal):
+def require_proposable(site: Site, proposal: Propose) -> None:
+    """Refuse a model that would continue withdrawn data, or reveal an absent site's updates."""
+    why = withdrawal_text(site.jobs_by_id(), proposal.parent) or refusal_to_propose(site, proposal)
+    if why:
         raise UserError(f"job {proposal.name} was not proposed: {why}")
-    return publish(site, proposal, files, checked)

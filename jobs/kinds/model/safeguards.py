@@ -13,6 +13,7 @@ from shoal.jobs.core.site import DataCheck, Site
 from shoal.jobs.core.store import Store
 from shoal.jobs.kinds.model import exposure
 from shoal.jobs.models.draft import has_equal_weights, read_draft
+from shoal.jobs.models.lineage import withdrawal_text
 from shoal.node.common.errors import UserError
 from shoal.node.membership.identifier_choice import choice_of, for_user_code
 from shoal.node.settings.disclosures import Disclosed
@@ -51,8 +52,9 @@ class ModelSafeguards(Safeguards):
         }
 
     def refusal(self, site: Site, job: Job, sites: Collection[str]) -> str:
-        """Return whose consent the job lacks to add up the updates of these sites, or ""."""
-        return exposure.refusal_to_run(site, job, sites)
+        """Return why the job may not continue its parent, or add up these sites' updates, or ""."""
+        withdrawn = withdrawal_text(site.jobs_by_id(), job.proposal.parent)
+        return withdrawn or exposure.refusal_to_run(site, job, sites)
 
     def renew(self, site: Site, job: Job, checked: DataCheck, dataset: Dataset) -> DataCheck:
         """Train on the dataset's present source."""
