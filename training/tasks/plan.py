@@ -1,5 +1,6 @@
 """Configure a built-in task for a new mesh: its labels, files and trainable layers."""
 
+import json
 import tempfile
 from collections import Counter
 from collections.abc import Sequence
@@ -49,16 +50,13 @@ def requested_task(request: ModelRequest) -> BuiltinTask:
         raise TrainingError(f"--task {request.task} needs a pretrained --model")
     if request.sources[0].startswith("builtin"):
         raise TrainingError(f"{request.task} has no built-in data; pass your examples with --data")
+    files, saved = request.base, request.config
     if request.adapters is not None:
-        raise TrainingError(
-            f"{request.adapters.parent} holds LoRA adapters, but this task needs a full model; "
-            "merge the adapters into a full model with `shoal export --transformers` and pass that "
-            "as --model"
-        )
-    config = {
-        name: each for name, each in as_trained(request.config).items() if name not in _PREVIOUS
-    }
-    return task_of(config | {BUILTIN_TASK: request.task}, request.base)
+        # The labels and the processor are those of the checkpoint, and not of its base.
+        files = request.adapters.parent
+        saved = json.loads((files / "config.json").read_bytes())
+    config = {name: each for name, each in as_trained(saved).items() if name not in _PREVIOUS}
+    return task_of(config | {BUILTIN_TASK: request.task}, files)
 
 
 def with_labels(task: BuiltinTask, labels: Sequence[str], *, widen: bool = False) -> BuiltinTask:

@@ -11,6 +11,7 @@ from shoal.training.models.config import labels_of
 from shoal.training.tasks.base import BuiltinTask
 from shoal.training.tasks.modules import module_of
 from shoal.training.tasks.registry import task_of
+from shoal.training.tasks.trained_adapters import trained_tensors
 
 
 class KeptRows(NamedTuple):
@@ -71,12 +72,14 @@ def kept_rows(task: BuiltinTask, output: str) -> KeptRows | None:
     declared = declared_labels(task)
     if not (rows := _shared_rows(declared, task.labels)):
         return None
-    names = {str(row): label for row, label in enumerate(declared)}
-    config = {**task.config, "id2label": names, "label2id": None}
-    layer = module_of(task_of(config, task.files), task.files).get_submodule(output)
+    if not (tensors := trained_tensors(task.files)):
+        names = {str(row): label for row, label in enumerate(declared)}
+        config = {**task.config, "id2label": names, "label2id": None}
+        layer = module_of(task_of(config, task.files), task.files).get_submodule(output)
+        tensors = dict(layer.named_parameters(prefix=output))
     weight, bias = (
         None if each is None else each.detach()[[*rows.values()]]
-        for each in (layer.weight, layer.bias)
+        for each in (tensors.get(f"{output}.weight"), tensors.get(f"{output}.bias"))
     )
     assert weight is not None
     return KeptRows([*rows], weight, bias)

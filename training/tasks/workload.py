@@ -48,6 +48,7 @@ from shoal.training.tasks.modules import UNTIED, head_of, is_tied, module_of
 from shoal.training.tasks.records import ExampleGradients
 from shoal.training.tasks.registry import task_of
 from shoal.training.tasks.regression import TextRegressor
+from shoal.training.tasks.trained_adapters import initial_module, load_trained
 from shoal.training.workload import (
     SCREENED_BATCHES,
     Evaluation,
@@ -82,6 +83,7 @@ class BuiltinWorkload(Workload):
         # Set only while a mesh is being created: the output layer to initialise.
         self._new_output: str | None = None
         self._kept_rows: pretrained_head.KeptRows | None = None
+        self._continues_adapters = False
         self._datasets: dict[str, Dataset] = {}
         self.scored_max = GENERATED_MAX if self.task.predicted_max else FULL_EXAMPLES_MAX
         self.scored_together = self.task.scored_together
@@ -114,7 +116,7 @@ class BuiltinWorkload(Workload):
             if not {*task.outputs_for([*labels])} <= {*task.labels}:
                 # The pretrained model spells some of them differently.
                 datasets = {source: read_examples(task, source) for source in datasets}
-        module, members = module_of(task, task.files), [datasets[n].examples for n in sources]
+        module, members = initial_module(task, request), [datasets[n].examples for n in sources]
         # The configuration is public, so it may not depend on private records.
         examples = [] if is_private else [each for member in members for each in member]
         config, remark = task.configure(module, examples, files, request.language)
@@ -134,10 +136,11 @@ class BuiltinWorkload(Workload):
         if output and head == SEPARATE:
             choices = with_head_step(choices, _feature_norm(task, module, output, examples))
         config = {**task.config, **config, "architectures": [type(module).__name__]}
-        base = str(task.files)
-        values = {"recipe": choices.recipe, "tokenizer": base, "base": base if lora else ""}
+        base = str(request.base) if lora else ""
+        values = {"recipe": choices.recipe, "tokenizer": str(task.files), "base": base}
         self = cls(request.settings(config, lora=lora, **values))
-        self._weights, self._datasets = task.files, datasets
+        self._weights, self._datasets = request.base, datasets
+        self._continues_adapters = request.adapters is not None
         if head == PROBE:
             self._new_output = output
             layers = f"only the output layer, for {task.name}; --lora also adapts the top layers"
@@ -191,6 +194,8 @@ class BuiltinWorkload(Workload):
         lora = self.settings.lora
         with seeded(seed), task_errors(self.task.name), torch.no_grad():
             module = module_of(self.task, self._weights, lora, is_placeholder=self.awaits_weights)
+            if self._continues_adapters:
+                load_trained(module, self.task.files)
             if self._new_output is not None and self.settings.privacy is not None:
                 linear_probe.initialise(module, self.task, self._new_output)
             elif self._new_output is not None:
