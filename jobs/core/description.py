@@ -42,7 +42,8 @@ JOB_DISCLOSURES = (
     "aggregation only to within a factor of two, or to two digits for the proposer",
     "how far the job is here, and the kind of any stall, such as a full disk, but no error text",
     "whether the job finished here, and the hash of its result",
-    "which sites were in each secure sum of a model, and this site's consent to reveal its updates",
+    "which sites were in each secure sum of a model, this site's consent to reveal its updates, "
+    "and whether it has taken its data back",
 )
 
 

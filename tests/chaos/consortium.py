@@ -111,7 +111,7 @@ def run(sites, arguments):
     subprocess.run(python, check=True)
     sites.finish("program", 2)
     fit = ("fit", sites.directory(1), "--dataset", "table", "y ~ a + b", "--family", "binomial")
-    with subprocess.Popen(sites.command(1, *fit), stdout=subprocess.DEVNULL):
+    with subprocess.Popen(sites.command(1, *fit, "--job", "fit-1"), stdout=subprocess.DEVNULL):
         sites.finish("fit-1", 1)
     assert all(each.poll() is None for each in sites.running.values()), "no node has restarted"
 

@@ -61,6 +61,14 @@ ELSEWHERE = {
         ),
         "other pages need this mesh's checkpoints; tests/integration/test_harmful_members.py",
     ),
+    **dict.fromkeys(
+        (
+            "shoal release withdraw runs/study/node2 triage",
+            "shoal release retrain runs/study/node0 triage",
+            "shoal release wait runs/study/node0 triage",
+        ),
+        "needs a release; tests/integration/test_withdrawal.py",
+    ),
     "docker compose up --build --detach": "needs a container engine; make compose-test",
     "docker compose exec node0 shoal status /data": "needs a container engine; make compose-test",
     'with shoal.join_training("runs/lab/node0", model, dataset_size=len(loader.dataset)) '
