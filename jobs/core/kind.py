@@ -141,10 +141,8 @@ class Kind(ABC):
         return None
 
     def repeat(self, site: Site, job: Job, how: Repetition) -> Job:
-        """Propose a job with a model again, to fewer sites."""
-        from shoal.jobs.core.propose import proposal_again, publish
-
-        return publish(site, proposal_again(job, how), is_automatic=how.is_automatic)
+        """Propose a job with a model again, to fewer sites, with `proposal_again` (propose.py)."""
+        raise UserError(f"job {job.name} is of a kind that cannot run again; propose a new one")
 
     def is_repetition(self, site: Site, again: Job, job: Job, *, has_new_start: bool) -> bool:
         """Whether the files of a proposal agree with those of the job that it repeats."""

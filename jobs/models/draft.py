@@ -49,6 +49,7 @@ def job_address(site: str) -> str:
 def draft_of(genesis: Genesis, name: str) -> bytes:
     """Return the draft of a job with the model and the settings of a genesis."""
     content = json.loads(genesis.document)
+    content.pop("job", None)
     return document_bytes(
         {key: it for key, it in content.items() if key != "founders"} | {"name": name}
     )
@@ -72,11 +73,10 @@ def has_equal_weights(genesis: Genesis) -> bool:
 def restore_draft(job: Job, place: Path, checkpoint: Path) -> None:
     """Give a site that has only a job's model the draft, which evaluations of that model read."""
     if not (place / DRAFT).exists():
-        content = json.loads((checkpoint / "genesis.json").read_bytes())
-        draft = {key: it for key, it in content.items() if key not in ("founders", "job")}
+        genesis = parse_document((checkpoint / "genesis.json").read_bytes())
         claim(place, job.id)
         (place / DRAFT).parent.mkdir(exist_ok=True)
-        write_durably(place / DRAFT, document_bytes(draft))
+        write_durably(place / DRAFT, draft_of(genesis, genesis.name))
 
 
 def require_arrived(job: Job, files: Iterable[Path]) -> None:

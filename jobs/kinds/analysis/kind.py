@@ -8,7 +8,8 @@ from shoal.analysis.request import FIT
 from shoal.jobs.core.asking import Frame
 from shoal.jobs.core.datasets import Dataset
 from shoal.jobs.core.job import Job
-from shoal.jobs.core.kind import Description, JobResult, LogEntry, ModelForm
+from shoal.jobs.core.kind import Description, JobResult, LogEntry, ModelForm, Repetition
+from shoal.jobs.core.propose import proposal_again, publish
 from shoal.jobs.core.safeguards import Unacceptable
 from shoal.jobs.core.site import DataCheck, Site
 from shoal.jobs.kinds.analysis.request import request_of
@@ -90,6 +91,10 @@ class AnalysisKind(SumsKind):
     @override
     def model_form(self, job: Job) -> ModelForm | None:
         return ModelForm.FIT if job.proposal.work.get("kind") == FIT else None
+
+    @override
+    def repeat(self, site: Site, job: Job, how: Repetition) -> Job:
+        return publish(site, proposal_again(job, how), is_automatic=how.is_automatic)
 
     @override
     def steps(self, job: Job) -> Steps[Any]:
