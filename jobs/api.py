@@ -23,6 +23,7 @@ from shoal.jobs.core.site import DATA_CHECK_FILE, KEPT, DataCheck, Site, keep_da
 from shoal.jobs.core.standing import Standing
 from shoal.jobs.core.state import FAULTS
 from shoal.jobs.models.draft import ANCHOR, DRAFT, TOKENIZER
+from shoal.jobs.own.facts import forget_unused
 from shoal.jobs.view import has_ended, state_line
 from shoal.node.common.errors import UserError
 from shoal.node.common.grpc_environment import configure_grpc
@@ -609,6 +610,7 @@ class Jobs:
                 keep_data_check(place / KEPT, checked)
             kept += [ANCHOR, TOKENIZER, f"{KEPT}/{DATA_CHECK_FILE}"]
         clear_out(place, keeping=kept)
+        forget_unused(self.site)
         return self._facts(found)
 
     def _late_sites(self, job: Job) -> Names:

@@ -28,7 +28,7 @@ from shoal.jobs.releases import recitation, withdrawal
 from shoal.jobs.releases.copies import keep_copies, model_of, place_of, release_in, releases_in
 from shoal.jobs.releases.facts import Facts, list_releases, release_facts
 from shoal.jobs.releases.release import OPEN, Release
-from shoal.jobs.releases.retraining import of_release
+from shoal.jobs.releases.retraining import replacing
 from shoal.jobs.releases.sharing import readers, requests
 from shoal.jobs.releases.view import summary
 from shoal.node.common.errors import UserError
@@ -263,7 +263,7 @@ class Releases:
                 self.site.say(store, job, Withdraw())
         facts = self._changed(name)
         remaining = withdrawal.beyond_recall(jobs)
-        if retraining := of_release(self.site, self._with_copies(name)):
+        if retraining := replacing(self.site, self._with_copies(name)):
             remaining += withdrawal.what_is_kept(self.site, retraining.jobs, retraining.plan)
         return facts | {"withdrawn": versions, "cannot_be_recalled": remaining}
 

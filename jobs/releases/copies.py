@@ -24,11 +24,11 @@ from shoal.node.settings.hub import PREFIX, is_downloaded, local_model
 from shoal.node.settings.node_settings import CONFIG_NAME, write_settings
 from shoal.node.storage.base_model import adapters_of
 from shoal.node.storage.checkpoint_dirs import CARD, chosen_checkpoint, complete_checkpoint, kept
+from shoal.node.storage.own_versions import delete_withdrawn
 from shoal.node.storage.proofs import prove
 from shoal.node.storage.releases import (
     MODELS,
     discard,
-    discard_withdrawn,
     file_facts,
     install,
     is_sound,
@@ -260,7 +260,7 @@ def _keep_history(directory: Path, release: Release) -> None:
         )
         if newest and history_bytes(newest) != history_bytes(stored):
             write_durably(directory / HISTORY, history_bytes(newest))
-        discard_withdrawn(directory, (*newest, *release.proposals))
+        delete_withdrawn(directory.parent.parent, directory, (*newest, *release.proposals))
         if not is_behind:
             needed = {each.folder for each in (*history, *release.open)}
             discard(directory / it.folder for it in release.proposals if it.folder not in needed)

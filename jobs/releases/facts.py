@@ -8,10 +8,11 @@ from shoal.analysis.scoring.result import Evaluation
 from shoal.jobs.core.site import Site
 from shoal.jobs.kinds.evaluation.follow_ups import follow_ups, proposed_for
 from shoal.jobs.models.lineage import JobsById, contributors
+from shoal.jobs.own.facts import of_release
 from shoal.jobs.releases import recitation
 from shoal.jobs.releases.copies import place_of, releases_in
 from shoal.jobs.releases.release import BLOCKED, Release
-from shoal.jobs.releases.retraining import of_release
+from shoal.jobs.releases.retraining import replacing
 from shoal.jobs.releases.sharing import reached_by, readers, requests
 from shoal.node.storage.releases import DAMAGE, is_sound
 from shoal.node.verify.release import (
@@ -43,7 +44,7 @@ def release_facts(site: Site, release: Release) -> Facts:
     awaiting, offered = release.awaiting(), for_followers(history)
 
     evaluations, jobs = evaluations_in(place, site.mesh), release.jobs
-    retraining = of_release(site, release) if history and history[-1].withdrawals else None
+    retraining = replacing(site, release) if history and history[-1].withdrawals else None
 
     def facts(step: Step) -> Facts:
         refusals, voters = release.refusals(step), release.voters(step)
@@ -59,6 +60,7 @@ def release_facts(site: Site, release: Release) -> Facts:
             "is_here": is_sound(place / step.folder),
             "damaged": _damage(place / step.folder),
             "recitation": _recitation(site, jobs, release, step),
+            "own_version": None if step.withdrawals else of_release(site, release.name, step),
         }
 
     recent = [it for it in release.proposals if not history or it.number >= history[-1].number]

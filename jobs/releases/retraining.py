@@ -243,7 +243,7 @@ def withdrawn_step(release: Release) -> Step | None:
     return next((each for each in recent[::-1] if each.withdrawals), None)
 
 
-def of_release(site: Site, release: Release) -> Retraining | None:
+def replacing(site: Site, release: Release) -> Retraining | None:
     """Return the retraining that replaces a release's current version, if that is withdrawn."""
     if (step := withdrawn_step(release)) is None:
         return None
@@ -269,7 +269,7 @@ def retrainings(site: Site) -> Iterator[Retraining]:
     with site.store() as store:
         releases = releases_in(store, site).values() if store.has_withdrawals() else ()
         ordered = [(store.job(each.job), each) for each in orders if not each.release]
-    yield from filter(None, (of_release(site, each) for each in releases))
+    yield from filter(None, (replacing(site, each) for each in releases))
     for job, order in ordered:
         found = job and of_job(site, job, order.without, order)
         # An order does not cover the plan that another withdrawal leads to.

@@ -24,7 +24,7 @@ from shoal.jobs.releases.retraining import (
     Order,
     Retraining,
     of_job,
-    of_release,
+    replacing,
     retrainings,
 )
 from shoal.jobs.releases.withdrawal import what_is_kept
@@ -43,7 +43,7 @@ def retrain_release(site: Site, name: str, *, keeps_masks: bool) -> str:
     """Agree to replace a release's withdrawn version, and return what has been done."""
     with site.store() as store:
         release = release_in(store, site, name)
-    if (retraining := of_release(site, release)) is None:
+    if (retraining := replacing(site, release)) is None:
         raise UserError(
             f"release {name} has no withdrawn version to replace; see `shoal release list "
             f"{site.directory}`. To leave out a site that has not withdrawn, use `shoal retrain`"

@@ -30,7 +30,8 @@ from shoal.node.membership.invitations import (
 from shoal.node.network import transfers
 from shoal.node.network.transfer_messages import WantFile
 from shoal.node.replication.release_download import download_version, fetch_bytes
-from shoal.node.storage.releases import discard, discard_withdrawn, is_release
+from shoal.node.storage.own_versions import delete_withdrawn
+from shoal.node.storage.releases import discard, is_release
 from shoal.node.verify.formats import Refused
 from shoal.node.verify.release import (
     HISTORY,
@@ -113,7 +114,7 @@ class ReleaseFollower(Polling):
         if is_release(directory):
             self.history = read_history(directory, self._mesh_id)
             self.checked_s = (directory / HISTORY).stat().st_mtime
-            discard_withdrawn(directory, self.history)
+            delete_withdrawn(directory, directory, self.history)
             if self._has(self.history[-1]):
                 self.begun.set()
 
@@ -200,7 +201,7 @@ class ReleaseFollower(Polling):
             return False
         write_durably(self._directory / HISTORY, history_bytes(history))
         self.history = history
-        discard_withdrawn(self._directory, history)
+        delete_withdrawn(self._directory, self._directory, history)
         for why in dict.fromkeys(each.withdrawal for each in new):
             log.warning("follow.withdrawn", why=why)
         return True

@@ -10,6 +10,7 @@ import pytest
 from safetensors.numpy import load_file
 
 import shoal
+from shoal.node.storage.own_versions import entry_at
 from shoal.node.storage.releases import find_release
 from shoal.node.verify.release import read_history
 from tests.integration.test_releases import Sites, follower
@@ -144,8 +145,12 @@ def test_a_fit_is_repeated_by_policy_and_analyses_get_different_names(tmp_path):
         sites.sign("risk", 1, 2)
         reach(sites, "risk", 1, 0, 1, 2, 3)
         assert sorted(each["name"] for each in sites.jobs[2].list()) == sorted(names)
+        own = entry_at(sites.directories[0], shown(sites, 0, "risk")["history"][0]["root"])
+        shoal.adapt(sites.directories[0], release="risk")
+        assert own.is_dir()
         sites.releases(3).withdraw("risk", agree=True)
         reach(sites, "risk", 2, 0, 1, 2)
+        assert not own.exists()
         assert shown(sites, 0, "risk")["history"][-1]["sites"] == ["node0", "node1", "node2"]
 
 

@@ -23,7 +23,9 @@ from shoal.training.own_rates import TokenLoss
 from shoal.training.scores import SIZE, Score, ScreeningLoss, finite
 from shoal.training.tasks import first_token
 from shoal.training.tasks.base import BuiltinTask, Tensors
+from shoal.training.tasks.fixed_head import output_layer_name
 from shoal.training.tasks.length_groups import LENGTH_MULTIPLE, length_groups
+from shoal.training.tasks.modules import head_of
 
 # Every n-th frozen weight is sampled to detect that the weights have changed.
 SAMPLE_EVERY = 1009
@@ -51,7 +53,12 @@ class BuiltinModel(FlatModel):
             if isinstance(each, _BatchNorm) or is_frozen(each):
                 each.eval()
         self._cache: ActivationCache | None = None
-        self._frozen = [each for each in module.parameters() if not each.requires_grad]
+        # A classifier's last layer, which comes after the cached ones and so may change freely.
+        output = output_layer_name(module, head_of(module))
+        self.output_layer: Any = module.get_submodule(output) if output else None
+        last = {*map(id, self.output_layer.parameters())} if output else set()
+        frozen = (each for each in module.parameters() if not each.requires_grad)
+        self._frozen = [each for each in frozen if id(each) not in last]
         # A sample of the frozen weights that produced the cached activations.
         self._fingerprint, self._sampled_at = torch.empty(0), -1
 
@@ -92,6 +99,15 @@ class BuiltinModel(FlatModel):
             with self._forward(batch) as (output, tensors):
                 loss.add(output.logits.flatten(0, 1), tensors["labels"].flatten())
         return loss.value()
+
+    def mean_loss(self, batches: Iterable[Sequence[Example]]) -> float:
+        """Return the validation loss per example, without making predictions."""
+        total, count = 0.0, 0
+        for batch in batches:
+            with self._forward(batch) as (output, tensors):
+                total += len(batch) * float(self.task.loss(output, tensors))
+            count += len(batch)
+        return total / count
 
     def score(self, batches: Iterable[Sequence[Example]], predicted: int | None = None) -> Score:
         """If `predicted` is set, metrics other than the loss cover only that many examples."""

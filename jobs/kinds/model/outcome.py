@@ -8,6 +8,7 @@ from shoal.jobs.core.site import Attendance, Site, read_attendance, read_outcome
 from shoal.jobs.core.state import dropout_text
 from shoal.jobs.kinds.evaluation.outcome import with_follow_ups
 from shoal.jobs.models.lineage import JobsById, contributors, withdrawal_text
+from shoal.jobs.own.facts import with_own_version
 
 
 def model_outcome(site: Site, job: Job) -> dict[str, Any]:
@@ -20,7 +21,7 @@ def model_outcome(site: Site, job: Job) -> dict[str, Any]:
     if notes:
         summary = outcome.get("summary", [])
         outcome["summary"] = [*summary[:1], *notes, *summary[1:]]
-    return with_follow_ups(site, job, outcome)
+    return with_follow_ups(site, job, with_own_version(site, job, outcome))
 
 
 def _dropout_notes(jobs: JobsById, job: Job, attendance: Attendance) -> Iterator[str]:
