@@ -141,6 +141,8 @@ def test_a_fit_is_repeated_by_policy_and_analyses_get_different_names(tmp_path):
             names = [*threads.map(propose, (0, 0, 1))]
         assert len({*names}) == 3
         sites.reach("fit-1", "finished")
+        for each in sites.jobs:
+            each.wait("fit-1")
         sites.releases(0).propose("risk", job="fit-1")
         sites.sign("risk", 1, 2)
         reach(sites, "risk", 1, 0, 1, 2, 3)
