@@ -113,7 +113,11 @@ def measure(rows: Any, seed: int, place: Path, *, on_nodes: bool) -> Iterator[di
     is_training = np.random.default_rng(seed).random(len(rows)) < TRAINING_SHARE
     columns = rows.drop(columns=["y", "site"])
     # Two hospitals write a missing cholesterol as 0, which FLamby keeps.
-    dictionary = {"chol": {"type": "number", "range": [0, 1000]}} if "chol" in columns else {}
+    dictionary = (
+        {"chol": {"type": "number", "range": [0, 1000], "unit": "mg/dl"}}
+        if "chol" in columns
+        else {}
+    )
     formula = f"y ~ {' + '.join(columns.columns)}"
     request = Request("fit", formula, family="binomial", dictionary=dictionary)
     training, test = (dict([*rows[each].groupby("site")]) for each in (is_training, ~is_training))
