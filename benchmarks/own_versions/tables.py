@@ -65,7 +65,7 @@ def _baseline(train: Any, test: Any, columns: Any) -> Any:
     ]
 
     def fitted(penalty: float, chosen: Any) -> Any:
-        model = LogisticRegression(C=1 / penalty, solver="newton-cholesky")
+        model = LogisticRegression(alpha=penalty, solver="newton-cholesky")
         return model.fit(train_x[chosen], train_y[chosen])
 
     def loss(penalty: float) -> float:
