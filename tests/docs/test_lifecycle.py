@@ -101,7 +101,7 @@ def test_a_consortium_takes_a_model_through_its_life(operators: Operators) -> No
     first, outside = operators.jobs(0), operators.jobs(3)
     assert first.show("names")["outcome"]["evaluation"]["labels"] == ["blue", "green", "red"]
     alone = first.wait("first")["outcome"]["alone"]
-    assert alone["own"]["models"] == ["alone", "first"]
+    assert alone["own"]["models"] == ["alone", "first", "own"]
     assert (alone["evaluation"]["pooled"], alone["evaluation"]["by_site"]) == (None, {})
     assert [path.name for path in first.directory("first-alone").glob("sums/[1-9]*")] == []
 

@@ -53,7 +53,7 @@ def test_unusable_data_looks_like_no_records(jobs, tmp_path, monkeypatch, classi
     ran(jobs, "model", kind="training")
     monkeypatch.setattr(process, "verified_copy", lambda *_: classifier)
     monkeypatch.setattr(
-        "shoal.jobs.kinds.evaluation.scoring.checkpoints._trained", lambda *_: set()
+        "shoal.jobs.kinds.evaluation.scoring.checkpoints.trained_keys", lambda *_: set()
     )
     (tmp_path / "table.csv").write_text(content)
     model = jobs.site.job("model")

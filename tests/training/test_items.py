@@ -6,7 +6,7 @@ from itertools import compress
 import pytest
 import torch
 
-from shoal.jobs.kinds.evaluation.scoring.checkpoints import fractions_of
+from shoal.jobs.models.fractions import fractions_of
 from shoal.training.items import add_keys, keys_of, read_keys
 from shoal.training.lm.encoding import DocumentEncoder
 from shoal.training.models.inspection import evaluating

@@ -10,7 +10,7 @@ import sacrebleu
 import torch
 
 from shoal.analysis.scoring.estimates import of_most_records, scores_of, totals_of
-from shoal.jobs.kinds.evaluation.scoring.checkpoints import fractions_of, stacked
+from shoal.jobs.models.fractions import fractions_of, stacked
 from shoal.training.data.conversations import Conversation
 from shoal.training.errors import FallbackWarning
 from shoal.training.items import keys_of
