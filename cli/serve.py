@@ -236,7 +236,7 @@ def _serve_fit(
         first = watcher.first()
     else:
         first = open_fitted(chosen_version(path, which == "own", which == "alone"))
-    asyncio.run(run(watcher, first, listen, key=key, requests_max=requests))
+    asyncio.run(run(watcher, first, path, listen, key=key, requests_max=requests))
 
 
 def read_key(path: Path | None, listen: str, option: str = "--listen") -> str:

@@ -17,9 +17,9 @@ from shoal.jobs.core.places import name_for
 from shoal.jobs.core.records import (
     RELEASE,
     Body,
+    OfRelease,
     Propose,
     Record,
-    Refuse,
     Sign,
     Start,
     Stop,
@@ -147,6 +147,11 @@ class Store:
             found.setdefault(record.job.removeprefix(RELEASE), []).append(record)
         return found
 
+    def has_withdrawals(self) -> bool:
+        """Whether any site has taken its data back."""
+        query = "SELECT id FROM records WHERE json_extract(text, '$.body.says') = ? LIMIT 1"
+        return bool(self._column(query, "withdraw"))
+
     def has(self, record_id: str) -> bool:
         """Whether a record is stored."""
         return bool(self._column("SELECT id FROM records WHERE id = ?", record_id))
@@ -175,7 +180,7 @@ class Store:
             raise Refused("its logical clock is too far ahead", may_pass=True)
         if isinstance(record.body, Propose):
             self._add_job(record, record.body)
-        elif isinstance(record.body, Sign | Refuse):
+        elif isinstance(record.body, OfRelease):
             self._check_for_release(record)
         elif (job := self.job(record.job)) is None:
             raise Refused("its job is unknown", may_pass=True)

@@ -12,8 +12,10 @@ from typing import Any
 
 from shoal.jobs.addresses import JOB_HOST_SUFFIX
 from shoal.jobs.core.job import Job
+from shoal.jobs.core.places import claim
 from shoal.jobs.core.records import Body, Record
 from shoal.jobs.core.scheduling import SMALL_PARAMETERS
+from shoal.node.common.atomic_files import write_durably
 from shoal.node.common.errors import PeerError, UserError
 from shoal.node.identity.identity import id_text
 from shoal.node.settings.access import Access
@@ -47,6 +49,7 @@ def job_address(site: str) -> str:
 def draft_of(genesis: Genesis, name: str) -> bytes:
     """Return the draft of a job with the model and the settings of a genesis."""
     content = json.loads(genesis.document)
+    content.pop("job", None)
     return document_bytes(
         {key: it for key, it in content.items() if key != "founders"} | {"name": name}
     )
@@ -65,6 +68,15 @@ def facts_of(genesis: Genesis) -> dict[str, Any]:
 def has_equal_weights(genesis: Genesis) -> bool:
     """Return that field of a proposal. Stored proposals lack it, so it is not among the facts."""
     return genesis.privacy is not None and genesis.is_secure and not genesis.privacy.weighted
+
+
+def restore_draft(job: Job, place: Path, checkpoint: Path) -> None:
+    """Give a site that has only a job's model the draft, which evaluations of that model read."""
+    if not (place / DRAFT).exists():
+        genesis = parse_document((checkpoint / "genesis.json").read_bytes())
+        claim(place, job.id)
+        (place / DRAFT).parent.mkdir(exist_ok=True)
+        write_durably(place / DRAFT, draft_of(genesis, genesis.name))
 
 
 def require_arrived(job: Job, files: Iterable[Path]) -> None:
@@ -101,6 +113,14 @@ def read_draft(job: Job, place: Path) -> Genesis:
     if not is_consistent:
         raise UserError(f"job {job.name} is invalid: its proposal and its draft disagree")
     return genesis
+
+
+def parse_draft(content: Mapping[str, Any], job: Job) -> Genesis:
+    """Return the genesis for a changed copy of a job's draft; raises UserError."""
+    try:
+        return _with_members(content, {job.proposer: job.proposal.size or 1})
+    except PeerError as error:
+        raise UserError(f"job {job.name} cannot be changed in this way: {error}") from None
 
 
 def job_genesis(job: Job, place: Path) -> Genesis:

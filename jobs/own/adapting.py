@@ -13,6 +13,7 @@ from shoal.jobs.core.datasets import read_datasets
 from shoal.jobs.core.job import Job
 from shoal.jobs.core.processes import exit_text, first_of, running
 from shoal.jobs.core.site import Site
+from shoal.jobs.models.lineage import withdrawn_sites
 from shoal.jobs.own.facts import is_automatic, model_of, rivals
 from shoal.jobs.own.store import keep_failure
 from shoal.node.common.threads import aside
@@ -39,6 +40,9 @@ async def adapt_after(board: Board, job: Job) -> None:
 
 def _unadapted(site: Site, job: Job) -> Path | None:
     if (model := model_of(site, job)) is None or not is_automatic(job, model):
+        return None
+    # A withdrawal opens the job again, and deletes its own version.
+    if withdrawn_sites(site.jobs_by_id(), job.id):
         return None
     return None if read_comparison(entry := entry_of(model)) else entry
 

@@ -22,8 +22,9 @@ from shoal.node.storage.checkpoint_dirs import chosen_checkpoint, is_checkpoint,
 from shoal.node.storage.enclosing_node import JOBS, enclosing_node
 from shoal.node.storage.history import history_of
 from shoal.node.storage.own_marker import is_own_version
-from shoal.node.storage.releases import MODELS, is_release
+from shoal.node.storage.releases import MODELS, discard_withdrawn, is_release
 from shoal.node.verify.agreement import result_digest
+from shoal.node.verify.release import Step
 
 FOLDER, COMPARISON, VERSIONS = "own", "comparison.json", "models"
 ROOT_CHARACTERS = 16
@@ -99,7 +100,18 @@ def chosen_version(path: Path, which: str) -> tuple[Path, str]:
 def keep_only(home: Path, entries: Collection[Path]) -> None:
     """Delete the own versions of all other models, since each contains its shared one."""
     for entry in (home / FOLDER).glob("*"):
-        if entry.name in {each.name for each in entries}:
-            continue
-        (entry / COMPARISON).unlink(missing_ok=True)
-        shutil.rmtree(entry, ignore_errors=True)
+        if entry.name not in {each.name for each in entries}:
+            _delete(entry)
+
+
+def delete_withdrawn(home: Path, release: Path, steps: Collection[Step]) -> None:
+    """Delete the withdrawn versions in a release's directory, and the own versions of them."""
+    discard_withdrawn(release, steps)
+    for step in steps:
+        if step.withdrawals:
+            _delete(entry_at(home, step.model["root"]))
+
+
+def _delete(entry: Path) -> None:
+    (entry / COMPARISON).unlink(missing_ok=True)
+    shutil.rmtree(entry, ignore_errors=True)
