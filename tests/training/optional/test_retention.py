@@ -141,6 +141,21 @@ def test_only_the_rows_of_new_labels_are_trained(tmp_path, colours):
     assert [share(session, *it) for it in (("green", "lime"), ("blue", "blue"))] == [1, 1]
 
 
+def test_adapters_with_a_new_label_are_continued_in_the_same_way(tmp_path):
+    member = Member(tmp_path, "bert", SORT, "--lora")
+    member.train(20)
+    (checkpoints := tmp_path / "mesh/node0/checkpoints").mkdir()
+    parent = member.written().rename(checkpoints / "trained")
+    labels = ("--labels", "red,green,blue,lime")
+    session = continued(parent, tmp_path / "data", tmp_path / "next", *labels)
+    before = session.model.output_layer.weight.detach().clone()
+    check_pull(session)
+    session = session_of(tmp_path / "next")
+    train(session, 5, 1e-3)
+    changes = (session.model.output_layer.weight.detach() - before).norm(dim=1)
+    assert changes[3] > 10 * changes[:3].max()
+
+
 def test_after_a_restart_the_teacher_is_still_the_initial_model(tmp_path, colours):
     first = continued(colours, table(tmp_path / "rows.csv", lambda it, _: it), tmp_path / "mesh")
     initial, again = first.model.trained_flat.clone(), session_of(tmp_path / "mesh")
