@@ -65,8 +65,15 @@ def own(
     with progress_bar("loading"):
         from shoal.jobs.own.api import adapt
 
-        options = {"dataset": dataset, "data": data, "alone": alone, "again": again, "base": base}
-        facts = adapt(directory, target=target, **options)  # type: ignore[arg-type]
+        facts = adapt(
+            directory,
+            dataset=dataset,
+            data=data,
+            alone=alone,
+            again=again,
+            base=base,
+            target=target,
+        )
     copied = [f"{target} is a copy of it. {facts['notice']}".strip()] if target else []
     answer(facts, [*facts["summary"], *copied], as_json=as_json)
 

@@ -181,7 +181,7 @@ class _Search:
         self._likelihood, self._folds, self._shared = likelihood, folds, shared
         self._is_seen = is_seen
         self._gradient, self._hessian = likelihood.take(is_seen).derivatives(shared)
-        others = max(0.0, rows_used / max(1, is_seen.sum()) - 1)
+        others = max(0.0, rows_used / max(1, int(is_seen.sum())) - 1)
         # A column that hardly varies here must not look as if nothing determined its coefficient.
         self._of_others = others * self._hessian + (1 + ridge) * np.eye(len(shared))
         self._points = cache(self._fitted)
@@ -213,13 +213,13 @@ class _Search:
 
     def _losses(self, folds: Folds) -> Floats:
         """Return each candidate's loss in a cross-validation over the other folds."""
-        rest, total = self._likelihood.take(self.rows_without(folds)), 0.0
+        rest, losses = self._likelihood.take(self.rows_without(folds)), []
         for fold in {*range(FOLDS)} - folds:
             fitted = self._likelihood.take(self.rows_without(folds | {fold}))
             # A Cox model's loss is no sum over rows, but this difference is what the fold adds.
             points = self._points(folds | {fold})
-            total += np.array([rest.loss(each) - fitted.loss(each) for each in points])
-        return np.nan_to_num(total, nan=np.inf)
+            losses.append([rest.loss(each) - fitted.loss(each) for each in points])
+        return np.asarray(np.nan_to_num(np.sum(losses, axis=0), nan=np.inf))
 
     def _fitted(self, folds: Folds) -> Floats:
         """Return the points of the shared model, of the candidates, and of those for "alone"."""

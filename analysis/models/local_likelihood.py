@@ -33,7 +33,7 @@ class Likelihood:
 
     def linear(self, point: Floats) -> Floats:
         """Return the linear predictor of each row."""
-        return self.matrix @ point + self.offset
+        return np.asarray(self.matrix @ point + self.offset)
 
     def loss(self, point: Floats) -> float:
         """Return minus the log-likelihood, apart from a constant. Ties are Breslow's."""

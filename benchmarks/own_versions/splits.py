@@ -4,9 +4,10 @@ import csv
 from collections import defaultdict
 from collections.abc import Sequence
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
+from numpy.typing import NDArray
 
 from benchmarks.federated.datasets import Example
 
@@ -31,9 +32,11 @@ class Site(NamedTuple):
 def divide(examples: Sequence[Example], split: str, seed: int) -> list[Site]:
     """Draw each site's rows without replacement."""
     random, pools = np.random.default_rng(seed), defaultdict[str, list[Example]](list)
-    for index in random.permutation(len(examples)):
+    for index in random.permutation(len(examples)).tolist():
         pools[examples[index].target].append(examples[index])
     intents = [str(each) for each in random.permutation(sorted(pools))]
+    sizes: Sequence[int]
+    wanted: NDArray[Any]
     if split == "three":
         intents, sizes = intents[:24], (456,) * 3
         wanted = np.array([[first <= n < first + 12 for n in range(24)] for first in (0, 6, 12)])

@@ -58,9 +58,10 @@ def of_job(site: Site, job: Job, model: Path, dataset: str = "") -> Order:
     """Return the order for a job's model on a registered dataset, by default that of the job."""
     name, place = dataset or job.proposal.dataset, site.place(job)
     source, checked = site.dataset(name).source, site.data_check(job)
-    if not is_result(model):
-        is_as_checked = checked is not None and name == job.proposal.dataset
-        source = source_to_train(checked, site.dataset(name)) if is_as_checked else _guarded(source)
+    if checked and name == job.proposal.dataset:
+        source = source_to_train(checked, site.dataset(name))
+    elif not is_result(model):
+        source = _guarded(source)
     run = _run_in(place)
     order = Order(
         model=model, entry=entry_of(model), source=source, dataset=name, site=site, job=job

@@ -56,7 +56,7 @@ class BuiltinModel(FlatModel):
         # A classifier's last layer, which comes after the cached ones and so may change freely.
         output = output_layer_name(module, head_of(module))
         self.output_layer: Any = module.get_submodule(output) if output else None
-        last = {*map(id, self.output_layer.parameters())} if output else set()
+        last = {*map(id, module.get_submodule(output).parameters())} if output else set()
         frozen = (each for each in module.parameters() if not each.requires_grad)
         self._frozen = [each for each in frozen if id(each) not in last]
         # A sample of the frozen weights that produced the cached activations.

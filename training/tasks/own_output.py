@@ -48,7 +48,7 @@ def output_changes(
     """Yield the changes of `Workload.output_changes`, if the model has such an output layer."""
     if not _applies(model, examples[0]):
         return
-    order = np.random.default_rng(0).permutation(len(examples))[:EXAMPLES_MAX]
+    order = np.random.default_rng(0).permutation(len(examples))[:EXAMPLES_MAX].tolist()
     shuffled, layer = [examples[each] for each in order], model.output_layer
     sample = sample_of(model, shuffled[:first])
     shift = rate_shift(sample, _label_counts(model, examples))
