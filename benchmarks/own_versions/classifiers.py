@@ -17,6 +17,7 @@ from shoal.node.storage.own_versions import shared_model
 from shoal.serving.open_model import open_checkpoint
 from shoal.training.data.examples import Example as Row
 from shoal.training.scores import batched
+from shoal.training.tasks.model import BuiltinModel
 from shoal.training.tasks.own_output import sample_of
 
 MODEL, BATCH = "hub:sentence-transformers/all-MiniLM-L6-v2", 64
@@ -27,7 +28,9 @@ class Tester:
 
     def __init__(self, job: Path, test: Sequence[Example]) -> None:
         workload, module = open_checkpoint(shared_model(job), None)
-        self._model: Any = workload.scorer(module, torch.device("cpu"))
+        model = workload.scorer(module, torch.device("cpu"))
+        assert isinstance(model, BuiltinModel)
+        self._model = model
         labels = self._model.task.labels
         self.test = [each for each in test if each.target in labels]
         # In this order, `sample_of` leaves the rows as they are.

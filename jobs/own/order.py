@@ -93,7 +93,7 @@ def order_for(model: Path, *, dataset: str = "", data: str = "", base: Path | No
     named = own_base(model, base) or own_base(order.entry, None)
     if not named and site and job and (allowed := base_for(site, lora.base, job.id)):
         named = Path(allowed)
-    return replace(order, base=base_setting(named) if named else "")
+    return replace(order, base=base_setting(named) or "")
 
 
 def _of_data(order: Order, dataset: str, data: str) -> Order:
