@@ -148,7 +148,7 @@ class Release:
 
     def _missed(self, step: Step) -> dict[str, str]:
         """Return the former members without which a step cannot get its quorums."""
-        gone, missed = {*self.departed} - step.signatures.keys(), {}
+        gone, missed = {*self.departed} - step.signatures.keys(), dict[str, str]()
         for group in electorates(self.history, step):
             if len(group.keys() - gone - self.refusals(step).keys()) < quorum(len(group)):
                 missed |= {site: group[site] for site in group.keys() & gone}
