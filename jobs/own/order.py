@@ -58,9 +58,10 @@ def of_job(site: Site, job: Job, model: Path, dataset: str = "") -> Order:
     """Return the order for a job's model on a registered dataset, by default that of the job."""
     name, place = dataset or job.proposal.dataset, site.place(job)
     source, checked = site.dataset(name).source, site.data_check(job)
-    if not is_result(model):
-        is_as_checked = checked is not None and name == job.proposal.dataset
-        source = source_to_train(checked, site.dataset(name)) if is_as_checked else _guarded(source)
+    if checked and name == job.proposal.dataset:
+        source = source_to_train(checked, site.dataset(name))
+    elif not is_result(model):
+        source = _guarded(source)
     run = _run_in(place)
     order = Order(
         model=model, entry=entry_of(model), source=source, dataset=name, site=site, job=job
@@ -92,7 +93,7 @@ def order_for(model: Path, *, dataset: str = "", data: str = "", base: Path | No
     named = own_base(model, base) or own_base(order.entry, None)
     if not named and site and job and (allowed := base_for(site, lora.base, job.id)):
         named = Path(allowed)
-    return replace(order, base=base_setting(named) if named else "")
+    return replace(order, base=base_setting(named) or "")
 
 
 def _of_data(order: Order, dataset: str, data: str) -> Order:
