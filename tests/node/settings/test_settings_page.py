@@ -38,7 +38,10 @@ def test_it_has_a_row_for_every_setting_with_its_variable_and_default() -> None:
 
 def test_it_lists_the_recipe_settings_that_a_user_can_override() -> None:
     wide = TaskFacts(sizes=[100], width=768, top_layers=4, heads=[FIXED], is_text_encoder=True)
-    chosen = (for_task(wide, {}), for_language_model(LanguageFacts(parameters=1), {}))
+    chosen = (
+        for_task(wide, {}),
+        for_language_model(LanguageFacts(parameters=1, continues=True), {}),
+    )
     names = {name for each in chosen for name in each.recipe.reasons if name.startswith("recipe.")}
     names |= {"recipe.name", "recipe.strategy", "recipe.update_bits", "recipe.damps_one_label"}
     assert {f"recipe.{name}" for name in RECIPE_SETTINGS} == names
