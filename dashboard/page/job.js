@@ -31,6 +31,7 @@ export function drawJob(job) {
   say(byId("job-name"), job.name);
   say(byId("job-about"), `${job.kind} job on dataset ${job.dataset}, proposed by ${job.proposer} at ${job.proposed_at}`);
   Object.assign(byId("progress"), { value: job.progress, hidden: !job.progress || job.progress >= 1 });
+  drawAnswer(job.answer);
   byId("metrics").hidden = !job.tiles.length;
   drawTiles(byId("metrics"), job.tiles);
   byId("result").hidden = !job.result.length;
@@ -49,6 +50,18 @@ export function drawJob(job) {
   byId("accepting").hidden = job.decision === "accepted";
   byId("declining").hidden = job.decision === "declined";
   say(byId("decision-title"), job.awaits_decision ? "Your decision" : `This site has ${job.decision}, and can change that until the job starts`);
+}
+
+// What this site gains: alone, with the shared model and with its own version.
+export function drawAnswer(answer) {
+  const section = byId("answer");
+  section.hidden = !answer;
+  if (!answer) return;
+  say(section.querySelector("small"), answer.about);
+  section.querySelector("dl").hidden = !answer.tiles.length;
+  drawTiles(section.querySelector("dl"), answer.tiles);
+  const blocks = [...answer.sentences.map((text) => ({ text })), ...(answer.rows.length ? [{ rows: answer.rows }] : [])];
+  keyed(section.lastElementChild, blocks, JSON.stringify, resultBlock, () => {});
 }
 
 export const capital = (text) => text.charAt(0).toUpperCase() + text.slice(1);
@@ -89,19 +102,20 @@ async function openReport(name) {
   byId("download").onclick = () => set(html("a"), { download: `${name}.html`, href: URL.createObjectURL(file) }).click();
 }
 
-async function decide(event) {
+// Sends a decision, with the form's fields and `more`, to the action that its button names.
+export async function submit(event, path, more, meanwhile, done) {
   event.preventDefault();
   const { target: form, submitter: button } = event;
-  const [label, buttons] = [button.textContent, byId("decision").querySelectorAll("button")];
+  const [label, buttons] = [button.textContent, form.closest(".choices").querySelectorAll("button")];
   const tell = (kind, lines) => prose(set(byId("answered"), { class: `stored ${kind}` }), lines.map(capital).join("\n"));
   const given = Object.fromEntries([...new FormData(form)].filter(([, value]) => value));
   if (given.agrees) given.agrees = true;
   for (const each of buttons) each.disabled = true;
-  say(button, MEANWHILE[button.value]);
+  say(button, meanwhile[button.value]);
   tell("", []);
   try {
-    const { lines } = await (await ask(`/jobs/${id}/${button.value}`, given)).json();
-    tell("good", [DONE[button.value], ...lines]);
+    const { lines } = await (await ask(path + button.value, { ...given, ...more })).json();
+    tell("good", [done[button.value], ...lines]);
   } catch (error) {
     if (error.options) askFor(error.options);
     tell(error.options ? "warn" : "bad", [error.options ? "This job needs your permission for a model or for code. Confirm what is now filled in above, and try again." : error.message]);
@@ -123,4 +137,4 @@ function askFor(options) {
   }
 }
 
-byId("decision").addEventListener("submit", decide);
+byId("decision").addEventListener("submit", (event) => submit(event, `/jobs/${id}/`, {}, MEANWHILE, DONE));

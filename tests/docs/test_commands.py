@@ -61,6 +61,14 @@ ELSEWHERE = {
         ),
         "other pages need this mesh's checkpoints; tests/integration/test_harmful_members.py",
     ),
+    **dict.fromkeys(
+        (
+            "shoal release withdraw runs/study/node2 triage",
+            "shoal release retrain runs/study/node0 triage",
+            "shoal release wait runs/study/node0 triage",
+        ),
+        "needs a release; tests/integration/test_withdrawal.py",
+    ),
     "docker compose up --build --detach": "needs a container engine; make compose-test",
     "docker compose exec node0 shoal status /data": "needs a container engine; make compose-test",
     'with shoal.join_training("runs/lab/node0", model, dataset_size=len(loader.dataset)) '
@@ -85,6 +93,7 @@ UNTYPED = {
     "docs/lifecycle.md": "has a mesh of its own; tests/docs/test_lifecycle.py types it",
     "docs/consortium.md": "has a mesh of its own; tests/docs/test_consortium.py types it",
     "docs/study.md": "has a mesh of its own; tests/docs/test_study.py types it",
+    "docs/own.md": "needs jobs; tests/integration/test_own_versions.py types these commands",
     "docs/follow.md": "tests/integration/test_privacy.py and test_releases.py type these commands",
 }
 PROGRAMS = re.compile(r"^\s*(\$ |shoal |make |docker |pip |python )", re.MULTILINE)

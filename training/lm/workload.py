@@ -127,6 +127,7 @@ class LanguageWorkload(Workload):
             is_masked=masked,
             has_adapters=lora is not None,
             has_budget=request.privacy is not None,
+            continues=request.continues,
         )
         given = request.recipe
         choices = for_language_model(facts, given) if request.base else Choices(for_own_code(given))
@@ -400,6 +401,16 @@ class LanguageWorkload(Workload):
         return map(
             _item, trained_documents(source, data.summary.conversations, by_record=by_record)
         )
+
+    def items(self, source: str, data: Corpus) -> Iterator[Item]:
+        encoder = DocumentEncoder(self.tokenizer, one_stream=self._masked)
+        for batch in batches(documents_of(source)):
+            encoded = zip(batch, encoder.encode(batch), strict=True)
+            yield from (_item(each) for each, (tokens, _) in encoded if len(tokens) > 1)
+
+    def mean_loss(self, model: LanguageModel, contents: Sequence[Document]) -> float:
+        encoder = DocumentEncoder(self.tokenizer, one_stream=self._masked)
+        return model.score(document_batches(contents, encoder, _usual_sequence(model)))["loss"]
 
     def test_items(self, source: str) -> tuple[list[Item], int]:
         encoder, items = DocumentEncoder(self.tokenizer, one_stream=self._masked), list[Item]()

@@ -1,5 +1,6 @@
 """Configure a built-in task for a new mesh: its labels, files and trainable layers."""
 
+import json
 import tempfile
 from collections import Counter
 from collections.abc import Sequence
@@ -28,6 +29,7 @@ from shoal.training.tasks.classification import TextClassifier
 from shoal.training.tasks.fixed_head import output_layer_name
 from shoal.training.tasks.modules import head_of, last_layers, linear_layers, width_of
 from shoal.training.tasks.pretrained_head import (
+    declared_labels,
     has_declared_outputs,
     has_pretrained_rows,
     in_declared_order,
@@ -49,16 +51,13 @@ def requested_task(request: ModelRequest) -> BuiltinTask:
         raise TrainingError(f"--task {request.task} needs a pretrained --model")
     if request.sources[0].startswith("builtin"):
         raise TrainingError(f"{request.task} has no built-in data; pass your examples with --data")
+    files, saved = request.base, request.config
     if request.adapters is not None:
-        raise TrainingError(
-            f"{request.adapters.parent} holds LoRA adapters, but this task needs a full model; "
-            "merge the adapters into a full model with `shoal export --transformers` and pass that "
-            "as --model"
-        )
-    config = {
-        name: each for name, each in as_trained(request.config).items() if name not in _PREVIOUS
-    }
-    return task_of(config | {BUILTIN_TASK: request.task}, request.base)
+        # The labels and the processor are those of the checkpoint, and not of its base.
+        files = request.adapters.parent
+        saved = json.loads((files / "config.json").read_bytes())
+    config = {name: each for name, each in as_trained(saved).items() if name not in _PREVIOUS}
+    return task_of(config | {BUILTIN_TASK: request.task}, files)
 
 
 def with_labels(task: BuiltinTask, labels: Sequence[str], *, widen: bool = False) -> BuiltinTask:
@@ -108,6 +107,12 @@ def task_facts(
     # A decoder's output layer has no bias.
     has_bias = bool(output) and module.get_submodule(output).bias is not None
     is_encoder = has_bias and not module.config.is_encoder_decoder
+    # A model that generates or embeds text has no rows for labels.
+    is_tuned, new_outputs = not task.labels, 0
+    if output and has_declared_outputs(task):
+        is_tuned = request.privacy is not None or task.suits_output(module, examples)
+    elif output and has_pretrained_rows(task):
+        is_tuned, new_outputs = True, max(0, len(task.labels) - len(declared_labels(task)))
     return TaskFacts(
         sizes=[*map(len, members)],
         dominant_labels=labels if has_single_labels else None,
@@ -120,6 +125,9 @@ def task_facts(
         has_budget=request.privacy is not None,
         heads=_heads(request, task, top, has_bias=has_bias) if output else (),
         is_text_encoder=is_encoder and isinstance(task, TextClassifier) and not task.takes_pairs,
+        is_tuned=is_tuned,
+        continues=request.continues,
+        new_outputs=new_outputs,
     )
 
 

@@ -24,6 +24,7 @@ from shoal.training.models.flat_model import shared_tensors
 from shoal.training.models.inspection import evaluating, input_of, layers_of
 from shoal.training.models.weights_file import load_weights
 from shoal.training.optim.local_steps import Sampler, in_sequence
+from shoal.training.optim.new_rows import NewRows
 from shoal.training.optim.normalised_steps import NormalisedSteps
 from shoal.training.optim.optimiser import Optimiser
 from shoal.training.own_rates import loss_among_own_labels, loss_of_own_flags
@@ -33,7 +34,7 @@ from shoal.training.privacy.record_gradients import SYNTHETIC_TOKENS
 from shoal.training.scores import FULL_EXAMPLES_MAX, Score, ScreeningLoss, batched
 from shoal.training.settings import Defaults, Machine, WorkloadSettings
 from shoal.training.task import Cursor
-from shoal.training.tasks import fixed_head, linear_probe, plan, pretrained_head
+from shoal.training.tasks import fixed_head, linear_probe, own_output, plan, pretrained_head
 from shoal.training.tasks.base import BuiltinTask
 from shoal.training.tasks.classification import Classifier, TextClassifier
 from shoal.training.tasks.dataset import (
@@ -48,8 +49,10 @@ from shoal.training.tasks.modules import UNTIED, head_of, is_tied, module_of
 from shoal.training.tasks.records import ExampleGradients
 from shoal.training.tasks.registry import task_of
 from shoal.training.tasks.regression import TextRegressor
+from shoal.training.tasks.trained_adapters import initial_module, load_trained
 from shoal.training.workload import (
     SCREENED_BATCHES,
+    Change,
     Evaluation,
     Feed,
     ModelRequest,
@@ -82,6 +85,7 @@ class BuiltinWorkload(Workload):
         # Set only while a mesh is being created: the output layer to initialise.
         self._new_output: str | None = None
         self._kept_rows: pretrained_head.KeptRows | None = None
+        self._continues_adapters = False
         self._datasets: dict[str, Dataset] = {}
         self.scored_max = GENERATED_MAX if self.task.predicted_max else FULL_EXAMPLES_MAX
         self.scored_together = self.task.scored_together
@@ -114,7 +118,7 @@ class BuiltinWorkload(Workload):
             if not {*task.outputs_for([*labels])} <= {*task.labels}:
                 # The pretrained model spells some of them differently.
                 datasets = {source: read_examples(task, source) for source in datasets}
-        module, members = module_of(task, task.files), [datasets[n].examples for n in sources]
+        module, members = initial_module(task, request), [datasets[n].examples for n in sources]
         # The configuration is public, so it may not depend on private records.
         examples = [] if is_private else [each for member in members for each in member]
         config, remark = task.configure(module, examples, files, request.language)
@@ -129,20 +133,24 @@ class BuiltinWorkload(Workload):
         if output and head == PROBE:
             lora, config[KEPT_TENSORS] = None, linear_probe.select_trained(module, output)
         else:
-            fixed = output if head in (FIXED, ALIGNED) else None
+            fixed = output if head in (FIXED, ALIGNED) and not choices.recipe.new_outputs else None
             lora, config[KEPT_TENSORS] = plan.select_trained(request, module, top or None, fixed)
-        if output and head == SEPARATE:
+        if output and (head == SEPARATE or choices.recipe.new_outputs):
             choices = with_head_step(choices, _feature_norm(task, module, output, examples))
         config = {**task.config, **config, "architectures": [type(module).__name__]}
-        base = str(task.files)
-        values = {"recipe": choices.recipe, "tokenizer": base, "base": base if lora else ""}
+        base = str(request.base) if lora else ""
+        values = {"recipe": choices.recipe, "tokenizer": str(task.files), "base": base}
         self = cls(request.settings(config, lora=lora, **values))
-        self._weights, self._datasets = task.files, datasets
+        self._weights, self._datasets = request.base, datasets
+        self._continues_adapters = request.adapters is not None
         if head == PROBE:
             self._new_output = output
+            if output and choices.recipe.retention:
+                self._kept_rows = pretrained_head.kept_rows(task, output)
             layers = f"only the output layer, for {task.name}; --lora also adapts the top layers"
             return Proposal(self, files, choices.mesh, layers=layers)
-        remark += self._choose_output(module, None if is_private else output, examples)
+        is_stock = is_private and not choices.recipe.retention
+        remark += self._choose_output(module, None if is_stock else output, examples)
         which = f"the top {top} of {total} layers" if top else f"all {total} layers"
         layers = f"{'LoRA on ' if lora else ''}{which}, for {task.name}{remark}"
         hint = "change the number with --layers (0 for all)"
@@ -191,8 +199,10 @@ class BuiltinWorkload(Workload):
         lora = self.settings.lora
         with seeded(seed), task_errors(self.task.name), torch.no_grad():
             module = module_of(self.task, self._weights, lora, is_placeholder=self.awaits_weights)
-            if self._new_output is not None and self.settings.privacy is not None:
-                linear_probe.initialise(module, self.task, self._new_output)
+            if self._continues_adapters:
+                load_trained(module, self.task.files)
+            if self._new_output is not None and self.settings.recipe.head == PROBE:
+                linear_probe.initialise(module, self.task, self._new_output, self._kept_rows)
             elif self._new_output is not None:
                 self._initialise_output(module, module.get_submodule(self._new_output))
         return BuiltinModel(self.task, module, device, has_adapters=lora is not None)
@@ -268,6 +278,8 @@ class BuiltinWorkload(Workload):
         if output and recipe.head == SEPARATE:
             layer = module.get_submodule(output)
             optimiser.output = NormalisedSteps(module, layer, recipe.head_step)
+        elif output and recipe.new_outputs:
+            optimiser.new_rows = NewRows(model.output_layer, recipe.new_outputs, recipe.head_step)
 
     def validation_batches(self, data: Dataset, *, full: bool = False) -> Iterator[list[Example]]:
         """The examples that get predictions come first."""
@@ -317,6 +329,12 @@ class BuiltinWorkload(Workload):
     def trained_items(self, source: str, data: Dataset) -> Iterator[Item]:
         return map(_item, data.train)
 
+    def items(self, source: str, data: Dataset) -> Iterator[Item]:
+        return map(_item, data.examples)
+
+    def mean_loss(self, model: BuiltinModel, contents: Sequence[Example]) -> float:
+        return model.mean_loss(batched(sorted(contents, key=_length), self.task.batch))
+
     def test_items(self, source: str) -> tuple[list[Item], int]:
         with task_errors(self.task.name):
             # In a private evaluation, one record must not decide whether another counts.
@@ -333,6 +351,11 @@ class BuiltinWorkload(Workload):
         from shoal.training.tasks.reciter import TargetReciter
 
         return TargetReciter(self.task, self.scorer(module, device).module, _item)
+
+    def output_changes(
+        self, model: BuiltinModel, data: Dataset, first: int, *, is_new_data: bool
+    ) -> Iterator[tuple[str, Change]]:
+        return own_output.output_changes(model, data.train, first, is_new_data=is_new_data)
 
     @property
     def privacy_obstacle(self) -> str:

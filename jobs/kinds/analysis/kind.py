@@ -1,6 +1,6 @@
 """The kind `analysis`: statistics and regressions on tables, from sums over the sites."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, override
 
@@ -8,11 +8,13 @@ from shoal.analysis.request import FIT
 from shoal.jobs.core.asking import Frame
 from shoal.jobs.core.datasets import Dataset
 from shoal.jobs.core.job import Job
-from shoal.jobs.core.kind import Description, JobResult, LogEntry, ModelForm
+from shoal.jobs.core.kind import Description, JobResult, LogEntry, ModelForm, Repetition
+from shoal.jobs.core.propose import proposal_again, publish
 from shoal.jobs.core.safeguards import Unacceptable
 from shoal.jobs.core.site import DataCheck, Site
 from shoal.jobs.kinds.analysis.request import request_of
 from shoal.jobs.kinds.analysis.safeguards import AnalysisSafeguards
+from shoal.jobs.own.facts import await_own_version, with_own_version
 from shoal.jobs.sums.kind import SumsKind
 from shoal.node.common.errors import UserError
 from shoal.tables.errors import TableError
@@ -63,7 +65,11 @@ class AnalysisKind(SumsKind):
     @override
     def outcome(self, site: Site, job: Job) -> dict[str, Any]:
         # The tables are too large for a list of jobs, so only `result` has them.
-        return {}
+        return with_own_version(site, job, {})
+
+    @override
+    def settle(self, site: Site, job: Job, deadline: float, waiting: Callable[[str], None]) -> None:
+        await_own_version(site, site.job(job.id), deadline, waiting)
 
     @override
     def result(self, site: Site, job: Job) -> JobResult:
@@ -90,6 +96,10 @@ class AnalysisKind(SumsKind):
     @override
     def model_form(self, job: Job) -> ModelForm | None:
         return ModelForm.FIT if job.proposal.work.get("kind") == FIT else None
+
+    @override
+    def repeat(self, site: Site, job: Job, how: Repetition) -> Job:
+        return publish(site, proposal_again(job, how), is_automatic=how.is_automatic)
 
     @override
     def steps(self, job: Job) -> Steps[Any]:
