@@ -174,7 +174,7 @@ class ReleaseFollower(Polling):
             raise Refused("release-order", "the history lacks the step that the invitation names")
         if held and not is_later(history, held) and (after or step.id != held.id):
             raise Refused("release-order", f"the history ends before step {held.number + 1}")
-        if not (step.withdrawals or await asyncio.to_thread(self._has, step)):
+        if not step.withdrawals and not await asyncio.to_thread(self._has, step):
             if self._clock() < self._refused_s.get((member, step.id), 0):
                 raise transfers.FetchFailed(f"its copy of version {step.version} was refused")
             try:

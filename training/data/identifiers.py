@@ -101,8 +101,9 @@ def _is_international(number: str) -> bool:
 
 def _is_dialled_abroad(number: str) -> bool:
     # Unlike a plus, two zeros also begin padded codes, so the number must be one that can exist.
-    return phonenumbers.is_possible_number_string(f"+{number[2:]}", None) and (
-        phonenumbers.is_valid_number(phonenumbers.parse(f"+{number[2:]}"))
+    with_plus = f"+{number[2:]}"
+    return _is_international(with_plus) and phonenumbers.is_valid_number(
+        phonenumbers.parse(with_plus)
     )
 
 

@@ -18,6 +18,7 @@ from safetensors import SafetensorError, safe_open
 
 from shoal.training.errors import TrainingError
 from shoal.training.models import quantised
+from shoal.training.models.packed_integers import CODES, PARTS, Packing
 from shoal.training.weight_names import published_quantisation, weight_paths
 
 _SEQUENTIAL = "HF_DEACTIVATE_ASYNC_LOAD"
@@ -53,8 +54,11 @@ def pretrained_tensors(directory: Path, unchanged: Mapping[str, torch.dtype]) ->
             tensors[name] = read.get_slice(name)
             if name in unchanged and unchanged[name] == _TYPES.get(tensors[name].get_dtype()):
                 tensors[name] = mapped.get_slice(name)
-    if _is_bitsandbytes(published_quantisation(directory) or {}):
+    published = published_quantisation(directory) or {}
+    if _is_bitsandbytes(published):
         return _without_bitsandbytes(tensors)
+    if packing := Packing.of(published):
+        return _without_packing(tensors, packing)
     return tensors
 
 
@@ -66,14 +70,14 @@ def dequantising_config(directory: Path) -> dict[str, Any] | None:
     from transformers.quantizers.auto import AUTO_QUANTIZATION_CONFIG_MAPPING as FORMATS
 
     published = published_quantisation(directory)
-    if published is None or _is_bitsandbytes(published):
+    if published is None or _is_bitsandbytes(published) or Packing.of(published):
         return None
     method = str(published.get("quant_method"))
     if method not in FORMATS or "dequantize" not in inspect.signature(FORMATS[method]).parameters:
         raise TrainingError(
             f"{directory}: its weights are quantised with {method:.40}, which transformers cannot "
             "dequantise; use the original model with train.base_bits = 4, or a version in the "
-            "format of bitsandbytes, compressed-tensors, FP8 or MXFP4"
+            "format of GPTQ, AWQ, bitsandbytes, compressed-tensors, FP8 or MXFP4"
         )
     return {**published, "dequantize": True}
 
@@ -113,6 +117,15 @@ def _without_bitsandbytes(tensors: Mapping[str, Any]) -> dict[str, Any]:
             result[f"{layer}.weight"] = _Dequantised(partial(_from_8_bits, rows, scales))
     for weight, state in states.items():
         result[weight] = _Dequantised(partial(_from_4_bits, tensors[weight], state))
+    return result
+
+
+def _without_packing(tensors: Mapping[str, Any], packing: Packing) -> dict[str, Any]:
+    """Replace the tensors of each layer that GPTQ or AWQ has quantised by its weight."""
+    result = dict(tensors)
+    for layer in (name.removesuffix(CODES) for name in tensors if name.endswith(f".{CODES}")):
+        parts = {each: result.pop(layer + each) for each in PARTS if layer + each in result}
+        result[f"{layer}weight"] = _Dequantised(partial(packing.weight, parts))
     return result
 
 

@@ -16,6 +16,7 @@ from shoal.training.lora import base_files, require_base
 from shoal.training.models import build
 from shoal.training.models.config import as_trained
 from shoal.training.models.frozen import frozen_bytes, loading_bytes
+from shoal.training.models.packed_integers import Packing
 from shoal.training.models.sharded_base import shard_base
 from shoal.training.weight_names import INDEX, WHOLE
 from tests.training.base_models import adapters_of
@@ -209,9 +210,22 @@ def in_compressed_tensors(name: str, values: torch.Tensor) -> dict[str, torch.Te
     }
 
 
+def in_gptq(name: str, values: torch.Tensor) -> dict[str, torch.Tensor]:
+    layer, scales = name.removesuffix("weight"), values.float().abs().amax(1) / 127
+    codes = ((values / scales[:, None]).round() + 128).to(torch.uint8)
+    zeros = torch.full((1, len(values)), 127, dtype=torch.uint8)
+    return {
+        f"{layer}qweight": codes.view(torch.int32).T.contiguous(),
+        f"{layer}qzeros": zeros.view(torch.int32),
+        f"{layer}scales": scales[None],
+        f"{layer}g_idx": torch.zeros(values.shape[1], dtype=torch.int32),
+    }
+
+
 INT8 = {"num_bits": 8, "type": "int", "strategy": "channel", "symmetric": True}
 FORMATS = {
     "fp8": (in_fp8, {"weight_block_size": [32, 32]}),
+    "gptq": (in_gptq, {"bits": 8}),
     "compressed-tensors": (
         in_compressed_tensors,
         {
@@ -226,7 +240,7 @@ FORMATS = {
 
 @pytest.mark.parametrize("method", FORMATS)
 def test_experts_that_were_published_quantised_are_read(tmp_path: Path, method) -> None:
-    if method != "fp8":
+    if method == "compressed-tensors":
         pytest.importorskip("compressed_tensors", reason="that extra is not installed")
     config = saved(tmp_path, "qwen3_moe", **EXPERTS, moe_intermediate_size=64)
     expected = {name: it.clone() for name, it in load_model(config, tmp_path).named_parameters()}
@@ -262,6 +276,18 @@ def test_experts_in_mxfp4_are_read(tmp_path: Path) -> None:
     for bits, error in ((16, 1e-6), (4, 0.15)):
         found = load_frozen(config, tmp_path, bits).get_submodule(name).gate_up_proj
         assert distance(found, expected) < error
+
+
+def test_awq_interleaves_the_outputs_of_a_word_and_has_a_scale_for_each_group() -> None:
+    parts = {
+        "qweight": torch.full((4, 1), 0x75316420, dtype=torch.int32),
+        "qzeros": torch.tensor([[0], [0x11111111]], dtype=torch.int32),
+        "scales": torch.tensor([[1.0] * 8, [0.5] * 8]),
+    }
+    weight = Packing.of({"quant_method": "awq", "version": "GEMM"}).weight(parts)
+    assert weight.tolist() == [[n, n, (n - 1) / 2, (n - 1) / 2] for n in range(8)]
+    with pytest.raises(TrainingError, match="variant gemv"):
+        Packing.of({"quant_method": "awq", "version": "gemv"})
 
 
 def test_a_format_that_cannot_be_dequantised_is_named(tmp_path: Path) -> None:
