@@ -52,7 +52,8 @@ class Packing(NamedTuple):
             raise TrainingError(f"the base model packs its codes into {words.dtype}, not int32")
         places = _AWQ_PLACES if self.is_awq else range(WORD_BITS // self.bits)
         shifts = self.bits * torch.tensor(places, dtype=torch.int32)
-        return ((words[..., None] >> shifts) & (2**self.bits - 1)).flatten(1)
+        codes: torch.Tensor = (words[..., None] >> shifts) & (2**self.bits - 1)
+        return codes.flatten(1)
 
     def weight(self, parts: Mapping[str, Any]) -> torch.Tensor:
         """Return a layer's weight in float32. `parts[name][...]` reads one of its tensors."""

@@ -81,9 +81,9 @@ def test_only_the_adapted_values_change(tmp_path, monkeypatch, model, targets):
     torch.testing.assert_close(found, expected, rtol=2**-8, atol=1e-7)
 
 
-@pytest.mark.parametrize("method", ["bitsandbytes", "fp8", "compressed-tensors"])
+@pytest.mark.parametrize("method", ["bitsandbytes", "fp8", "gptq", "compressed-tensors"])
 def test_a_quantised_base_comes_out_in_bfloat16(tmp_path, monkeypatch, method):
-    if method != "fp8":
+    if method not in ("fp8", "gptq"):
         pytest.importorskip(method.replace("-", "_"), reason="that extra is not installed")
     model = Model("causal", "llama" if method == "bitsandbytes" else "qwen3_moe")
     sizes = dict.fromkeys(("hidden_size", "intermediate_size", "moe_intermediate_size"), 64)
