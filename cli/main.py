@@ -46,6 +46,7 @@ from shoal.cli.demo import command as demo
 from shoal.cli.doctor import command as doctor
 from shoal.cli.help import Commands
 from shoal.cli.job_option import add_job_option
+from shoal.cli.option_groups import grouped
 from shoal.cli.options import AdaptersBase, AsJson, Device, Target, answer
 from shoal.cli.site_jobs import node_of_job, site_jobs
 from shoal.cli.usage_errors import usage_errors
@@ -186,7 +187,15 @@ def health(
     raise typer.Exit(errors.OK if state == "SERVING" else errors.UNREACHABLE)
 
 
-@app.command()
+GENERATE_HELP = grouped(
+    {
+        "Model": ("--job", "--release", "--own", "--alone", "--base", "--device"),
+        "Text": ("--prompt", "--plain", "--tokens", "--temperature", "--seed"),
+    }
+)
+
+
+@app.command(cls=GENERATE_HELP)
 def generate(
     directory: Annotated[Path, typer.Argument(help="A node directory or a checkpoint.")],
     prompt: Annotated[str, typer.Option(help="The question to answer or the text to continue.")],

@@ -11,6 +11,7 @@ from pathlib import Path
 from uuid import uuid4
 
 import pytest
+import structlog
 
 from shoal.node.common.grpc_environment import configure_grpc
 from tests.support import virtual_clock
@@ -42,6 +43,18 @@ def _privacy_budgets_of_the_module(tmp_path_factory):
 def _privacy_budgets_of_the_test(tmp_path_factory):
     with _new_budgets(tmp_path_factory):
         yield
+
+
+@pytest.fixture(autouse=True)
+def _logging_of_the_test():
+    """A command that runs in this process logs to the test's stderr, which is closed after it."""
+    before, configure = structlog.get_config(), structlog.configure
+    with pytest.MonkeyPatch.context() as patch:
+        uncached = {"cache_logger_on_first_use": False}
+        patch.setattr(structlog, "configure", lambda **options: configure(**options | uncached))
+        yield
+    configure(**before)
+    structlog.contextvars.clear_contextvars()
 
 
 @contextmanager
