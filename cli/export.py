@@ -9,6 +9,7 @@ from typing import Annotated
 import typer
 
 from shoal.analysis.result_file import is_result
+from shoal.cli.option_groups import grouped
 from shoal.cli.options import AsJson, MergedBase, Trust, answer, trusted
 from shoal.cli.own import Alone, Own, chosen_version
 from shoal.node.common.errors import UserError
@@ -24,6 +25,14 @@ class Precision(StrEnum):
     Q8_0 = "q8_0"
     Q4_1 = "q4_1"
     Q4_0 = "q4_0"
+
+
+HELP = grouped(
+    {
+        "Model": ("--job", "--release", "--own", "--alone", "--base", "--trust"),
+        "Format": ("--gguf", "--transformers", "--onnx", "--quantize", "--adapters-alone"),
+    }
+)
 
 
 def export(

@@ -270,13 +270,14 @@ for command in (
     *(demo.demo, data.data, run.run, follow.follow, strategies.strategies),
     *(joining.invite, *membership.COMMANDS),
     *(dashboard.dashboard, doctor.doctor, peers.peers, peers.explain),
-    *(evaluate.evaluate, chat.chat, export.export),
+    *(evaluate.evaluate, chat.chat),
     *(proofs.verify, proofs.audit, proofs.average, own.own),
 ):
     app.command()(command)
 app.command(cls=init.HELP)(init.init)
 app.command(cls=joining.JOIN_HELP)(joining.join)
 app.command(cls=serve.HELP)(serve.serve)
+app.command(cls=export.HELP)(export.export)
 app.command(cls=compress.HELP)(compress.compress)
 for analysis in (analyses.stats, analyses.fit, analyses.survival):
     app.command(cls=analyses.HELP)(analysis)
