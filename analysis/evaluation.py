@@ -65,20 +65,31 @@ def evaluate_model(
     return found, skipped
 
 
-def _inputs(request: Request, model: Model) -> tuple[list[Expression], list[str], dict[str, Entry]]:
+def _inputs(
+    request: Request, model: Model, *, with_strata: bool = False
+) -> tuple[list[Expression], list[str], dict[str, Entry]]:
     design, time = model.design, request.parsed.time
     values = [each.value for each in (design.outcome, *design.factors, time) if each]
     values += filter(None, [design.offset])
-    names = columns_of([*values, *request.conditions])
+    strata = [each.value for each in design.strata] if with_strata else []
+    names = columns_of([*values, *strata, *request.conditions])
     entries = {name: it for name in names if (it := request.entry(name))} | model.entries
     return values, names, entries
 
 
 def unscorable_rows(
-    request: Request, model: Model, source: str, *, is_forgiving: bool = False
+    request: Request,
+    model: Model,
+    source: str,
+    *,
+    is_forgiving: bool = False,
+    with_strata: bool = False,
 ) -> tuple[Rows, Mask]:
-    """Return all rows of a table, and those that a model cannot score; raises TableError."""
-    values, names, entries = _inputs(request, model)
+    """Return all rows of a table, and those that a model cannot score; raises TableError.
+
+    with_strata: whether to read the columns of a Cox model's strata too, which no score needs.
+    """
+    values, names, entries = _inputs(request, model, with_strata=with_strata)
     rows = model.read(source, names, entries, is_forgiving=is_forgiving)
     conditions = [rows.column(each).values for each in request.conditions]
     left = np.isnan(model.score(rows) + model.design.outcome.read(rows))

@@ -52,7 +52,9 @@ class Adaptation(NamedTuple):
 def adapt_fit(fit: Fitted, source: str, rows_used: int) -> Adaptation:
     """Adapt a model that was fitted to `rows_used` rows of all sites; raises TableError."""
     model = _at_site(fit.model, fit.place if fit.source else None)
-    table, is_unusable = unscorable_rows(fit.request, model, source, is_forgiving=True)
+    table, is_unusable = unscorable_rows(
+        fit.request, model, source, is_forgiving=True, with_strata=True
+    )
     strata = cells_in(table, model.design.strata_axes)
     rows, people = _sampled(
         np.flatnonzero(~is_unusable & (strata >= 0)), people_of(source, fit.request)

@@ -83,6 +83,15 @@ def test_a_cox_model_gets_the_baseline_hazard_of_the_site(tables):
     assert ratios["own"] == pytest.approx(1, abs=0.1) and ratios["shared"] > 1.5
 
 
+@pytest.mark.parametrize("horizons", [(), (0.1,)])
+def test_a_cox_model_with_strata_is_adapted(tables, horizons):
+    options = {"family": "cox", "horizons": horizons}
+    options["dictionary"] = {"time": {"type": "number", "range": [0, 100]}}
+    _, found, models = adapted(tables, "Surv(time, died) ~ a + b + strata(y)", **options)
+    assert models["own"].coefficients == pytest.approx((1, -0.5), abs=0.2)
+    assert figures(found)["concordance"]["own"] > 0.7
+
+
 def test_an_own_version_needs_no_name_of_the_site(tables):
     shared, _, models = adapted(tables, "y ~ a + b", 1, family="binomial", site_term=True)
     new = people(LEVELS[1], 1000, 9)
