@@ -1,4 +1,4 @@
-"""Which jobs must run again so that a model is rid of some sites, and how far that is. No I/O.
+"""The jobs that must run again to remove some sites from a model, and their progress. No I/O.
 
 A model holds what its ancestors have learned. So the first job that had one of the sites is
 repeated from its own initial weights, and each later job from the repetition before it.

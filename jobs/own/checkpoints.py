@@ -152,7 +152,7 @@ class _Adapting:
         return self._scored(session, choice.by_fold)
 
     def _scored(self, session: TrainingSession, by_fold: Sequence[Candidate]) -> list[Fractions]:
-        """Score each fold with its candidate. The folds of one are scored together, for speed."""
+        """Score each fold with its candidate, in one pass for the folds that share one."""
         folds, found = self._held_out.folds, dict[tuple[int, int], Fractions]()
         for candidate in dict.fromkeys(by_fold):
             own = [fold for fold, each in enumerate(by_fold) if each is candidate]

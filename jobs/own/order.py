@@ -39,7 +39,7 @@ class Order:
 
     @property
     def data_name(self) -> str:
-        """What a reader is told that the data is."""
+        """The name of the data in messages and results."""
         return self.dataset or self.source
 
     @property
@@ -48,7 +48,7 @@ class Order:
         return bool(self.site and self.job and self.site.id in self.job.participants)
 
     def settings(self) -> Settings:
-        """Return those of the run, or else those of the site."""
+        """Return the settings of the run, or else those of the site."""
         if self.run:
             return load_settings(self.run)
         return self.site.settings if self.site else load_settings(None)

@@ -119,7 +119,7 @@ def _take(retraining: Retraining, action: Action) -> str:
 
 
 def _require_checked(retraining: Retraining) -> None:
-    """Refuse to build on a repetition unless this site has taken its part in it, and it is true."""
+    """Refuse to build on a repetition that ran without this site, or that differs from its job."""
     site = retraining.site
     for stage in (each for each in retraining.plan.stages if site.id in each.sites):
         if (again := stage.again) is None:

@@ -1,4 +1,4 @@
-"""Choose among weights by their held-out loss, so that no row reports on a choice it has made.
+"""Choose among weights by their held-out loss, without scoring a choice on the rows that made it.
 
 A site holds out too few rows to spend half of them on the choice. They are therefore divided into
 folds, and each fold is scored with the weights that the other folds choose (cross-fitting). The

@@ -44,7 +44,7 @@ def result_of(site: Site, job: Job) -> JobResult:
         "SHA-256 of result.json": root,
         **({"Notes": "; ".join(notes)} if notes else {}),
     }
-    # The report is for other readers too, so it has nothing of this.
+    # The report is shared with others, so it omits the site's own version.
     own = with_own_version(site, job, {})
     own_lines = ["", *own.pop("summary")] if own else []
     return JobResult(
