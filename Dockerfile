@@ -40,6 +40,7 @@ print(*project['dependencies'], *sum(extras, []), sep='\n')" ${EXTRAS} > require
 # The folders that src/shoal links to must lie beside src, as they do in the repository.
 COPY README.md LICENSE ./
 COPY src src
+COPY client client
 COPY proto proto
 COPY compression compression
 COPY gossip gossip

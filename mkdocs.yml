@@ -132,6 +132,7 @@ nav:
           - Sums: design/sums.md
           - Training: design/training.md
           - Jobs: design/jobs.md
+      - Client: parts/client.md
       - Compression: parts/compression.md
       - Gossip: parts/gossip.md
       - Aggregation: parts/aggregation.md

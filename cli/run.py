@@ -118,6 +118,6 @@ def _run_node(
 
 
 def _running_program(directory: Path, program: Sequence[str] | None) -> AbstractContextManager[Any]:
-    from shoal.training.client.command import running_command
+    from shoal.client.command import running_command
 
     return running_command(directory, program) if program else nullcontext()

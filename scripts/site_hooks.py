@@ -22,7 +22,16 @@ from mkdocs.structure.files import File, Files
 from mkdocs.structure.pages import Page
 
 ROOT = Path(__file__).parent.parent
-FOLDERS = ("compression", "gossip", "aggregation", "consensus", "training", "node", "proto")
+FOLDERS = (
+    "client",
+    "compression",
+    "gossip",
+    "aggregation",
+    "consensus",
+    "training",
+    "node",
+    "proto",
+)
 # Site pages that are outside docs/, with their paths in the repository.
 ELSEWHERE = {
     "security.md": "SECURITY.md",

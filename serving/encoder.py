@@ -10,6 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 from tokenizers import Encoding, Tokenizer
 
+from shoal.client.model_keys import LOCAL
 from shoal.node.common.errors import DamagedError, UserError
 from shoal.node.storage.base_model import adapters_of
 from shoal.node.verify.verify import Proof
@@ -18,7 +19,7 @@ from shoal.serving.model_files import ADAPTERS, read_configuration, tensors_in, 
 from shoal.serving.predictions import SORTING, Predictor
 from shoal.training.lm.tokenizer import TOKENIZER_FILE
 from shoal.training.lora import require_base
-from shoal.training.models.config import ADAPTER_WEIGHTS, LOCAL, TOKENIZER_CONFIG, labels_of
+from shoal.training.models.config import ADAPTER_WEIGHTS, TOKENIZER_CONFIG, labels_of
 from shoal.training.tasks.registry import pipeline_of
 from shoal.training.tasks.text_inputs import TOKENS_MAX, require_form
 

@@ -9,6 +9,7 @@ from typing import Any
 import torch
 
 from shoal.analysis.result_file import is_result
+from shoal.client.model_keys import LOCAL
 from shoal.node.common.errors import PeerError, UserError
 from shoal.node.common.memory import available_bytes
 from shoal.node.storage.base_model import adapters_of, own_base, own_settings
@@ -28,7 +29,7 @@ from shoal.training.errors import fall_back
 from shoal.training.lm.model import LanguageModel
 from shoal.training.lm.tokenizer import Tokenizer, load_tokenizer
 from shoal.training.lora import require_base
-from shoal.training.models.config import GENERATION_CONFIG, LOCAL, MODEL_WEIGHTS
+from shoal.training.models.config import GENERATION_CONFIG, MODEL_WEIGHTS
 from shoal.training.models.flat_model import shared_tensors
 from shoal.training.models.weights_file import load_weights
 from shoal.training.settings import WorkloadSettings

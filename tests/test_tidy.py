@@ -22,6 +22,7 @@ import shoal
 
 ROOT = Path(__file__).parent.parent
 CORE = {
+    "client",
     "proto",
     "compression",
     "gossip",
@@ -33,6 +34,7 @@ CORE = {
     "analysis",
 }
 ALLOWED = {
+    "client": set(),
     "proto": {"proto"},
     "compression": set(),
     "gossip": {"compression"},
@@ -40,7 +42,7 @@ ALLOWED = {
     "consensus": set(),
     "recipe": {"gossip", "aggregation"},
     "tables": set(),
-    "training": {"compression", "gossip", "aggregation", "recipe", "tables"},
+    "training": {"client", "compression", "gossip", "aggregation", "recipe", "tables"},
     "analysis": {"tables"},
     "node": CORE,
     "serving": {*CORE, "node"},
@@ -486,7 +488,8 @@ def unsafe(tree: ast.AST) -> Iterator[str]:
             yield names[0]
         if ".".join(names[-2:]) in UNSAFE_CALLS:
             yield ".".join(names)
-        if any(word.arg == "allow_pickle" for word in node.keywords):
+        words = (word for word in node.keywords if word.arg == "allow_pickle")
+        if any(ast.unparse(word.value) != "False" for word in words):
             yield "allow_pickle"
 
 

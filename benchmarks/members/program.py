@@ -9,8 +9,8 @@ from pathlib import Path
 import numpy as np
 from safetensors.numpy import load_file
 
+from shoal.client.arrays import ArrayTraining, Diverged
 from shoal.node.storage.checkpoint_dirs import reading
-from shoal.training.client.arrays import ArrayTraining, Diverged
 
 TARGET = np.random.default_rng(0).normal(0, 0.1, (512, 512)).astype(np.float32)
 ROUNDS_PER_CHECKPOINT = 2

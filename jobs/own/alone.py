@@ -7,11 +7,11 @@ from pathlib import Path
 import numpy as np
 import torch
 
+from shoal.client.genesis_files import GenesisFiles
 from shoal.node.storage.genesis import Genesis
 from shoal.recipe.next_round import MeshView, next_round
 from shoal.recipe.run_plan import CHECKPOINTS
 from shoal.training.adaptation.choice import Candidate, load
-from shoal.training.client.genesis_files import GenesisFiles
 from shoal.training.optim.schedule import Schedule
 from shoal.training.rounds import RoundOrder
 from shoal.training.session import TrainingSession

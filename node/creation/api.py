@@ -12,6 +12,8 @@ from safetensors import deserialize
 from safetensors.torch import save
 
 from shoal.aggregation.rules.mesh_parameters import OF_DELTA_LOG, USUAL_STEPS, MeshParameters
+from shoal.client.local import Local
+from shoal.client.model_keys import is_statistic
 from shoal.gossip.anchor import Anchor
 from shoal.gossip.errors import GossipError
 from shoal.gossip.schema import FRACTION_BITS_BELOW, TensorSchema
@@ -26,9 +28,7 @@ from shoal.node.creation.user_weights import Model, Saves, user_weights
 from shoal.node.settings.presets import Preset
 from shoal.recipe.choose import Choices
 from shoal.recipe.recipe import DELTA_LOG, FEDAVG, Recipe
-from shoal.training.client.local import Local
 from shoal.training.errors import TrainingError
-from shoal.training.models.config import is_statistic
 from shoal.training.privacy.settings import SHARD_TOKENS
 from shoal.training.settings import Defaults
 

@@ -5,13 +5,13 @@ from typing import Any, NamedTuple
 
 import torch
 
+from shoal.client.base_model import changed_parameters
+from shoal.client.model_keys import ADAPTER_PREFIX
+from shoal.client.plain_names import without_adapter
+from shoal.client.tensor_names import saved_name, unwrapped
 from shoal.node.common.errors import UserError
 from shoal.node.settings.hub import PREFIX, local_model, model_name
-from shoal.training.client.base_model import changed_parameters
-from shoal.training.client.plain_names import without_adapter
-from shoal.training.client.tensor_names import saved_name, unwrapped
 from shoal.training.lora import Lora
-from shoal.training.models.config import ADAPTER_PREFIX
 
 # PEFT settings that a mesh cannot represent, each with the only value that it supports.
 SUPPORTED = {

@@ -7,11 +7,12 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 
+from shoal.client.local import is_local
+from shoal.client.model_keys import LOCAL
 from shoal.node.common.errors import UserError
 from shoal.node.verify.origin import Origin
-from shoal.training.client.local import is_local
 from shoal.training.lora import Lora
-from shoal.training.models.config import BUILTIN_TASK, BY_PROGRAMS, LOCAL
+from shoal.training.models.config import BUILTIN_TASK, BY_PROGRAMS
 
 _INTEGERS = (torch.bool, torch.uint8, torch.int8, torch.int16, torch.int32, torch.int64)
 

@@ -11,6 +11,11 @@ import torch
 from safetensors import SafetensorError
 from safetensors.torch import load_file
 
+from shoal.client.compatibility import describe
+from shoal.client.local import Local, patterns_of, require_matches
+from shoal.client.model_keys import LOCAL
+from shoal.client.plain_names import plain_name
+from shoal.client.tensor_names import named_tensors, saved_name, unwrapped
 from shoal.node.common.errors import PeerError, UserError
 from shoal.node.creation.model_source import read_model_config
 from shoal.node.creation.user_adapters import UserAdapters, base_of, embeddings_of, user_adapters
@@ -20,10 +25,6 @@ from shoal.node.storage.base_model import no_checkpoint, own_base
 from shoal.node.storage.genesis import Genesis, parse_document
 from shoal.node.storage.history import history_of, starting_model
 from shoal.node.storage.proofs import require_intact
-from shoal.training.client.compatibility import describe
-from shoal.training.client.local import Local, patterns_of, require_matches
-from shoal.training.client.plain_names import plain_name
-from shoal.training.client.tensor_names import named_tensors, saved_name, unwrapped
 from shoal.training.lm.plan import with_tokenizer
 from shoal.training.lm.tokenizer_files import has_tokenizer, model_files
 from shoal.training.lora import require_base
@@ -32,7 +33,6 @@ from shoal.training.models.config import (
     ADAPTER_WEIGHTS,
     BY_PROGRAMS,
     GENERATION_CONFIG,
-    LOCAL,
     as_trained,
     name_in_files,
 )

@@ -11,13 +11,13 @@ from typing import Any, ClassVar
 
 from prometheus_client.metrics_core import Metric
 
+from shoal.client.command import INTERRUPTED
 from shoal.node.common.errors import UserError
 from shoal.node.daemon.node_state import NodeState
 from shoal.node.network.services import Services
 from shoal.node.telemetry.learning_state import RUINED, ruin
 from shoal.node.telemetry.status_client import StatusReply
 from shoal.node.telemetry.validation_text import advice_to_continue
-from shoal.training.client.command import INTERRUPTED
 
 
 class ProgramEnded(UserError):

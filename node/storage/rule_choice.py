@@ -20,6 +20,7 @@ from shoal.aggregation.rules.sliced_clear import ClearSlicedRule
 from shoal.aggregation.strategies.built_in import BUILT_IN
 from shoal.aggregation.strategies.strategy import Strategy, needs_only_sum
 from shoal.aggregation.weighting import sample
+from shoal.client.model_keys import is_statistic
 from shoal.gossip.anchor import STATE_PREFIX
 from shoal.gossip.delta import BLOB_OVERHEAD_BYTES
 from shoal.gossip.schema import FLOAT32, ModelSchema
@@ -27,7 +28,6 @@ from shoal.node.common.errors import PeerError, UserError
 from shoal.node.identity.identity import verify
 from shoal.node.settings.strategies import NEEDS_UPDATES, STATES_MAX, NotAllowed, installed_strategy
 from shoal.recipe.recipe import DELTA_LOG, Recipe
-from shoal.training.models.config import is_statistic
 from shoal.training.privacy.settings import Privacy
 
 # A delta with its header must have a length of 32 bits.

@@ -13,6 +13,9 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from shoal.aggregation.strategies.strategy import Strategy
+    from shoal.client.join import join_training
+    from shoal.client.lightning_callback import LightningCallback
+    from shoal.client.trainer_callback import MeshCallback
     from shoal.jobs.api import Jobs
     from shoal.jobs.own.api import adapt
     from shoal.jobs.releases.api import Releases
@@ -20,9 +23,6 @@ if TYPE_CHECKING:
     from shoal.node.creation.api import create_mesh
     from shoal.node.telemetry.run_summary import loss_table as losses
     from shoal.serving.open_model import load
-    from shoal.training.client.join import join_training
-    from shoal.training.client.lightning_callback import LightningCallback
-    from shoal.training.client.trainer_callback import MeshCallback
     from shoal.training.task import Cursor, Task
 
 __version__ = "0.1.0"
@@ -47,15 +47,15 @@ __all__ = [
 _MODULES = {
     "Cursor": "training.task:Cursor",
     "Jobs": "jobs.api:Jobs",
-    "LightningCallback": "training.client.lightning_callback:LightningCallback",
-    "MeshCallback": "training.client.trainer_callback:MeshCallback",
+    "LightningCallback": "client.lightning_callback:LightningCallback",
+    "MeshCallback": "client.trainer_callback:MeshCallback",
     "Releases": "jobs.releases.api:Releases",
     "Strategy": "aggregation.strategies.strategy:Strategy",
     "Task": "training.task:Task",
     "UserError": "node.common.errors:UserError",
     "adapt": "jobs.own.api:adapt",
     "create_mesh": "node.creation.api:create_mesh",
-    "join_training": "training.client.join:join_training",
+    "join_training": "client.join:join_training",
     "load": "serving.open_model:load",
     "losses": "node.telemetry.run_summary:loss_table",
 }

@@ -86,7 +86,7 @@ UNTYPED = {
     "docs/notebook.md": "its model needs a chat template; tests/serving/test_notebook.py "
     "runs this page",
     "docs/your-program.md": "needs programs of one's own; tests/integration/test_own_programs.py "
-    "and tests/training/client/test_join_training.py have some",
+    "and tests/client/test_join_training.py have some",
     "docs/tasks.md": "needs a pretrained encoder; tests/training/tasks types these commands",
     "docs/statistics.md": "needs tables at several sites; tests/integration has some",
     "docs/dictionary.md": "needs an export; tests/tables/test_commands.py types these commands",

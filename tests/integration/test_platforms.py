@@ -11,11 +11,11 @@ import sys
 import psutil
 import pytest
 
+from shoal.client import ipc
 from shoal.node.common.atomic_files import write_durably
 from shoal.node.daemon import trainer_process
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.database import Database
-from shoal.training.client import ipc
 from tests.support.mesh import create_small_mesh
 from tests.support.processes import materialised_height, run_node, wait_until
 from tests.training.base_models import write_base

@@ -13,13 +13,13 @@ from shoal.aggregation.rules.exact import ExactRule
 from shoal.aggregation.rules.sliced import PARAMETERS_MIN
 from shoal.aggregation.rules.sliced_clear import ClearSlicedRule
 from shoal.aggregation.sliced.check import WRONG_SLICE
+from shoal.client.arrays import Diverged
 from shoal.gossip.delta import Delta
 from shoal.node.storage.audit import audit_all
 from shoal.node.storage.checkpoint_dirs import newest_checkpoint
 from shoal.node.storage.checkpoints import read_blobs
 from shoal.node.storage.genesis import load_genesis
 from shoal.node.verify.verify import verify_checkpoint
-from shoal.training.client.arrays import Diverged
 from tests.integration.test_exact_rounds import lab  # noqa: F401
 from tests.integration.test_harmful_members import shoal_command
 from tests.node.test_nat_relay import close_off

@@ -8,10 +8,10 @@ from shoal.node.common.errors import UserError
 from shoal.node.verify.verify import Proof
 from shoal.serving.answers import Origin
 from shoal.serving.serve_task import open_predictor
+from tests.client.models import CLASSIFIER, bert, saved, tokenizer
 from tests.node.certified import certified_in
 from tests.node.creation.test_user_models import with_lora
 from tests.support.fakes import fake
-from tests.training.client.models import CLASSIFIER, bert, saved, tokenizer
 
 pytestmark = pytest.mark.filterwarnings("ignore")
 

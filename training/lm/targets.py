@@ -8,8 +8,9 @@ from typing import Any
 import torch
 from torch.nn import functional
 
+from shoal.client.model_keys import ADAPTER_PREFIX
 from shoal.training.errors import TrainingError
-from shoal.training.models.config import ADAPTER_MATRICES, ADAPTER_PART, ADAPTER_PREFIX
+from shoal.training.models.config import ADAPTER_MATRICES, ADAPTER_PART
 from shoal.training.models.inspection import bypassed_layers, output_layer
 
 

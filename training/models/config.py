@@ -4,6 +4,7 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
+from shoal.client.model_keys import ADAPTER_PREFIX, LOCAL
 from shoal.training.base_size import KEY as BASE_SIZE
 from shoal.training.weight_names import OWN_NAME, QUANTIZATION
 
@@ -27,11 +28,6 @@ KEPT_TENSORS = "kept_tensors"
 MULTIMODAL = "shoal_multimodal"
 # Marks a model that only user programs can train.
 BY_PROGRAMS = "shoal_by_programs"
-# In such a model: the settings of the Transformers models inside a custom module, and the scales of
-# its LoRA adapters, by name. Joining programs are compared with them (client/compatibility.py).
-SUBMODELS, ADAPTER_SCALES = "shoal_submodels", "shoal_adapter_scales"
-# In such a model: the patterns of the tensors that stay at each member (client/local.py).
-LOCAL = "shoal_local"
 # Holds the name of the built-in task (tasks/), if the model is not a language model.
 BUILTIN_TASK = "shoal_kind"
 # Whether an NER model tags whole words (tasks/whole_words.py). Older meshes tag single tokens.
@@ -46,9 +42,8 @@ _OTHER_CODE = re.compile(
     r"auto_map|trust_remote_code|use_kernels|kernel_config|(?!cache_)\w*_implementation\w*"
 )
 _OF_FILES = ("_name_or_path", QUANTIZATION, OWN_NAME, BASE_SIZE, LOCAL)
-# The prefix that peft adds to the names of adapter tensors in files, and a part that it removes.
-ADAPTER_PREFIX = "base_model.model."
 ADAPTER_MATRICES = (".lora_A.weight", ".lora_B.weight")
+# The part of their names that peft removes in files.
 ADAPTER_PART = re.compile(r"(?<=\.lora_[AB])\.default(?=\.)|(?<=\.lora_embedding_[AB])\.default$")
 
 
@@ -130,14 +125,6 @@ def is_masked_lm(config: Mapping[str, Any]) -> bool:
     """Whether a configuration is for a masked language model, like BertForMaskedLM."""
     names = config.get("architectures")
     return isinstance(names, list) and any(str(name).endswith(MASKED_SUFFIX) for name in names)
-
-
-def is_statistic(tensor: str) -> bool:
-    """Whether a tensor of this name is a running statistic, as in BatchNorm.
-
-    Sparse deltas cannot carry these: a quantised and scaled update may make a variance negative.
-    """
-    return tensor.rpartition(".")[2] in ("running_mean", "running_var")
 
 
 def name_in_files(name: str) -> str:

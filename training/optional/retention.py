@@ -19,7 +19,7 @@ from pathlib import Path
 
 import torch
 
-from shoal.training.client.genesis_files import GenesisFiles
+from shoal.client.genesis_files import GenesisFiles
 from shoal.training.errors import TrainingError
 from shoal.training.models.flat_model import FlatModel
 

@@ -13,11 +13,12 @@ from torch.nn import functional
 from torch.nn.modules.batchnorm import _BatchNorm
 from torch.nn.utils.rnn import pad_sequence
 
+from shoal.client.model_keys import ADAPTER_PREFIX
 from shoal.training.data.examples import Example
 from shoal.training.device import to_device
 from shoal.training.errors import fall_back, task_errors
 from shoal.training.models.activation_cache import ActivationCache
-from shoal.training.models.config import ADAPTER_PREFIX, IGNORE_INDEX, KEPT_TENSORS
+from shoal.training.models.config import IGNORE_INDEX, KEPT_TENSORS
 from shoal.training.models.flat_model import FlatModel
 from shoal.training.models.inspection import (
     assuming_padding,

@@ -6,8 +6,9 @@ from typing import Any
 import torch
 from safetensors.torch import load_file
 
+from shoal.client.model_keys import ADAPTER_PREFIX
 from shoal.training.lora import Lora
-from shoal.training.models.config import ADAPTER_PREFIX, ADAPTER_WEIGHTS, name_in_files
+from shoal.training.models.config import ADAPTER_WEIGHTS, name_in_files
 from shoal.training.models.flat_model import shared_tensors
 from shoal.training.tasks.base import BuiltinTask
 from shoal.training.tasks.modules import module_of

@@ -11,6 +11,7 @@ import numpy as np
 import torch
 from numpy.random import default_rng
 
+from shoal.client.model_keys import ADAPTER_PREFIX
 from shoal.recipe.choose import for_task, with_head_step
 from shoal.recipe.next_round import dominant_label
 from shoal.recipe.recipe import ALIGNED, FIXED, PROBE, SEPARATE, STOCK
@@ -19,7 +20,7 @@ from shoal.training.data.examples import Example
 from shoal.training.errors import TrainingError, fall_back, task_errors
 from shoal.training.items import Item
 from shoal.training.models.build import seeded
-from shoal.training.models.config import ADAPTER_PREFIX, ADAPTER_WEIGHTS, KEPT_TENSORS
+from shoal.training.models.config import ADAPTER_WEIGHTS, KEPT_TENSORS
 from shoal.training.models.flat_model import shared_tensors
 from shoal.training.models.inspection import evaluating, input_of, layers_of
 from shoal.training.models.weights_file import load_weights

@@ -7,17 +7,13 @@ from typing import Any, NoReturn
 
 import torch
 
-from shoal.training.client.genesis_files import schema_of
+from shoal.client.genesis_files import saved_names
+from shoal.client.model_keys import ADAPTER_PREFIX
 from shoal.training.errors import TrainingError
 from shoal.training.lora import Lora
 from shoal.training.models.adapters import add_adapters
 from shoal.training.models.build import parsed_config
-from shoal.training.models.config import (
-    ADAPTER_PREFIX,
-    ADAPTER_WEIGHTS,
-    MODEL_WEIGHTS,
-    name_in_files,
-)
+from shoal.training.models.config import ADAPTER_WEIGHTS, MODEL_WEIGHTS, name_in_files
 from shoal.training.models.weights_file import load_weights
 from shoal.training.settings import Defaults, Machine
 from shoal.training.workload import Workload
@@ -66,7 +62,7 @@ class ProgramWorkload(Workload):
         )
         add_adapters(module, lora)
         genesis = json.loads((directory / "genesis.json").read_bytes())
-        shared = {each.name for each in schema_of(genesis).saved.tensors}
+        shared = {*saved_names(genesis)}
         tensors = {
             ADAPTER_PREFIX + name_in_files(name).removeprefix(ADAPTER_PREFIX): each
             for name, each in module.named_parameters(remove_duplicate=False)

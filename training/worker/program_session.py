@@ -16,10 +16,10 @@ from typing import Any, NoReturn, Self
 import numpy as np
 
 from shoal.aggregation.weighting.basis import Basis, Weight
+from shoal.client.ipc import ProgramServer
+from shoal.client.model_keys import is_statistic
 from shoal.compression.vectors import Array
-from shoal.training.client.ipc import ProgramServer
 from shoal.training.models.checkpoint_values import read_checkpoint
-from shoal.training.models.config import is_statistic
 from shoal.training.rounds import RoundOrder, RoundReport
 from shoal.training.scores import Score, ScreeningLoss
 from shoal.training.worker.command_loop import CommandLoop, Inbox, Outbox, queue_commands

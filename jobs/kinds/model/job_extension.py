@@ -5,6 +5,7 @@ from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from shoal.client.command import INTERRUPTED
 from shoal.jobs.advice import advice_for
 from shoal.jobs.core.places import owner, trained_rows
 from shoal.jobs.core.site import keep_outcome
@@ -16,7 +17,6 @@ from shoal.node.daemon.run_status import run_status
 from shoal.node.daemon.until_done import CHECK_S
 from shoal.node.telemetry.learning_state import ruin
 from shoal.node.telemetry.status_client import StatusReply, as_plain
-from shoal.training.client.command import INTERRUPTED
 
 # A program may exit a moment before the node learns that the run is complete.
 OWED_CHECKS = 4

@@ -15,6 +15,7 @@ from pathlib import Path
 
 import structlog
 
+from shoal.client.command import round_by_round
 from shoal.jobs.core.processes import exit_text, when_input_closes
 from shoal.jobs.core.site import OUTCOME_FILE, read_data_check
 from shoal.node.common.errors import UserError
@@ -25,7 +26,6 @@ from shoal.node.daemon.trainer_process import training_child
 from shoal.node.membership.identifier_choice import for_user_code
 from shoal.node.settings.node_settings import Settings, load_settings
 from shoal.node.storage.genesis import load_document
-from shoal.training.client.command import round_by_round
 from shoal.training.process import loading
 
 # How much of a program's error output is kept, for the cause of its failure.

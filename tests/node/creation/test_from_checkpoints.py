@@ -9,13 +9,13 @@ from safetensors.torch import load_file
 import shoal
 from shoal.cli.main import main
 from shoal.node.storage.genesis import load_genesis
+from tests.client.models import CLASSIFIER, bert, llama, saved
 from tests.node.certified import certified_in
 from tests.node.creation.test_user_models import (
     assert_same_function,
     causal,
     with_lora,
 )
-from tests.training.client.models import CLASSIFIER, bert, llama, saved
 
 pytestmark = pytest.mark.filterwarnings("ignore")
 

@@ -15,10 +15,10 @@ from shoal.node.storage.genesis import document_bytes, load_document, parse_docu
 from shoal.node.storage.history import as_compressed, history_of
 from shoal.node.verify.origin import HISTORY_FILE, Ancestor, guarantee_of
 from shoal.node.verify.verify import verify_checkpoint
+from tests.client.models import llama, saved
 from tests.jobs.test_consent import jobs, receive  # noqa: F401
 from tests.node.certified import certified_in
 from tests.node.fake_node import example_reply
-from tests.training.client.models import llama, saved
 
 pytestmark = pytest.mark.filterwarnings("ignore")
 EARLIER = Ancestor(mesh="ab" * 32, height=3, job="first", dataset="notes")

@@ -7,9 +7,9 @@ import torch
 from transformers import AutoModelForCausalLM
 
 import shoal
+from shoal.client.tensor_names import shared_tensors
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.genesis import load_genesis
-from shoal.training.client.tensor_names import shared_tensors
 from shoal.training.settings import WorkloadSettings
 from shoal.training.workloads import workload_of
 from tests.training.base_models import write_base

@@ -7,9 +7,9 @@ from safetensors.torch import save_file, save_model
 
 import shoal
 from shoal.node.storage.genesis import load_genesis
+from tests.client.fake_node import fake_node
+from tests.client.models import CLASSIFIER, bert, llama, saved, tokenizer
 from tests.node.certified import certified_in
-from tests.training.client.fake_node import fake_node
-from tests.training.client.models import CLASSIFIER, bert, llama, saved, tokenizer
 
 peft = pytest.importorskip("peft", reason="the extra `lora` is not installed")
 pytestmark = pytest.mark.filterwarnings("ignore")

@@ -12,9 +12,9 @@ from shoal.jobs.core.records import Accept, End, Start
 from shoal.jobs.sums.certificate import keep_certificate
 from shoal.node.common.errors import DAMAGED
 from tests.analysis.cohort import cohort, fitted
+from tests.client.models import llama, saved, tokenizer
 from tests.jobs.made_up import lone_site, proposal
 from tests.node.certified import certified_in
-from tests.training.client.models import llama, saved, tokenizer
 
 
 @pytest.fixture(autouse=True)

@@ -11,6 +11,7 @@ from pathlib import Path
 import numpy as np
 from safetensors.numpy import save_file
 
+from shoal.client.genesis_files import GenesisFiles
 from shoal.jobs.core.datasets import Dataset
 from shoal.jobs.core.processes import exit_text
 from shoal.node.common.errors import UserError
@@ -18,7 +19,6 @@ from shoal.node.membership.identifier_choice import for_user_code
 from shoal.node.storage.checkpoints import read_integers
 from shoal.node.storage.genesis import Genesis, load_document, parse_document
 from shoal.tables.table import Floats
-from shoal.training.client.genesis_files import GenesisFiles
 from shoal.training.optim.schedule import Schedule
 from shoal.training.rounds import RoundOrder
 from shoal.training.scores import Score

@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 import shoal
-from tests.training.client.fake_node import fake_node
+from tests.client.fake_node import fake_node
 
 MU, STEPS = 3.0, 4
 X = torch.linspace(-1, 1, 12).view(4, 3)

@@ -1,6 +1,6 @@
 """Train with an external command that reads one weights file and writes another.
 
-`shoal run DIRECTORY -- COMMAND...` starts `python -m shoal.training.client.command DIRECTORY
+`shoal run DIRECTORY -- COMMAND...` starts `python -m shoal.client.command DIRECTORY
 COMMAND...`, which runs the command once per round. In the command, {weights} and {result} stand for
 the two safetensors files, and {steps}, {learning_rate} and {proximal_mu} for the attributes of
 ArrayTraining with these names. {hyperparameters} stands for that attribute as JSON.
@@ -20,9 +20,8 @@ from numpy.typing import NDArray
 from safetensors import SafetensorError, deserialize
 from safetensors.numpy import save_file
 
-from shoal.training.client.arrays import ArrayTraining
-from shoal.training.client.genesis_files import as_array
-from shoal.training.errors import TrainingError
+from shoal.client.arrays import ArrayTraining
+from shoal.client.genesis_files import as_array
 
 INTERRUPTED = 130
 SETTINGS = ("steps", "learning_rate", "proximal_mu")
@@ -38,14 +37,14 @@ def main() -> int:
             train(mesh, command, Path(scratch))
     except KeyboardInterrupt:
         return INTERRUPTED
-    except (TrainingError, OSError, ValueError) as error:
+    except (OSError, ValueError) as error:
         print(f"error: {' '.join(str(error).split())}", file=sys.stderr)
         return 1
     return 0
 
 
 def train(mesh: ArrayTraining, command: Sequence[str], scratch: Path) -> None:
-    """Run the command once per round; raises TrainingError if it fails."""
+    """Run the command once per round; raises ValueError if it fails."""
     weights, result = scratch / "weights.safetensors", scratch / "result.safetensors"
     start = mesh.receive()
     while not mesh.done:
@@ -60,7 +59,7 @@ def train(mesh: ArrayTraining, command: Sequence[str], scratch: Path) -> None:
         argv = [placeholders.get(argument, argument) for argument in command]
         code = subprocess.run(argv).returncode
         if code or not result.is_file():
-            raise TrainingError(
+            raise ValueError(
                 f"the training command {argv[0]} exited with code {code}"
                 if code
                 else f"the training command {argv[0]} did not write the file {{result}}"
@@ -68,12 +67,10 @@ def train(mesh: ArrayTraining, command: Sequence[str], scratch: Path) -> None:
         try:
             trained = dict(deserialize(result.read_bytes()))  # type: ignore[no-untyped-call]
         except SafetensorError as error:
-            raise TrainingError(
-                f"the file {{result}} is not in safetensors format: {error}"
-            ) from None
+            raise ValueError(f"the file {{result}} is not in safetensors format: {error}") from None
         result.unlink()
         if missing := sorted(start.keys() - trained.keys()):
-            raise TrainingError(
+            raise ValueError(
                 f"the file {{result}} lacks the tensor {missing[0]}; save every tensor of "
                 f"{{weights}}"
             )
@@ -95,7 +92,7 @@ def _as_array(path: Path, name: str, tensor: dict[str, Any]) -> NDArray[Any]:
 
 def round_by_round(directory: Path, command: Sequence[str]) -> list[str]:
     """Return the arguments of the process that runs a command once per round."""
-    return [sys.executable, "-m", "shoal.training.client.command", str(directory), *command]
+    return [sys.executable, "-m", "shoal.client.command", str(directory), *command]
 
 
 @contextmanager

@@ -26,10 +26,10 @@ from weakref import WeakSet, WeakValueDictionary
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from shoal.training.client.dataset_size import checked_size
-from shoal.training.client.genesis_files import GenesisFiles
-from shoal.training.client.ipc import Channel, socket_path
-from shoal.training.client.local import Local, is_local, patterns_of, require_unshared
+from shoal.client.dataset_size import checked_size
+from shoal.client.genesis_files import GenesisFiles
+from shoal.client.ipc import Channel, socket_path
+from shoal.client.local import Local, is_local, patterns_of, require_unshared
 
 log = logging.getLogger("shoal")
 

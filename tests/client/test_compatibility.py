@@ -7,9 +7,9 @@ import torch
 import transformers
 
 import shoal
-from shoal.training.client.compatibility import check_compatible
-from tests.training.client.fake_node import fake_node
-from tests.training.client.models import CLASSIFIER, WORDS, bert, llama, saved, tokenizer
+from shoal.client.compatibility import check_compatible
+from tests.client.fake_node import fake_node
+from tests.client.models import CLASSIFIER, WORDS, bert, llama, saved, tokenizer
 
 peft = pytest.importorskip("peft", reason="the extra `lora` is not installed")
 pytestmark = pytest.mark.filterwarnings("ignore")

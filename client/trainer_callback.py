@@ -6,11 +6,11 @@ from typing import Any
 
 from transformers import TrainerCallback
 
-from shoal.training.client.dataset_size import checked_size, size_of
-from shoal.training.client.genesis_files import GenesisFiles
-from shoal.training.client.local import Local, patterns_of
-from shoal.training.client.modules import Measure, ModuleTraining
-from shoal.training.client.reference_model import align_reference
+from shoal.client.dataset_size import checked_size, size_of
+from shoal.client.genesis_files import GenesisFiles
+from shoal.client.local import Local, patterns_of
+from shoal.client.modules import Measure, ModuleTraining
+from shoal.client.reference_model import align_reference
 
 
 class MeshCallback(TrainerCallback):

@@ -2,7 +2,7 @@
 
 import re
 
-from shoal.training.models.config import ADAPTER_PREFIX
+from shoal.client.model_keys import ADAPTER_PREFIX
 
 # The parts that torch.compile, FSDP and activation checkpointing add to tensor names.
 WRAPPERS = re.compile(r"(^|(?<=\.))(_orig_mod|_fsdp_wrapped_module|_checkpoint_wrapped_module)\.")

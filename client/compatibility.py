@@ -16,13 +16,13 @@ from typing import Any
 
 import torch
 
-from shoal.training.client.arrays import log
-from shoal.training.client.base_model import changed_parameters, has_files, local_directory
-from shoal.training.client.genesis_files import GenesisFiles, schema_of
-from shoal.training.client.local import is_local
-from shoal.training.client.plain_names import plain_name
-from shoal.training.client.tensor_names import unwrapped
-from shoal.training.models.config import ADAPTER_SCALES, SUBMODELS
+from shoal.client.arrays import log
+from shoal.client.base_model import changed_parameters, has_files, local_directory
+from shoal.client.genesis_files import GenesisFiles, saved_names
+from shoal.client.local import is_local
+from shoal.client.model_keys import ADAPTER_SCALES, SUBMODELS
+from shoal.client.plain_names import plain_name
+from shoal.client.tensor_names import unwrapped
 
 # Settings that change what a model computes without changing the shapes of its tensors.
 SETTINGS = re.compile(
@@ -163,7 +163,7 @@ def _check_scales(actual: Mapping[str, float], expected: Mapping[str, float], ad
 
 
 def _shared_names(genesis: Mapping[str, Any]) -> set[str]:
-    return {plain_name(each.name) for each in schema_of(genesis).saved.tensors}
+    return {plain_name(each) for each in saved_names(genesis)}
 
 
 def _check_targets(scales: Mapping[str, float], genesis: Mapping[str, Any]) -> None:

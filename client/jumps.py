@@ -20,8 +20,8 @@ from typing import Any, cast
 
 import torch
 
-from shoal.training.client.arrays import log
-from shoal.training.client.hooks import Hook, remove_hooks, watch_optimizers
+from shoal.client.arrays import log
+from shoal.client.hooks import Hook, remove_hooks, watch_optimizers
 
 # The number of sampled values in all, and the minimum for each parameter.
 SAMPLES, SAMPLES_MIN = 1 << 13, 32

@@ -1,6 +1,7 @@
 """What a program reads from the genesis in its node's directory. Needs only NumPy."""
 
 import json
+import math
 import re
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -9,8 +10,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from shoal.gossip.schema import ModelSchema, TensorSchema
-from shoal.training.models.config import LOCAL
+from shoal.client.model_keys import LOCAL
 
 
 class GenesisFiles:
@@ -34,34 +34,40 @@ class GenesisFiles:
 
     def constants(self) -> dict[str, NDArray[Any]]:
         """Return the constants by name."""
-        if not self.document:
-            return {}
-        places = schema_of(self.document).constant_places()
-        return {tensor.name: self._read(tensor, place.start) for tensor, place in places}
+        return dict(self._read(range(self._weight_count, len(saved_names(self.document)))))
 
     def initial_weights(self) -> Iterator[tuple[str, NDArray[Any]]]:
         """Yield the weights that the mesh started from, by name."""
-        if self.document:
-            weights = schema_of(self.document).weights
-            for tensor, offset in zip(weights.tensors, weights.layout.offsets, strict=False):
-                yield tensor.name, self._read(tensor, 4 * int(offset))
+        return self._read(range(self._weight_count))
 
-    def _read(self, tensor: TensorSchema, start: int) -> NDArray[Any]:
-        data = np.fromfile(self.directory / "anchor.bin", np.uint8, tensor.nbytes, offset=start)
-        values = as_array(data.data, tensor.dtype or "I32")
-        assert values is not None, "NumPy can read every type of a schema"
-        if tensor.scale is not None:
-            values = np.ldexp(values.astype(np.float32), -tensor.scale)
-        return values.reshape(tensor.shape)
+    @property
+    def _weight_count(self) -> int:
+        return len(saved_names(self.document)) - int(self.document.get("constant_tensors", 0))
+
+    def _read(self, wanted: range) -> Iterator[tuple[str, NDArray[Any]]]:
+        """Yield some tensors of the anchor, whose layout gossip/schema.py defines."""
+        start = 0
+        for index, tensor in enumerate(self.document.get("schema", ())):
+            dtype = tensor.get("dtype", "I32")
+            size = math.prod(tensor["shape"]) * _item_bytes(dtype)
+            if index in wanted:
+                data = np.fromfile(self.directory / "anchor.bin", np.uint8, size, offset=start)
+                values = as_array(data.data, dtype)
+                assert values is not None, "NumPy can read every type of a schema"
+                if "fraction_bits" in tensor:
+                    values = np.ldexp(values.astype(np.float32), -tensor["fraction_bits"])
+                yield tensor["name"], values.reshape(tensor["shape"])
+            start += size + -size % 4
 
 
-def schema_of(document: Mapping[str, Any]) -> ModelSchema:
-    """Return the schema in a parsed genesis.json. Older ones have only weights."""
-    return ModelSchema.from_json(
-        document["schema"],
-        constants=document.get("constant_tensors", 0),
-        state=document.get("state_tensors", 0),
-    )
+def saved_names(document: Mapping[str, Any]) -> list[str]:
+    """Return the names of the weights and the constants in a parsed genesis.json."""
+    names = [tensor["name"] for tensor in document.get("schema", ())]
+    return names[: len(names) - document.get("state_tensors", 0)]
+
+
+def _item_bytes(dtype: str) -> int:
+    return 1 if dtype == "BOOL" else int(dtype.lstrip("BFIU")) // 8
 
 
 def as_array(data: bytes | memoryview, dtype: str) -> NDArray[Any] | None:

@@ -7,9 +7,9 @@ import torch
 import transformers
 
 import shoal
-from shoal.training.client.genesis_files import GenesisFiles
-from tests.training.client.fake_node import fake_node
-from tests.training.client.models import llama, saved, tokenizer
+from shoal.client.genesis_files import GenesisFiles
+from tests.client.fake_node import fake_node
+from tests.client.models import llama, saved, tokenizer
 
 peft, trl, datasets = map(pytest.importorskip, ("peft", "trl", "datasets"))
 pytestmark = pytest.mark.filterwarnings("ignore")

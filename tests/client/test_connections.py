@@ -8,8 +8,8 @@ import pytest
 import torch
 
 import shoal
-from shoal.training.client import arrays
-from tests.training.client.fake_node import fake_node
+from shoal.client import arrays
+from tests.client.fake_node import fake_node
 
 pytestmark = pytest.mark.timeout(60)
 WEIGHTS = {"weight": torch.ones(2, 3), "bias": torch.ones(2)}
@@ -59,7 +59,7 @@ def test_a_second_program_is_told_why_it_waits(tmp_path, caplog, monkeypatch):
 
 
 def test_a_program_is_told_that_its_node_sends_no_weights(tmp_path, caplog, monkeypatch):
-    from shoal.training.client.ipc import ProgramServer
+    from shoal.client.ipc import ProgramServer
 
     monkeypatch.setattr(arrays, "WARN_IDLE_AFTER_S", 0.05)
     server = ProgramServer(tmp_path, {"tensors": [["bias", [2]]]}, 2)

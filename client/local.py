@@ -4,7 +4,7 @@ from collections.abc import Collection, Iterable
 from difflib import get_close_matches
 from fnmatch import fnmatchcase
 
-from shoal.training.client.plain_names import plain_name
+from shoal.client.plain_names import plain_name
 
 Local = str | Iterable[str]
 SUGGESTIONS = 3

@@ -13,9 +13,9 @@ from typing import Any
 import torch
 from torch.optim import Optimizer
 
-from shoal.training.client.arrays import log
-from shoal.training.client.hooks import remove_hooks, watch_optimizers
-from shoal.training.client.ranks import is_sharded
+from shoal.client.arrays import log
+from shoal.client.hooks import remove_hooks, watch_optimizers
+from shoal.client.ranks import is_sharded
 
 Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 

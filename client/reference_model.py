@@ -10,11 +10,11 @@ from typing import Any
 
 import torch
 
-from shoal.training.client.arrays import log
-from shoal.training.client.genesis_files import GenesisFiles
-from shoal.training.client.plain_names import plain_name
-from shoal.training.client.ranks import Ranks, is_sharded
-from shoal.training.client.tensor_names import named_tensors
+from shoal.client.arrays import log
+from shoal.client.genesis_files import GenesisFiles
+from shoal.client.plain_names import plain_name
+from shoal.client.ranks import Ranks, is_sharded
+from shoal.client.tensor_names import named_tensors
 
 # The name of the adapter that TRL uses as the reference.
 REFERENCE_ADAPTER = "ref"

@@ -8,8 +8,8 @@ from torch.utils.data import DataLoader, SubsetRandomSampler
 
 import shoal
 from shoal.aggregation.weighting.basis import Basis
-from shoal.training.client.dataset_size import size_of
-from tests.training.client.fake_node import fake_node
+from shoal.client.dataset_size import size_of
+from tests.client.fake_node import fake_node
 
 
 class Model(nn.Linear):

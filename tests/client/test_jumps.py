@@ -10,7 +10,7 @@ from torch.optim.swa_utils import AveragedModel
 from torch.utils.data import DataLoader
 
 import shoal
-from tests.training.client.fake_node import OTHERS, fake_node
+from tests.client.fake_node import OTHERS, fake_node
 
 RATE, STEPS = 0.01, 4
 

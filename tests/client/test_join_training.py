@@ -13,10 +13,9 @@ import torch
 from numpy.testing import assert_allclose
 
 import shoal
-from shoal.training.client import command as file_program
-from shoal.training.client.arrays import ArrayTraining, Diverged
-from shoal.training.client.tensor_names import shared_tensors
-from shoal.training.errors import TrainingError
+from shoal.client import command as file_program
+from shoal.client.arrays import ArrayTraining, Diverged
+from shoal.client.tensor_names import shared_tensors
 from shoal.training.rounds import RoundOrder
 from shoal.training.worker.program_session import ProgramConfig, ProgramSession
 
@@ -216,9 +215,9 @@ def test_a_command_reads_one_file_and_writes_another(
 
 def test_a_command_that_fails_is_named(session: ProgramSession, tmp_path: Path) -> None:
     with rounds(session, 1), ArrayTraining(tmp_path) as mesh:
-        with pytest.raises(TrainingError, match="false exited with code 1"):
+        with pytest.raises(ValueError, match="false exited with code 1"):
             file_program.train(mesh, ["false"], tmp_path)
-        with pytest.raises(TrainingError, match=r"true did not write the file \{result\}"):
+        with pytest.raises(ValueError, match=r"true did not write the file \{result\}"):
             file_program.train(mesh, ["true"], tmp_path)
         mesh.send(mesh.receive())
         mesh.receive()

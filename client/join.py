@@ -5,18 +5,18 @@ from pathlib import Path
 from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any, overload
 
-from shoal.training.client.arrays import ArrayTraining, MeasureArrays
-from shoal.training.client.local import Local
+from shoal.client.arrays import ArrayTraining, MeasureArrays
+from shoal.client.local import Local
 
 if TYPE_CHECKING:
     from torch.nn import Module
 
-    from shoal.training.client.modules import Measure, ModuleTraining
+    from shoal.client.modules import Measure, ModuleTraining
 else:
     # An alias is evaluated on demand, so `inspect.signature` works and imports nothing.
     type Module = resolve_name("torch.nn:Module")
-    type Measure = resolve_name("shoal.training.client.modules:Measure")
-    type ModuleTraining = resolve_name("shoal.training.client.modules:ModuleTraining")
+    type Measure = resolve_name("shoal.client.modules:Measure")
+    type ModuleTraining = resolve_name("shoal.client.modules:ModuleTraining")
 
 
 @overload
@@ -74,7 +74,7 @@ def join_training(
     """
     if module is None:
         return ArrayTraining(directory, measure, local=local, dataset_size=dataset_size)
-    from shoal.training.client.modules import ModuleTraining
+    from shoal.client.modules import ModuleTraining
 
     return ModuleTraining(
         directory, module, measure, processor, local=local, dataset_size=dataset_size

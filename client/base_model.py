@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from safetensors import safe_open
 
-from shoal.training.client.plain_names import plain_name
+from shoal.client.plain_names import plain_name
 
 # A model may be held in bfloat16, whatever the type in its files.
 RTOL, ATOL = torch.finfo(torch.bfloat16).eps, 1e-6

@@ -6,10 +6,10 @@ from typing import Any
 import torch
 from numpy.typing import NDArray
 
-from shoal.training.client.arrays import log
-from shoal.training.client.local import is_local
-from shoal.training.client.ranks import Ranks, gathered
-from shoal.training.client.tensor_names import matching_tensors
+from shoal.client.arrays import log
+from shoal.client.local import is_local
+from shoal.client.ranks import Ranks, gathered
+from shoal.client.tensor_names import matching_tensors
 
 
 def load_constants(

@@ -5,8 +5,8 @@ from typing import Any
 
 import torch
 
-from shoal.training.client.local import is_local
-from shoal.training.client.plain_names import WRAPPERS, plain_name
+from shoal.client.local import is_local
+from shoal.client.plain_names import WRAPPERS, plain_name
 
 _PARALLEL_TYPES = (torch.nn.DataParallel, torch.nn.parallel.DistributedDataParallel)
 

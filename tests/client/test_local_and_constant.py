@@ -8,9 +8,9 @@ import torch
 from torch import nn
 
 import shoal
-from shoal.training.client.genesis_files import GenesisFiles
-from tests.training.client.fake_node import OTHERS, fake_node
-from tests.training.client.models import CLASSIFIER, bert
+from shoal.client.genesis_files import GenesisFiles
+from tests.client.fake_node import OTHERS, fake_node
+from tests.client.models import CLASSIFIER, bert
 
 
 def node_of(node, **settings):

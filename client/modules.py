@@ -18,17 +18,17 @@ import torch
 from numpy.typing import NDArray
 from torch.utils.hooks import RemovableHandle
 
-from shoal.training.client.arrays import ArrayTraining, log, supersede
-from shoal.training.client.compatibility import check_compatible
-from shoal.training.client.constants import load_constants
-from shoal.training.client.genesis_files import GenesisFiles
-from shoal.training.client.hooks import Hook
-from shoal.training.client.jumps import JumpDetector
-from shoal.training.client.local import Local, patterns_of, require_matches
-from shoal.training.client.proximal import ProximalTerm
-from shoal.training.client.ranks import Ranks, gathered
-from shoal.training.client.tensor_names import named_tensors, saved_name, shared_tensors
-from shoal.training.models.config import is_statistic
+from shoal.client.arrays import ArrayTraining, log, supersede
+from shoal.client.compatibility import check_compatible
+from shoal.client.constants import load_constants
+from shoal.client.genesis_files import GenesisFiles
+from shoal.client.hooks import Hook
+from shoal.client.jumps import JumpDetector
+from shoal.client.local import Local, patterns_of, require_matches
+from shoal.client.model_keys import is_statistic
+from shoal.client.proximal import ProximalTerm
+from shoal.client.ranks import Ranks, gathered
+from shoal.client.tensor_names import named_tensors, saved_name, shared_tensors
 
 # The number of exchanges that are timed, the fraction of a round above which they are too costly,
 # and the fraction to aim for.

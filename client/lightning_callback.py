@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from shoal.training.client.dataset_size import checked_size, size_of
-from shoal.training.client.local import Local, patterns_of
-from shoal.training.client.modules import Measure, ModuleTraining
+from shoal.client.dataset_size import checked_size, size_of
+from shoal.client.local import Local, patterns_of
+from shoal.client.modules import Measure, ModuleTraining
 
 # Lightning has two package names, and a Trainer accepts only callbacks from its own package.
 if TYPE_CHECKING or "lightning" in sys.modules or "pytorch_lightning" not in sys.modules:
