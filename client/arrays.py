@@ -9,6 +9,8 @@
 ipc.py implements the node's side and describes the protocol.
 """
 
+from __future__ import annotations
+
 import logging
 import math
 import mmap
@@ -28,7 +30,7 @@ from numpy.typing import ArrayLike, NDArray
 
 from shoal.client.dataset_size import checked_size
 from shoal.client.genesis_files import GenesisFiles
-from shoal.client.ipc import Channel, socket_path
+from shoal.client.ipc import PROTOCOL, Channel, socket_path
 from shoal.client.local import Local, is_local, patterns_of, require_unshared
 
 log = logging.getLogger("shoal")
@@ -305,6 +307,14 @@ class ArrayTraining(AbstractContextManager["ArrayTraining"]):
                     self._directory,
                 )
             time.sleep(RETRY_S)
+        if (protocol := hello.get("protocol", 1)) != PROTOCOL:
+            os.close(channel.descriptors.pop())
+            channel.close()
+            raise ValueError(
+                f"the node in {self._directory} uses version {protocol} of the protocol for "
+                f"programs, but this client uses version {PROTOCOL}; install both from the same "
+                "release of Shoal"
+            )
         with open(channel.descriptors.pop(), "r+b") as file:
             vector = np.frombuffer(mmap.mmap(file.fileno(), 0), np.float32)
         self.has_weights, self.shared = False, {}

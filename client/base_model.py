@@ -1,5 +1,7 @@
 """Compare the frozen weights under a program's adapters with the base model of a mesh."""
 
+from __future__ import annotations
+
 import hashlib
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
@@ -7,7 +9,6 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from safetensors import safe_open
 
 from shoal.client.plain_names import plain_name
 
@@ -32,9 +33,12 @@ def has_files(directory: Path, digests: Mapping[str, str]) -> bool:
     """Return whether a directory has files with these names and SHA-256 digests."""
     try:
         for name, digest in digests.items():
+            found = hashlib.sha256()
             with (directory / name).open("rb") as file:
-                if hashlib.file_digest(file, "sha256").hexdigest() != digest:
-                    return False
+                while piece := file.read(PIECE_VALUES):
+                    found.update(piece)
+            if found.hexdigest() != digest:
+                return False
     except OSError:
         return False
     return True
@@ -45,6 +49,8 @@ def changed_parameters(model: Any, directory: Path, files: Collection[str]) -> I
 
     Quantised and sharded parameters, and those that the files name differently, are skipped.
     """
+    from safetensors import safe_open
+
     prefix = f"{model.base_model_prefix}."
     frozen = {
         plain_name(name).replace(".base_layer.", ".").removeprefix(prefix): (name, each)

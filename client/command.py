@@ -6,6 +6,8 @@ the two safetensors files, and {steps}, {learning_rate} and {proximal_mu} for th
 ArrayTraining with these names. {hyperparameters} stands for that attribute as JSON.
 """
 
+from __future__ import annotations
+
 import json
 import signal
 import subprocess

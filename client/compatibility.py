@@ -5,10 +5,11 @@ embedding for tokens, and adapters fit only one scale and one base model. The me
 comparison comes from the genesis in the node's directory.
 """
 
+from __future__ import annotations
+
 import json
 import math
 import re
-import tomllib
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -30,6 +31,8 @@ SETTINGS = re.compile(
     r"|hidden_act|hidden_activation|activation|activation_function|position_embedding_type"
     r"|rope_parameters|scale_embedding|is_decoder"
 )
+# `base` in node.toml, in either kind of quotes. Python 3.10 has no parser for TOML.
+BASE_SETTING = re.compile(r"""^\s*(?:train\.)?base\s*=\s*("(?:[^"\\]|\\.)*"|'([^']+)')""", re.M)
 # Tokenizers with one vocabulary may still differ in how they normalise and split text.
 PROBE = " The Café's 12 naïve READERS paid $3.50, didn't they?"
 
@@ -182,10 +185,10 @@ def _check_base(model: Any, genesis: Mapping[str, Any], node: Path, local: Seque
     name, files = genesis["lora"]["base"], genesis["lora"]["base_files"]
     source = local_directory(model.name_or_path)
     candidates = [source]
-    with suppress(OSError, KeyError, ValueError):
+    with suppress(OSError, ValueError):
         # The model may have been loaded from another copy of the same weights.
-        settings = tomllib.loads((node / "node.toml").read_text(encoding="utf-8-sig"))
-        candidates.append(node / settings["train"]["base"])
+        if found := BASE_SETTING.search((node / "node.toml").read_text(encoding="utf-8-sig")):
+            candidates.append(node / (found[2] or json.loads(found[1])))
     base = next((each for each in candidates if each and has_files(each, files)), None)
     if base is not None:
         shared = _shared_names(genesis)

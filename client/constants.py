@@ -1,5 +1,7 @@
 """Give a joining module the mesh's constants, such as masks and tables of indices."""
 
+from __future__ import annotations
+
 from collections.abc import Mapping, Sequence
 from typing import Any
 

@@ -1,5 +1,7 @@
 """The number of examples that a program trains on, which is its weight in an exact round."""
 
+from __future__ import annotations
+
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
@@ -29,5 +31,5 @@ def size_of(loader: Any) -> int | None:
     try:
         # SubsetRandomSampler uses only a part of the dataset.
         return len(getattr(loader.sampler, "indices", loader.dataset)) or None
-    except AttributeError, TypeError:
+    except (AttributeError, TypeError):
         return None

@@ -1,5 +1,7 @@
 """What a program reads from the genesis in its node's directory. Needs only NumPy."""
 
+from __future__ import annotations
+
 import json
 import math
 import re

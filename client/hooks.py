@@ -1,5 +1,7 @@
 """Hooks on a user's module and optimisers, which neither copy nor keep alive what they call."""
 
+from __future__ import annotations
+
 import weakref
 from collections.abc import Callable
 from typing import Any

@@ -8,7 +8,7 @@ file at a time:
 | the node sends | the program replies |
 |---|---|
 | `hello`: `tensors` (names and shapes in file order), `frozen` (how many at the end), | |
-| `proximal_mu`, `averages_statistics` | |
+| `proximal_mu`, `averages_statistics`, `protocol` | |
 | `train`: `steps`, `learning_rate` | `trained`: `steps`, `examples`, `dataset_size`, `loss`, |
 | | `metrics`; weights in the file |
 | `warn`: `text` for the program's log | |
@@ -18,6 +18,8 @@ file at a time:
 
 `ProgramServer` is the node's side, and arrays.py implements the program's side.
 """
+
+from __future__ import annotations
 
 import json
 import mmap
@@ -31,6 +33,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+# Raise it with every change of the messages, since clients are installed separately from nodes.
+PROTOCOL = 2
 SOCKET = "program.sock"
 LINE_BYTES_MAX = 1 << 20
 # Only Linux has this directory.
@@ -108,7 +112,7 @@ class ProgramServer:
 
     def __init__(self, directory: Path, hello: Mapping[str, Any], parameters: int) -> None:
         """`hello` has the fields of the first message. Replaces an existing socket."""
-        self._hello = hello
+        self._hello = {"protocol": PROTOCOL, **hello}
         shared = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
         self._file = tempfile.TemporaryFile(prefix="shoal-", dir=shared)  # noqa: SIM115
         self._file.truncate(4 * parameters)

@@ -1,22 +1,34 @@
 """`shoal.join_training`, which imports torch only if it is given a module."""
 
+from __future__ import annotations
+
 from collections.abc import Callable, Mapping
+from importlib import import_module
 from pathlib import Path
-from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any, overload
 
 from shoal.client.arrays import ArrayTraining, MeasureArrays
 from shoal.client.local import Local
 
-if TYPE_CHECKING:
-    from torch.nn import Module
 
-    from shoal.client.modules import Measure, ModuleTraining
+class _Lazy:
+    """A module that is imported on first use, so that `typing.get_type_hints` finds its names."""
+
+    def __init__(self, module: str) -> None:
+        self._module = module
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_"):
+            raise AttributeError(name)
+        return getattr(import_module(self._module), name)
+
+
+if TYPE_CHECKING:
+    from torch import nn
+
+    from shoal.client import modules
 else:
-    # An alias is evaluated on demand, so `inspect.signature` works and imports nothing.
-    type Module = resolve_name("torch.nn:Module")
-    type Measure = resolve_name("shoal.client.modules:Measure")
-    type ModuleTraining = resolve_name("shoal.client.modules:ModuleTraining")
+    nn, modules = _Lazy("torch.nn"), _Lazy("shoal.client.modules")
 
 
 @overload
@@ -32,24 +44,24 @@ def join_training(
 @overload
 def join_training(
     directory: str | Path,
-    module: Module,
-    measure: Measure | None = None,
+    module: nn.Module,
+    measure: modules.Measure | None = None,
     *,
     processor: Any = None,
     local: Local = (),
     dataset_size: int | None = None,
-) -> ModuleTraining: ...
+) -> modules.ModuleTraining: ...
 
 
 def join_training(
     directory: str | Path,
-    module: Module | None = None,
+    module: nn.Module | None = None,
     measure: Callable[[Any], float | Mapping[str, float]] | None = None,
     *,
     processor: Any = None,
     local: Local = (),
     dataset_size: int | None = None,
-) -> ArrayTraining | ModuleTraining:
+) -> ArrayTraining | modules.ModuleTraining:
     """Connect your own training loop to a node. Use the result as a context manager.
 
     `directory` is the directory of a node that has `program = true` under `[train]`. The node may
@@ -74,8 +86,6 @@ def join_training(
     """
     if module is None:
         return ArrayTraining(directory, measure, local=local, dataset_size=dataset_size)
-    from shoal.client.modules import ModuleTraining
-
-    return ModuleTraining(
+    return modules.ModuleTraining(
         directory, module, measure, processor, local=local, dataset_size=dataset_size
     )

@@ -12,6 +12,8 @@ A module may also hold a moving average or a target network, which the program u
 rule. Such a parameter gets no gradient and has the shape of a trainable one, and may change freely.
 """
 
+from __future__ import annotations
+
 import weakref
 from collections import Counter
 from collections.abc import Callable, Mapping

@@ -1,5 +1,7 @@
 """A callback that connects a Lightning Trainer to a mesh."""
 
+from __future__ import annotations
+
 import sys
 from collections.abc import Mapping
 from pathlib import Path
@@ -101,6 +103,6 @@ def _batch_size(batch: Any, loader: Any) -> int:
         return len(batch)
     try:
         return extract_batch_size(batch)
-    except MisconfigurationException, RecursionError:
+    except (MisconfigurationException, RecursionError):
         # The batch has no tensors.
         return getattr(loader, "batch_size", None) or 0

@@ -1,5 +1,7 @@
 """The patterns in `local=`, which name the tensors that stay at each member."""
 
+from __future__ import annotations
+
 from collections.abc import Collection, Iterable
 from difflib import get_close_matches
 from fnmatch import fnmatchcase

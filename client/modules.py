@@ -4,6 +4,8 @@ Under `torchrun`, every process calls `step`. Rank 0 communicates with the node,
 torch.distributed distributes the weights, whether they are replicated (DDP) or sharded (FSDP2).
 """
 
+from __future__ import annotations
+
 import math
 import time
 from collections.abc import Callable, Mapping

@@ -1,5 +1,7 @@
 """Tensor names without the parts that wrappers and PEFT add."""
 
+from __future__ import annotations
+
 import re
 
 from shoal.client.model_keys import ADAPTER_PREFIX

@@ -5,6 +5,8 @@ gradient is added just before an optimiser uses the gradients, so it counts once
 many batches were accumulated, and is neither clipped nor noised with them.
 """
 
+from __future__ import annotations
+
 import weakref
 from collections.abc import Callable, Iterable
 from functools import partial

@@ -1,10 +1,15 @@
 """The processes of one program under `torchrun`. Without it, there is only the first one."""
 
+from __future__ import annotations
+
 from collections.abc import Callable
 from datetime import timedelta
+from typing import TypeVar
 
 import torch
 from torch import distributed
+
+T = TypeVar("T")
 
 
 class Ranks:
@@ -16,7 +21,7 @@ class Ranks:
         self.is_first = not self.is_distributed or distributed.get_rank() == 0
         self._group = _new_group() if self.is_distributed else None
 
-    def on_first[T](self, action: Callable[[], T]) -> T:
+    def on_first(self, action: Callable[[], T]) -> T:
         """Run an action in the first process, and return its result or raise its error in all."""
         if not self.is_distributed:
             return action()

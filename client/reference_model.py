@@ -4,6 +4,8 @@ TRL copies its reference from the program's model before the callback loads the 
 members need the same reference, whenever they join, or they would optimise different objectives.
 """
 
+from __future__ import annotations
+
 from collections.abc import Mapping
 from copy import copy
 from typing import Any

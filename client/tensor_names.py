@@ -1,5 +1,7 @@
 """Match a module's tensors to those of a mesh, whatever wraps the module."""
 
+from __future__ import annotations
+
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 

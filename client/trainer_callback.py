@@ -1,5 +1,7 @@
 """A callback that connects a Transformers Trainer, or a subclass of it, to a mesh."""
 
+from __future__ import annotations
+
 import inspect
 from pathlib import Path
 from typing import Any

@@ -70,4 +70,4 @@ def test_reading_a_signature_imports_no_pytorch():
         "assert 'torch' not in sys.modules"
     )
     printed = subprocess.check_output([sys.executable, "-c", code], text=True)
-    assert re.search(r"module: (\S+\.)?Module \| None = None", printed)
+    assert re.search(r"module: '(\S+\.)?Module \| None' = None", printed)

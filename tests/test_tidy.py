@@ -547,7 +547,7 @@ def test_no_work_is_left_for_later(path: Path) -> None:
 # Nobody has published these names on an index. Whoever takes them there could run code on the
 # machines of those who install them by name.
 BY_NAME = re.compile(
-    r"""\b(?:pip|pipx|uv|uvx|poetry)\b[^`\n]*?[ '"]shoal(?:-follower)?(?![\w./@-])"""
+    r"""\b(?:pip|pipx|uv|uvx|poetry)\b[^`\n]*?[ '"]shoal(?:-follower|-client)?(?![\w./@-])"""
     r"""|['"`]shoal\[[a-z]|^dependencies = .*["']shoal\b(?!-)""",
     re.MULTILINE,
 )

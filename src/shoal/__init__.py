@@ -8,6 +8,9 @@ custom data, and `shoal.Strategy` to combine the members' updates in your own wa
 `shoal.Releases` signs their models into names, and `shoal.adapt` fits one to a site's own data.
 """
 
+from __future__ import annotations
+
+from importlib.util import find_spec
 from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any
 
@@ -65,4 +68,9 @@ def __getattr__(name: str) -> Any:
     # Imported lazily, so that commands such as `shoal status` do not load torch.
     if name not in _MODULES:
         raise AttributeError(f"module 'shoal' has no attribute {name!r}")
+    if find_spec(f"shoal.{_MODULES[name].partition('.')[0]}") is None:
+        raise ImportError(
+            f"shoal.{name} needs the full package, but this environment has only shoal-client, "
+            "which provides join_training and the callbacks; use the environment of your node"
+        )
     return resolve_name(f"shoal.{_MODULES[name]}")
