@@ -18,7 +18,7 @@ import os
 import socket
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, MutableMapping
 from contextlib import AbstractContextManager, suppress
 from functools import cached_property
 from pathlib import Path
@@ -28,10 +28,13 @@ from weakref import WeakSet, WeakValueDictionary
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
+from shoal.client.constant_changes import ConstantChanges
 from shoal.client.dataset_size import checked_size
 from shoal.client.genesis_files import GenesisFiles
 from shoal.client.ipc import PROTOCOL, Channel, socket_path
 from shoal.client.local import Local, is_local, patterns_of, require_unshared
+from shoal.client.progress import Participant, Progress
+from shoal.client.site_state import SiteState
 
 log = logging.getLogger("shoal")
 
@@ -69,7 +72,7 @@ class Diverged(ValueError):
     """The node rejected the weights, for example as not finite, or the run has failed."""
 
 
-class ArrayTraining(AbstractContextManager["ArrayTraining"]):
+class ArrayTraining(Participant, AbstractContextManager["ArrayTraining"]):
     """Exchanges weights with a mesh as NumPy arrays, for training in any framework.
 
     Returned by `shoal.join_training` when it is given no module. Alternate `receive` and `send`
@@ -95,8 +98,19 @@ class ArrayTraining(AbstractContextManager["ArrayTraining"]):
             )
         self.steps = 1
         """The number of local steps that the mesh expects before the next `send`."""
-        self.done = False
-        """Whether the run has reached its end. It may be extended later."""
+        self._is_done = False
+        # What came with the newest weights.
+        self.progress: Progress | None = None
+        self.site_state = SiteState(self._directory)
+        # The file for the state after this round, and whether the program may still change that.
+        self._state_file, self._may_amend = "", False
+        # Whether the state was replaced since this was last reset.
+        self.has_loaded_state = False
+        self._has_received = False
+        # The dictionaries that the program last received and sent.
+        self._lent: list[Mapping[str, Any]] = []
+        # Lets the node tell a restart of the program from a new connection.
+        self._id = os.urandom(8).hex()
         # The weights in shared memory, by name.
         self.shared: dict[str, NDArray[np.float32]] = {}
         # The tensors that the mesh does not train. The node discards changes to them.
@@ -123,6 +137,40 @@ class ArrayTraining(AbstractContextManager["ArrayTraining"]):
 
     def __exit__(self, *exception: object) -> None:
         self.close()
+
+    @property
+    def done(self) -> bool:
+        """Whether the run has reached its end. After `send`, this waits until that is known.
+
+        At the end, the dictionaries of the last `receive` and `send` get the mesh's final weights.
+        Raises Diverged like `receive`. If the run is extended later, `receive` continues it.
+        """
+        if not (self._is_done or self._is_closed):
+            self.await_weights()
+            if self._is_done:
+                self._return_final_weights()
+        return self._is_done
+
+    @property
+    def state(self) -> dict[Any, Any]:
+        """Your own arrays, tensors and JSON values, which `send` saves at this site.
+
+        Whenever a round begins, this holds what it held after the round before, also after a crash
+        or a restore.
+        """
+        self._progress()
+        return self.site_state.values
+
+    def _progress(self) -> Progress:
+        if self.progress is None:
+            self.await_weights()
+        assert self.progress is not None, "it comes with all weights"
+        return self.progress
+
+    @cached_property
+    def _constant_changes(self) -> ConstantChanges:
+        shared = {name: it for name, it in self.constants.items() if not is_local(name, self.local)}
+        return ConstantChanges(shared)
 
     @cached_property
     def constants(self) -> dict[str, NDArray[Any]]:
@@ -153,7 +201,20 @@ class ArrayTraining(AbstractContextManager["ArrayTraining"]):
         ended with a clearly worse model than it began with.
         """
         self.await_weights()
+        if not self._has_received and self.has_weights:
+            self.site_state.save_initial()
+        weights = self._copied_weights()
+        self._lent, self._has_received = [weights], True
+        return weights
+
+    def _copied_weights(self) -> dict[str, NDArray[np.float32]]:
         return {name: values.copy() for name, values in self.shared.items()}
+
+    def _return_final_weights(self) -> None:
+        """Make the variables of a loop that has just ended hold the shared model."""
+        for each in self._lent:
+            if isinstance(each, MutableMapping):
+                each.update(self._copied_weights())
 
     def send(
         self,
@@ -168,7 +229,7 @@ class ArrayTraining(AbstractContextManager["ArrayTraining"]):
 
         `steps` and `examples` count that training, `loss` is its mean loss, and `metrics` has other
         values to display, by name. Raises ValueError if the names or shapes differ from the mesh's.
-        Constants and local tensors are ignored. In exact rounds, `examples=0` has no weight.
+        Constants and local tensors are not sent. In exact rounds, `examples=0` has no weight.
         """
         unknown = weights.keys() - self.shared.keys()
         unknown = {n for n in unknown if not is_local(n, self.local) and n not in self.constants}
@@ -187,12 +248,17 @@ class ArrayTraining(AbstractContextManager["ArrayTraining"]):
                 )
             if self.has_weights:
                 values[...] = array
+        if others := weights.keys() - self.shared.keys():
+            for name in sorted(others & self._constant_changes.watched.keys()):
+                self._constant_changes.check(name, np.asarray(weights[name]))
         if mu := self.settings["proximal_mu"]:
             self._warn_unless_read(
                 "proximal_mu",
                 f"the mesh uses FedProx, which adds {mu:g} * (w - received) to each gradient",
             )
+        self._lent, may_amend = [*self._lent[:1], weights], self.has_weights
         self.hand_over(steps=steps, examples=examples, loss=loss, metrics=metrics or {})
+        self._may_amend |= may_amend
 
     def await_weights(self) -> bool:
         """Wait until `shared` holds the next or the final weights; returns whether they are new."""
@@ -203,7 +269,8 @@ class ArrayTraining(AbstractContextManager["ArrayTraining"]):
             )
         if self.has_weights:
             return False
-        while not self.has_weights and (not self.done or self._channel.peek()):
+        self._amend_state()
+        while not self.has_weights and (not self._is_done or self._channel.peek()):
             if not self._channel.poll(WARN_IDLE_AFTER_S):
                 log.warning(
                     "waiting for weights from the node; `shoal status %s` shows what it is doing",
@@ -218,18 +285,36 @@ class ArrayTraining(AbstractContextManager["ArrayTraining"]):
                     self._channel = self._connect()
                 case {"word": "train", "steps": steps} as message:
                     self._set_learning_rate(message.get("learning_rate"))
-                    self.steps, self.done, self.has_weights = int(steps), False, True
+                    self._follow(message)
+                    self.steps, self._is_done, self.has_weights = int(steps), False, True
                 case {"word": "measure"}:
                     values = self._evaluate()
                     self._channel.send("measured", values=values, dataset_size=self._dataset_size)
-                case {"word": "done"} if not self.done:
-                    self.done = True
+                case {"word": "done"} as message if not self._is_done:
+                    self._follow(message)
+                    self._is_done = True
                     return True
                 case {"word": "warn", "text": text}:
                     log.warning("%s", text)
                 case {"word": "refused", "why": reason}:
                     raise Diverged(reason)
         return self.has_weights
+
+    def _follow(self, message: Mapping[str, Any]) -> None:
+        """Take the progress and the state that belong to new weights."""
+        self.progress = Progress(**message.get("progress", {}))
+        self.has_loaded_state |= self.site_state.load(message.get("load"))
+        self._state_file = message.get("save", "")
+
+    def _amend_state(self) -> None:
+        """Save what the program has changed since `send`, which belongs to the same round."""
+        may_amend, self._may_amend = self._may_amend, False
+        if may_amend and self.site_state.save(self._state_file) and "state" not in self._noticed:
+            self._noticed.add("state")
+            log.warning(
+                "mesh.state was changed after `send`, and a crash at that moment would lose the "
+                "change; update the state before you call `send`"
+            )
 
     def hand_over(
         self, *, steps: int, examples: int | None, loss: float | None, metrics: Mapping[str, Any]
@@ -239,9 +324,11 @@ class ArrayTraining(AbstractContextManager["ArrayTraining"]):
         if not self.has_weights:
             # The run has ended or the node has restarted, so these weights are not needed.
             return
+        self.site_state.save(self._state_file)
         self.has_weights = False
         self._channel.send(
             "trained",
+            program=self._id,
             steps=int(steps),
             examples=examples,
             dataset_size=self._dataset_size,

@@ -9,12 +9,14 @@ file at a time:
 |---|---|
 | `hello`: `tensors` (names and shapes in file order), `frozen` (how many at the end), | |
 | `proximal_mu`, `averages_statistics`, `protocol` | |
-| `train`: `steps`, `learning_rate` | `trained`: `steps`, `examples`, `dataset_size`, `loss`, |
-| | `metrics`; weights in the file |
+| `train`: `steps`, `learning_rate`, `progress`, and the | `trained`: `steps`, `examples`, `loss`, |
+| files of the program's state to `load` and to `save` | `dataset_size`, `metrics`, the ID of the |
+| | `program`; weights in the file |
 | `warn`: `text` for the program's log | |
 | `refused`: `why` the weights were rejected | |
 | `measure` | `measured`: `values` by name, or {} if it does not evaluate; `dataset_size` |
-| `done`: the run has reached its end for now; the mesh's weights are in the file | |
+| `done`: the run has reached its end for now; the mesh's weights are in the file; | |
+| `progress`, `load` | |
 
 `ProgramServer` is the node's side, and arrays.py implements the program's side.
 """
@@ -34,7 +36,7 @@ from pathlib import Path
 from typing import Any
 
 # Raise it with every change of the messages, since clients are installed separately from nodes.
-PROTOCOL = 2
+PROTOCOL = 3
 SOCKET = "program.sock"
 LINE_BYTES_MAX = 1 << 20
 # Only Linux has this directory.
@@ -123,6 +125,7 @@ class ProgramServer:
         # The last reply, with its sender, until it is taken.
         self._reply: tuple[Channel, dict[str, Any]] | None = None
         self._is_done = self._is_woken = False
+        self._done_fields: Mapping[str, Any] = {}
         threading.Thread(target=self._serve, name="program-server", daemon=True).start()
 
     def program(self) -> Channel | None:
@@ -172,12 +175,12 @@ class ProgramServer:
                     return
                 self._is_woken = False
 
-    def set_done(self, is_done: bool) -> None:
+    def set_done(self, is_done: bool, **fields: Any) -> None:
         """Set whether the run is at its end, and tell the current and any later program."""
         with self._changed:
-            self._is_done = is_done
+            self._is_done, self._done_fields = is_done, fields
             if is_done and self._program is not None:
-                self._program.send("done")
+                self._program.send("done", **fields)
 
     def close(self) -> None:
         """Stop accepting programs."""
@@ -201,7 +204,7 @@ class ProgramServer:
                     if self._file.closed:
                         return self._drop()
                     program.send("hello", self._file.fileno(), **self._hello)
-                    self.set_done(self._is_done)
+                    self.set_done(self._is_done, **self._done_fields)
                     self._changed.notify_all()
                 while (message := program.receive()) is not None:
                     with self._changed:

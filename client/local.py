@@ -28,7 +28,7 @@ def patterns_of(local: Local | None) -> list[str]:
 def is_local(name: str, patterns: Iterable[str]) -> bool:
     """Whether a pattern matches a tensor's name, or that of a module that contains it."""
     return any(
-        fnmatchcase(form, each) or fnmatchcase(form, f"{each}.*")
+        fnmatchcase(form, each) or fnmatchcase(form, f"{each}[./]*")
         for each in patterns
         for form in (name, plain_name(name))
     )

@@ -22,12 +22,14 @@ from torch.utils.hooks import RemovableHandle
 
 from shoal.client.arrays import ArrayTraining, log, supersede
 from shoal.client.compatibility import check_compatible
-from shoal.client.constants import load_constants
+from shoal.client.constants import ModuleConstants
 from shoal.client.genesis_files import GenesisFiles
 from shoal.client.hooks import Hook
 from shoal.client.jumps import JumpDetector
 from shoal.client.local import Local, patterns_of, require_matches
+from shoal.client.local_tensors import LocalTensors
 from shoal.client.model_keys import is_statistic
+from shoal.client.progress import Participant, Progress
 from shoal.client.proximal import ProximalTerm
 from shoal.client.ranks import Ranks, gathered
 from shoal.client.tensor_names import named_tensors, saved_name, shared_tensors
@@ -51,7 +53,18 @@ class _Contract(NamedTuple):
     proximal_mu: float
 
 
-class ModuleTraining(AbstractContextManager["ModuleTraining"]):
+class _News(NamedTuple):
+    """What rank 0 learns before a round. `loaded` is a state that replaces the one in memory."""
+
+    has_weights: bool
+    steps: int
+    done: bool
+    learning_rate: float | None
+    progress: Progress
+    loaded: tuple[dict[Any, Any], dict[str, torch.Tensor]] | None
+
+
+class ModuleTraining(Participant, AbstractContextManager["ModuleTraining"]):
     """Synchronises a PyTorch module with a mesh while your training loop trains it.
 
     Returned by `shoal.join_training` when it is given a module. Call `step` after each optimiser
@@ -96,6 +109,13 @@ class ModuleTraining(AbstractContextManager["ModuleTraining"]):
         """The number of local steps between two exchanges with the node."""
         self.done = False
         """Whether the run has reached its end. It may be extended later."""
+        self.state: dict[Any, Any] = {}
+        """Your own tensors, arrays and JSON values, which each exchange saves at this site.
+
+        Whenever a round begins, this and the module's local tensors hold what they held after the
+        round before, also after a crash or a restore. Under `torchrun`, those of rank 0 count.
+        """
+        self._newest = Progress()
         try:
             own = patterns_of(local)
             require_matches(own, [saved_name(module, name) for name, _ in named_tensors(module)])
@@ -103,8 +123,13 @@ class ModuleTraining(AbstractContextManager["ModuleTraining"]):
             self._contract = on_first(partial(self._connect, measure, processor, own, dataset_size))
             self._attach(shared_tensors(module, self._contract.shapes, self._contract.local))
             constants = on_first(lambda: GenesisFiles(directory).constants())
-            load_constants(module, constants, self._contract.local, self._ranks)
+            self._constants = ModuleConstants(module, constants, self._contract.local, self._ranks)
+            self._constants.load()
+            self._local = LocalTensors(module, self._tensors, self._contract.local, self._ranks)
             self._await_weights()
+            self._offer_local_tensors()
+            if self._client is not None and self._client.has_weights:
+                self._client.site_state.save_initial()
             on_first(lambda: _check_ties(self._tensors, self._shared))
             self._load_weights()
         except BaseException:
@@ -174,6 +199,15 @@ class ModuleTraining(AbstractContextManager["ModuleTraining"]):
             self._client.close()
         self._ranks.close()
 
+    def _progress(self) -> Progress:
+        return self._newest
+
+    def _offer_local_tensors(self) -> None:
+        """Have them saved with the state. Every process must take part."""
+        tensors = self._local.gathered()
+        if self._client is not None:
+            self._client.site_state.local = tensors
+
     @property
     def _shared(self) -> Mapping[str, NDArray[np.float32]]:
         """The weights in shared memory, which only rank 0 has."""
@@ -191,6 +225,7 @@ class ModuleTraining(AbstractContextManager["ModuleTraining"]):
             local=own,
             dataset_size=dataset_size,
         )
+        client.site_state.values = self.state
         shapes = {name: each.shape for name, each in client.shared.items()}
         return _Contract(
             shapes, client.frozen, local, client.averages_statistics, client.proximal_mu
@@ -278,6 +313,8 @@ class ModuleTraining(AbstractContextManager["ModuleTraining"]):
             trained = gathered(tensor)
             if self._client is not None and self._client.has_weights:
                 _write(trained, torch.from_numpy(self._client.shared[name]))
+        self._offer_local_tensors()
+        self._constants.check()
         if self._client is not None:
             if self._proximal is not None:
                 self._proximal.warn_if_unused()
@@ -328,14 +365,24 @@ class ModuleTraining(AbstractContextManager["ModuleTraining"]):
 
     def _await_weights(self) -> bool:
         """Wait for the next weights; returns False if there are none because the run has ended."""
-        is_new, self.steps, self.done, self._learning_rate = self._ranks.on_first(self._next_round)
-        return is_new
+        news = self._ranks.on_first(self._next_round)
+        self.steps, self.done, self._learning_rate = news.steps, news.done, news.learning_rate
+        self._newest = news.progress
+        if news.loaded is not None:
+            values, local = news.loaded
+            self.state.clear()
+            self.state.update(values)
+            self._local.load(local)
+        return news.has_weights
 
-    def _next_round(self) -> tuple[bool, int, bool, float | None]:
+    def _next_round(self) -> _News:
         client = self._client
         assert client is not None, "rank 0 has connected"
-        is_new = client.await_weights()
-        return is_new, client.steps, client.done, client.settings["learning_rate"]
+        is_new, state = client.await_weights(), client.site_state
+        loaded = (dict(state.values), state.local) if client.has_loaded_state else None
+        client.has_loaded_state, rate = False, client.settings["learning_rate"]
+        assert client.progress is not None, "it comes with all weights"
+        return _News(is_new, client.steps, client.done, rate, client.progress, loaded)
 
     def _load_weights(self) -> None:
         """Set the module to the weights at the start of this round."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -42,18 +42,27 @@ def named_tensors(module: torch.nn.Module) -> Iterator[tuple[str, torch.Tensor]]
     yield from module.named_buffers(remove_duplicate=False)
 
 
+def _names_in(named: Mapping[str, torch.Tensor], keys: Iterable[str]) -> dict[str, str]:
+    """Return a module's name for each of the mesh's tensors that it has."""
+    # Of several adapters on a layer, the one that is being trained comes last and is chosen.
+    by_plain_name = {plain_name(n): n for n in sorted(named, key=lambda n: named[n].requires_grad)}
+    names = {key: key if key in named else by_plain_name.get(plain_name(key)) for key in keys}
+    return {key: name for key, name in names.items() if name is not None}
+
+
+def found_tensors(module: torch.nn.Module, keys: Iterable[str]) -> dict[str, torch.Tensor]:
+    """Return those of the mesh's tensors that a module has, under the names that the mesh uses."""
+    named = dict(named_tensors(module))
+    return {key: named[name] for key, name in _names_in(named, keys).items()}
+
+
 def matching_tensors(
     module: torch.nn.Module, shapes: Mapping[str, tuple[int, ...]]
 ) -> dict[str, torch.Tensor]:
-    """Return those of the mesh's tensors that a module has, under the names that the mesh uses.
-
-    `shapes` has the mesh's shapes. Raises ValueError if one differs.
-    """
+    """Like `found_tensors`. `shapes` has the mesh's shapes; raises ValueError if one differs."""
     named = dict(named_tensors(module))
-    # Of several adapters on a layer, the one that is being trained comes last and is chosen.
-    by_plain_name = {plain_name(n): n for n in sorted(named, key=lambda n: named[n].requires_grad)}
-    names = {key: key if key in named else by_plain_name.get(plain_name(key)) for key in shapes}
-    tensors = {key: named[name] for key, name in names.items() if name is not None}
+    names = _names_in(named, shapes)
+    tensors = {key: named[name] for key, name in names.items()}
     for key, tensor in tensors.items():
         if tensor.shape != shapes[key]:
             raise ValueError(

@@ -28,7 +28,7 @@ TENSORS_MAX = 2048
 RANK_MAX = 8
 PARAMETERS_MAX = 1 << 36
 FRACTION_BITS_MAX = 30
-NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.\-]{0,199}")
+NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_./:\-]{0,199}")
 DOMAIN = b"SHOAL-SCHEMA\x01"
 # The bytes of one value, by the type's name in safetensors. The digest depends on this order.
 FLOAT32 = "F32"
@@ -84,7 +84,11 @@ class TensorSchema:
         if self.dtype and self.dtype not in ITEM_BYTES:
             raise GossipError("bad-schema", f"{self.dtype[:80]!r} is not a supported tensor type")
         if not NAME.fullmatch(self.name):
-            raise GossipError("bad-schema", f"{self.name[:80]!r} is not a valid tensor name")
+            raise GossipError(
+                "bad-schema",
+                f"{self.name[:80]!r} is not a valid tensor name, which has up to 200 letters, "
+                "digits and the characters _ . / : -",
+            )
         if len(self.shape) > RANK_MAX or not all(1 <= d <= PARAMETERS_MAX for d in self.shape):
             raise GossipError("bad-schema", f"tensor {self.name} has an unsupported shape")
         if not 0 <= self.fraction_bits <= FRACTION_BITS_MAX:

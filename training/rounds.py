@@ -1,6 +1,6 @@
 """The order and the report of a training round, whether Shoal or a user program takes its steps."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from shoal.aggregation.weighting.basis import Weight
@@ -23,6 +23,23 @@ class RoundOrder:
     tokens_per_step: int
     schedule: Schedule | None = None
     batch: int | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RunPosition:
+    """Where some starting weights are in the run, which a user program needs to know."""
+
+    # The round that is trained from them, counted from 1, and the run's limit.
+    round: int = 1
+    rounds: int | None = None
+    # Whether they include earlier training of this member for that same round.
+    is_ahead: bool = False
+    # Their checkpoint, the number of restores before it, and the height that the last one restored.
+    height: int = 0
+    restores: int = 0
+    restored_height: int = 0
+    site: str = ""
+    sites: Sequence[str] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -265,6 +265,11 @@ class ExactTally(Tally):
         """The conditions of this tally's height, which lags behind the index during a commit."""
         return self.settled.recent_conditions[-1]
 
+    @property
+    def rounds_applied(self) -> int:
+        """How many rounds the live anchor includes."""
+        return self.conditions.rounds or 0
+
     def _pending(self) -> list[tuple[DeltaHeader, Any]]:
         held, members = (
             sorted(self._held.values(), key=lambda it: it[0].key),

@@ -258,6 +258,12 @@ class ExactMaskedTally(ExactTally):
     def is_applied(self) -> bool:
         return super().is_applied() and not self.opening
 
+    @property
+    def rounds_applied(self) -> int:
+        # A round is counted one checkpoint before its sum is unmasked.
+        is_masked = bool(self.opening) and rounds_added(self.settled, self.settled.height) > 0
+        return super().rounds_applied - is_masked
+
     def _expected(self) -> frozenset[bytes]:
         if not self.begun:
             return self.conditions.members

@@ -103,6 +103,11 @@ class ExactSender:
         """Whether it has training for its next update, even without a further round."""
         return bool(self._steps) or (self._sent is not None and self._sent.is_lost)
 
+    @property
+    def is_ahead(self) -> bool:
+        """Whether `start` adds training of this member that the model lacks."""
+        return bool(self._steps) or self._sent is not None
+
     def can_send(self, conditions: Conditions) -> bool:
         sent = self._sent
         return self._tally.conditions.height == conditions.height and (sent is None or sent.is_lost)

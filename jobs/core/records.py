@@ -183,6 +183,8 @@ class End(_Strict):
     # For a model: who was in each sum that the site has helped to unmask, with one bit for each
     # participant. None if the site has no record of that.
     sums: Annotated[list[_Count], Field(max_length=SUMS_MAX)] | None = None
+    # How often the site's own training program was started again.
+    restarts: _Count = 0
 
 
 class ReleasedModel(_Strict):

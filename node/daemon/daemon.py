@@ -377,6 +377,7 @@ def _program(settings: Settings, genesis: Genesis) -> Mapping[str, Any]:
         "example_tokens": train.sequence if genesis.workload.unit == "tokens" else 1,
         "batch": defaults.get("batch", train.batch),
         "averages_statistics": genesis.recipe.averages_statistics,
+        "archive": [settings.retention.keep_every, settings.retention.archived_max],
         "hides_size": genesis.privacy is not None,
     }
 

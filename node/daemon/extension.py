@@ -41,6 +41,10 @@ class RunObserver:
         """Whether a sum that lacks a member could reveal an update, so that rounds wait longer."""
         return False
 
+    def member_names(self) -> dict[bytes, str]:
+        """Return the members' names in their order, if they have agreed on both."""
+        return {}
+
     def allows_sum(self, senders: Collection[bytes], group: Collection[bytes]) -> bool:
         """Whether this node may help to unmask the sum of some members of a group. May block."""
         return True

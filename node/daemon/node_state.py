@@ -90,6 +90,8 @@ class NodeState:
     warnings: list[str] = field(default_factory=list)
     # The names of the members that have been neighbours.
     names: dict[bytes, str] = field(default_factory=dict)
+    # The names of all members in their order, if an extension knows them (extension.py).
+    agreed_names: dict[bytes, str] = field(default_factory=dict)
     # What this node and the peers that it has asked report (recipe/next_round.py).
     dominant_labels: dict[bytes, str] = field(default_factory=dict)
     # Whether a peer's last status said that it does not train.

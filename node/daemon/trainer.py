@@ -17,7 +17,7 @@ import math
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from itertools import count
 from pathlib import Path
 from typing import Any, cast
@@ -33,6 +33,7 @@ from shoal.compression.vectors import Array
 from shoal.gossip.conditions import Conditions
 from shoal.node.common.errors import UserError
 from shoal.node.daemon.trainer_process import LINE_BYTES_MAX, ProgramThread, Trainer, command_line
+from shoal.training.rounds import RunPosition
 from shoal.training.scores import Score, ScreeningLoss
 from shoal.training.worker.shared_vectors import (
     DELTA_OUT,
@@ -262,14 +263,17 @@ class TrainerProcess:
         self._start_in = WEIGHTS_IN if used is None else DELTA_OUT[used % 2]
         return cast(Array, self._vectors[self._start_in])
 
-    def rebase(self, number: int, *, keep: bool = False) -> None:
+    def rebase(
+        self, number: int, *, keep: bool = False, position: RunPosition | None = None
+    ) -> None:
         """Notify the child that the weights slot holds its new starting weights.
 
         `number` is the newest round whose delta those weights include. The slot's memory is
-        released afterwards unless `keep` is set.
+        released afterwards unless `keep` is set. Only a user program needs a `position`.
         """
         self._rebased.clear()
-        self._send({"cmd": "rebase", "round": number, "slot": self._start_in, "keep": keep})
+        command = {"cmd": "rebase", "round": number, "slot": self._start_in, "keep": keep}
+        self._send(command | ({"position": asdict(position)} if position else {}))
 
     async def sparsify(
         self, result: RoundResult, mesh: MeshParameters, conditions: Conditions | None

@@ -65,7 +65,7 @@ class TrainingRun:
         self._state, self._database, self._rows, self._observer = state, database, rows, observer
         self._settings, self._genesis, self._model = state.settings, state.genesis, state.model
         state.best, state.questions = self._make_best(), Questions(database.put_meta)
-        state.guards_sums = observer.guards_sums
+        state.guards_sums, state.agreed_names = observer.guards_sums, observer.member_names()
 
         secrets = masking.Masker(
             identity.node_id,

@@ -68,7 +68,7 @@ OURS = (
 # The bytes of a value. In the schema's digest, these types are numbered from 128.
 _TYPES = dict(F32=4, F64=8, F16=2, BF16=2, I64=8, I32=4, I16=2, I8=1, U8=1, BOOL=1)  # noqa: C408
 _CERTIFICATE = Struct(">BQQQ32sI")
-_NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.\-]{0,199}")
+_NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_./:\-]{0,199}")
 
 
 class Refused(DamagedError):

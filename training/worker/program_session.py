@@ -18,11 +18,14 @@ import numpy as np
 from shoal.aggregation.weighting.basis import Basis, Weight
 from shoal.client.ipc import ProgramServer
 from shoal.client.model_keys import is_statistic
+from shoal.client.progress import Progress
 from shoal.compression.vectors import Array
 from shoal.training.models.checkpoint_values import read_checkpoint
-from shoal.training.rounds import RoundOrder, RoundReport
+from shoal.training.rounds import RoundOrder, RoundReport, RunPosition
 from shoal.training.scores import Score, ScreeningLoss
 from shoal.training.worker.command_loop import CommandLoop, Inbox, Outbox, queue_commands
+from shoal.training.worker.program_restarts import note_program
+from shoal.training.worker.program_states import LOST, ProgramStates
 from shoal.training.worker.shared_vectors import SharedVectors
 
 
@@ -47,6 +50,8 @@ class ProgramConfig:
     proximal_mu: float = 0.0
     # Whether BatchNorm's running statistics are aggregated like weights, instead of being frozen.
     averages_statistics: bool = False
+    # `keep_every` and `archived_max` of the node's retention settings.
+    archive: Sequence[int] = (1, 0)
 
     @classmethod
     def from_json(cls, values: Mapping[str, Any]) -> Self:
@@ -74,6 +79,8 @@ class ProgramSession:
         self._shared = np.frombuffer(self._server.weights, np.float32)
         # The weights from which the next round starts.
         self._weights = np.zeros(self.parameters, np.float32)
+        self.position = RunPosition()
+        self._states = ProgramStates(config.directory, *config.archive)
         # Whether the program currently holds the weights and cannot answer requests.
         self.is_training = False
         self._learning_rate: float | None = None
@@ -100,6 +107,18 @@ class ProgramSession:
         self._weights[:] = weights
         for delta in newer:
             self._weights -= delta
+        self._advance(len(newer))
+
+    def _advance(self, rounds: int) -> None:
+        self.position = replace(self.position, round=self.position.round + rounds)
+
+    def _briefing(self, round: int) -> dict[str, Any]:
+        """Return what a program gets with its weights: its progress, and its state's files."""
+        files = self._states.files_for(self.position)
+        if files.has_gap:
+            self.warn(LOST, is_fatal=False)
+        progress = {name: getattr(self.position, name) for name in Progress._fields}
+        return {"progress": progress | {"round": round}, "load": files.load, "save": files.save}
 
     def wake(self) -> None:
         """Make `run_round` call its `before_step`, from any thread."""
@@ -136,17 +155,23 @@ class ProgramSession:
             if self._missed_warning:
                 self.warn(self._missed_warning, is_fatal=False)
             self._shared[:] = self._weights
+            briefing = self._briefing(round := self.position.round)
             start, self.is_training = time.perf_counter(), True
-            program.send("train", steps=order.steps, learning_rate=self._learning_rate)
+            program.send("train", steps=order.steps, learning_rate=self._learning_rate, **briefing)
             # Copy the starting weights after sending, so that the program need not wait for it.
             delta[:] = self._weights
             trained = self._server.reply(program, before_step)
             seconds, self.is_training = time.perf_counter() - start, False
-            if trained is None:
-                continue
-            if (reason := self._accept_update(delta)) is None:
-                break
-            program.send("refused", why=reason)
+            if trained is not None:
+                if (reason := self._accept_update(delta)) is None:
+                    break
+                program.send("refused", why=reason)
+            self._states.discard(briefing["save"])
+        note_program(self._config.directory, trained["program"], round)
+        self._advance(1)
+        return self._report(order, trained, seconds)
+
+    def _report(self, order: RoundOrder, trained: Mapping[str, Any], seconds: float) -> RoundReport:
         steps = max(1, int(trained["steps"]))
         examples = int(trained["examples"] or steps * self._config.batch)
         weight = Weight(examples, Basis.STEPS if trained["examples"] is None else Basis.EXAMPLES)
@@ -192,7 +217,7 @@ class ProgramSession:
     def rest(self) -> None:
         """Tell the program that the run has reached its end, and give it the final weights."""
         self._shared[:] = self._weights
-        self._server.set_done(True)
+        self._server.set_done(True, **self._briefing(self.position.round - 1))
 
     def resume(self) -> None:
         """Make a program that connects wait for the next round, which may be ordered much later."""
@@ -270,6 +295,10 @@ class ProgramLoop(CommandLoop):
         self._program = session
         # Closing the session ends every wait for the program.
         inbox.on_put = lambda name: session.close() if name == "stop" else session.wake()
+
+    def _rebase(self, *arguments: Any, position: Mapping[str, Any] = {}, **named: Any) -> None:
+        self._program.position = RunPosition(**position)
+        super()._rebase(*arguments, **named)
 
     def _stop(self) -> NoReturn:
         raise _Stopped

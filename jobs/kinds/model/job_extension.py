@@ -1,6 +1,7 @@
 """What the node in a job's process does differently from a node that an operator runs."""
 
 import asyncio
+import json
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -11,6 +12,7 @@ from shoal.jobs.core.places import owner, trained_rows
 from shoal.jobs.core.site import keep_outcome
 from shoal.jobs.kinds.model.attendance import attendance, dropout_notes, record_attendance
 from shoal.jobs.kinds.model.opened_sums import OpenedSums
+from shoal.node.common.terminal import printable
 from shoal.node.daemon.extension import Extension, RunObserver
 from shoal.node.daemon.node_state import NodeState
 from shoal.node.daemon.run_status import run_status
@@ -60,6 +62,14 @@ class JobObserver(RunObserver):
     def guards_sums(self) -> bool:
         """Whether the job is between operators, and only its masks hide the sites' updates."""
         return self._sums.is_guarded
+
+    def member_names(self) -> dict[bytes, str]:
+        """Return the names under which the sites have accepted the job, sorted."""
+        genesis = self._state.genesis
+        records = (json.loads(each["text"]) for each in genesis.job)
+        names = {bytes.fromhex(each["author"]): printable(each["name"]) for each in records}
+        members = sorted((names[each.node_id], each.node_id) for each in genesis.initial_members)
+        return {member: name for name, member in members}
 
     def allows_sum(self, senders: Collection[bytes], group: Collection[bytes]) -> bool:
         """Check a sum against the site's other jobs, and record it."""

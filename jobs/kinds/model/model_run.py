@@ -44,10 +44,11 @@ from shoal.node.settings.presets import flatten
 from shoal.node.storage.checkpoint_heights import checkpoint_directories
 from shoal.node.telemetry.learning_state import RUINED
 from shoal.node.telemetry.status_client import fetch_status
+from shoal.training.worker.program_restarts import restarts
 
 # A process is started again at most this often in a row after an error, and after a signal.
 ERRORS_MAX, KILLS_MAX = 3, 10
-# After running this long, it no longer counts as failing in a row.
+# It no longer counts as failing in a row after running this long, or once its program gets further.
 STABLE_S = 600.0
 RESTART_S, EXPEL_AGAIN_S = 1.0, 2.0
 # How often the process is asked for its status, and how long it may then take to answer.
@@ -113,7 +114,7 @@ class ModelRun:
         board, loop, errors, kills = self._board, asyncio.get_running_loop(), 0, 0
         why = ""
         while not (self._place / OUTCOME_FILE).exists():
-            began, earlier = loop.time(), why
+            began, earlier, reached = loop.time(), why, self._restarted_in()
             code, why = await self._run_process(trains=True)
             if (self._place / OUTCOME_FILE).exists():
                 self._explain_dropout(earlier)
@@ -123,7 +124,7 @@ class ModelRun:
                 board.report(self._job, Condition.DISK, last_refusal(self._place) or full)
                 await asyncio.sleep(DISK_S)
                 continue
-            if loop.time() - began > STABLE_S:
+            if loop.time() - began > STABLE_S or self._restarted_in() > reached:
                 errors = kills = 0
             errors, kills = errors + (code > 0), kills + (code <= 0)
             if errors >= ERRORS_MAX or kills >= KILLS_MAX:
@@ -132,6 +133,10 @@ class ModelRun:
             await asyncio.sleep(RESTART_S)
         if failure := read_outcome(self._place).get("failure"):
             raise Unacceptable(failure, RUINED)
+
+    def _restarted_in(self) -> int:
+        """Return the latest round that a user program has trained right after a restart."""
+        return max(restarts(self._place), default=0)
 
     def _explain_dropout(self, why: str) -> None:
         """Keep the error over which this site missed the last rounds. With no update, it failed."""

@@ -15,13 +15,23 @@ def model_outcome(site: Site, job: Job) -> dict[str, Any]:
     """Return the summary and the metrics of a run, with its dropouts and its comparisons."""
     outcome = read_outcome(place := site.place(job))
     jobs = site.jobs_by_id() if job.proposal.parent else {job.id: job}
-    notes = [*_dropout_notes(jobs, job, read_attendance(place))]
+    notes = [*_dropout_notes(jobs, job, read_attendance(place)), *_restart_notes(job)]
     if why := withdrawal_text(jobs, job.id):
         notes.append(f"Warning: {why}. Delete this model with `shoal job remove`.")
     if notes:
         summary = outcome.get("summary", [])
         outcome["summary"] = [*summary[:1], *notes, *summary[1:]]
     return with_follow_ups(site, job, with_own_version(site, job, outcome))
+
+
+def _restart_notes(job: Job) -> Iterator[str]:
+    for site in sorted(job.ends, key=job.site_name):
+        if count := job.ends[site].body.restarts:
+            times = "once" if count == 1 else f"{count} times"
+            yield (
+                f"Note: the program at {job.site_name(site)} was started again {times}. It kept "
+                "only mesh.state and its module's local tensors."
+            )
 
 
 def _dropout_notes(jobs: JobsById, job: Job, attendance: Attendance) -> Iterator[str]:

@@ -20,6 +20,7 @@ from shoal.jobs.network.service import Streams
 from shoal.jobs.own.adapting import adapt_after
 from shoal.node.common.clock import now_ms
 from shoal.node.common.threads import aside
+from shoal.training.worker.program_restarts import restarts
 
 # Sites end a job within seconds of each other. One that still calls after this has missed the end,
 # and the job's process then runs again until it has had no connection for IDLE_S.
@@ -53,11 +54,19 @@ class ModelRunner(Runner):
         return End(outcome="finished")
 
     async def ended(self, job: Job, end: End) -> End:
-        """Add the last checkpoint, and the sums that the site has helped to unmask."""
+        """Add the last checkpoint, the sums that the site helped to unmask, and its restarts."""
         site = self.board.site
         height, root = await aside(partial(last_checkpoint, site.place(job)), None)
         sums = await aside(partial(_opened_sums, site, job), None)
-        return End(outcome=end.outcome, reason=end.reason, height=height, root=root, sums=sums)
+        count = len(await aside(partial(restarts, site.place(job)), None))
+        return End(
+            outcome=end.outcome,
+            reason=end.reason,
+            height=height,
+            root=root,
+            sums=sums,
+            restarts=count,
+        )
 
     async def follow_up(self, job: Job) -> None:
         """As the proposer, propose the comparisons that the job includes. Then adapt its model."""

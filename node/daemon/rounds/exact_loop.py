@@ -25,6 +25,13 @@ class ExactLoop(RoundLoop):
         await self._own.resume()
         await super().run()
 
+    async def _begin(self) -> None:
+        if self._is_program:
+            # A round may have closed meanwhile, and a program must be told the right one.
+            await self._take_turn(self._orders.next())
+        else:
+            await super()._begin()
+
     def _is_due(self, plan: RoundPlan) -> bool:
         return not (self._orders.in_flight or plan.is_over) and self._own.may_train(
             is_last=plan.is_last

@@ -125,7 +125,7 @@ class RoundLoop(ABC):
         await self._hooks.begun()
         # The evaluation of the initial model says nothing about the speed of training.
         self._restart_speed_measurement()
-        self._order_rounds()
+        await self._begin()
         with suppress(TimeoutError):
             async with asyncio.timeout(CERTAIN_S):
                 await self._publisher.certain.wait()
@@ -141,6 +141,9 @@ class RoundLoop(ABC):
                 break
             await self._complete(result)
         await self._end()
+
+    async def _begin(self) -> None:
+        self._order_rounds()
 
     async def _next_result(self) -> RoundResult | None:
         return await self._weights.update_until_result()

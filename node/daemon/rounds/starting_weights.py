@@ -10,7 +10,9 @@ from shoal.node.daemon.node_state import NodeState
 from shoal.node.daemon.residuals import InNode, InTrainer
 from shoal.node.daemon.rounds.local_weights import LocalWeights
 from shoal.node.daemon.rounds.orders import Orders
+from shoal.node.daemon.rounds.positions import Positions
 from shoal.node.daemon.trainer import RoundResult
+from shoal.training.rounds import RunPosition
 
 # After computing new starting weights for peers' deltas, pause for FOLD_REST times as long as that
 # took. This limits it to 5% of the time for a large model.
@@ -38,6 +40,7 @@ class StartingWeights:
         self._model, self._trainer, self._facts, self._orders = model, trainer, state.facts, orders
         self._is_closed, self._on_restore = is_closed, on_restore
         self._is_program = bool(trainer.ready.get("is_program"))
+        self._positions = Positions(state, sender) if self._is_program else None
         place = InTrainer if trainer.ready.get("has_residual") else InNode
         self.residual = place(sender, model, trainer)
         self.local = LocalWeights(sender, model, trainer, settings.train, settings.node.directory)
@@ -88,16 +91,17 @@ class StartingWeights:
         # The run's result, without any training that came too late for it.
         is_final = self._is_closed()
 
-        def fill() -> float:
+        def fill() -> tuple[float, RunPosition | None]:
             began = time.perf_counter()
             if is_final or (with_frozen and self._model.schema.frozen):
                 self._model.live.write_weights(slot)
             if not is_final:
                 self.residual.write_start(slot)
-            return time.perf_counter() - began
+            position = self._positions and self._positions.now(self.accounted)
+            return time.perf_counter() - began, position
 
-        took_s = await self._model.compute_briefly(fill)
-        self._trainer.rebase(self.accounted, keep=self.local.needs_starts)
+        took_s, position = await self._model.compute_briefly(fill)
+        self._trainer.rebase(self.accounted, keep=self.local.needs_starts, position=position)
         return took_s
 
     async def update_until_result(self) -> RoundResult | None:
