@@ -17,8 +17,8 @@ from shoal.training.rounds import RunPosition
 # A crash can lose two rounds in progress, and the state before them must still be there.
 NEWEST_KEPT = 3
 LOST = (
-    "the program's state for the restored checkpoint is no longer on this disk, so the program "
-    "continues from an earlier state"
+    "the program's state may be older than the restored checkpoint, because this node has kept it "
+    "only for the checkpoints that it stores"
 )
 
 
@@ -41,7 +41,7 @@ class _Saved(NamedTuple):
 
 
 class Files(NamedTuple):
-    """The files to load before a round and to save after it, and whether a better one is gone."""
+    """The files to load before a round and to save after it, and whether a newer one is gone."""
 
     load: str | None
     save: str
@@ -71,7 +71,9 @@ class ProgramStates:
         number = valid[-1].number + 1 if valid else 1
         load = valid[-1].name if valid else INITIAL if INITIAL in names else None
         save = _Saved(number, position.round, position.height, position.restores)
-        return Files(load, save.name, len(found) > len(valid) and found[len(valid)].number > number)
+        skips_files = len(found) > len(valid) and found[len(valid)].number > number
+        skips_rounds = position.round > (valid[-1].round if valid else 0) + 1
+        return Files(load, save.name, skips_files and skips_rounds)
 
     def discard(self, name: str) -> None:
         """Delete a file, if it exists."""
