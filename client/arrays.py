@@ -260,6 +260,25 @@ class ArrayTraining(Participant, AbstractContextManager["ArrayTraining"]):
         self.hand_over(steps=steps, examples=examples, loss=loss, metrics=metrics or {})
         self._may_amend |= may_amend
 
+    def stop(self) -> bool:
+        """Ask to end the run with the rounds that are complete, and return `done`.
+
+        Call it at all sites in the same round, before or after `send`. It waits until a quorum of
+        the sites has asked, or returns False once another site has trained on. Raises ValueError
+        unless the mesh has `rounds`, its rounds are exact, and one of them is complete.
+        """
+        if not self._may_stop:
+            raise ValueError(
+                "programs can stop only a run with exact rounds and a limit on them; create the "
+                "mesh or propose the job with rounds=N, and a strategy other than delta-log"
+            )
+        if not self.done:
+            if self.round == 1:
+                raise ValueError("the run cannot stop before its first round is complete")
+            self.has_weights = False
+            self._channel.send("stop")
+        return self.done
+
     def await_weights(self) -> bool:
         """Wait until `shared` holds the next or the final weights; returns whether they are new."""
         if self._is_closed:
@@ -409,6 +428,7 @@ class ArrayTraining(Participant, AbstractContextManager["ArrayTraining"]):
             values, vector = np.split(vector, [math.prod(shape)])
             self.shared[name] = values.reshape(shape)
         self.frozen = [*self.shared][len(self.shared) - hello.get("frozen", 0) :]
+        self._may_stop: bool = hello.get("may_stop", False)
         self.averages_statistics = hello.get("averages_statistics", False)
         self.settings["proximal_mu"] = hello.get("proximal_mu", 0.0)
         return channel

@@ -189,6 +189,19 @@ class ModuleTraining(Participant, AbstractContextManager["ModuleTraining"]):
         else:
             self._exchange()
 
+    def stop(self) -> bool:
+        """Call `flush`, ask to end the run with the rounds that are complete, and return `done`.
+
+        Call it at all sites in the same round. It waits until a quorum of the sites has asked, or
+        returns False once another site has trained on. Raises ValueError unless the mesh has
+        `rounds`, its rounds are exact, and one of them is complete.
+        """
+        self.flush()
+        self._ranks.on_first(lambda: self._client is not None and self._client.stop())
+        self._await_weights()
+        self._load_weights()
+        return self.done
+
     def close(self, *, finish: bool = True) -> None:
         """Disconnect from the node. With `finish`, call `flush` first."""
         if finish:

@@ -258,6 +258,7 @@ class Jobs:
 
         `model` and `options` are those of `shoal.create_mesh`. `secure_aggregation` is the default
         if three or more sites are asked. `examples` is for all of them, and needs it turned off.
+        With `every_site=True`, each round waits for all sites that take part.
         `from_job` continues a job's model instead, by default with its settings. The programs read
         `hyperparameters` as `mesh.hyperparameters`.
         """

@@ -64,6 +64,8 @@ class Recipe:
     # BatchNorm layers are combined like weights.
     update_bits: int = 32
     averages_statistics: bool = False
+    # Whether each exact round waits for the updates of all members with data.
+    every_site: bool = False
     # The version, which only `exact_arithmetic` reads.
     arithmetic: int = 1
     # Each round of a few steps has its own checkpoints, so nodes keep fewer of them.

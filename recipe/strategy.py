@@ -19,7 +19,7 @@ from shoal.recipe.recipe import (
 )
 
 # The fields of a recipe that `with_strategy` sets.
-FIELDS = ("strategy", "strategy_options", "update_bits")
+FIELDS = ("strategy", "strategy_options", "update_bits", "every_site")
 WHY_DELTA_LOG = "asynchronous, with sparse updates; --strategy chooses exact rounds instead"
 # Every exact round has a checkpoint, and no update is weighted by trust.
 EXACT_PARAMETERS = {"rounds_per_checkpoint": 1, "trust": False}
@@ -38,10 +38,12 @@ def require_effect(recipe: Recipe, given: Mapping[str, Any], *, is_secure: bool 
             )
         if not is_exact and name in OF_EXACT_ROUNDS and value:
             raise RecipeError(f"mesh.{name} has no effect with the strategy {DELTA_LOG}")
+        if recipe.every_site and name in OF_EXACT_ROUNDS and value:
+            raise RecipeError(f"mesh.{name} has no effect with every_site, which waits for all")
     if is_secure and given.get("min_updates", 0) > 1:
         raise RecipeError(
             "mesh.min_updates cannot be raised with secure aggregation, whose rounds need more "
-            "than two thirds of the members, and at least three"
+            "than two thirds of the members, and at least three; every_site waits for all"
         )
 
 
@@ -105,7 +107,11 @@ def with_strategy(
     choices = choices.with_reasons({"recipe.update_bits": why})
     if "local_steps" not in choices.mesh:
         choices = choices.with_mesh("the steps of each member in a round", local_steps=USUAL_STEPS)
-    if has_budget and not is_secure:
+    if recipe.every_site:
+        if has_budget:
+            raise RecipeError("every_site cannot wait for a member whose privacy budget is spent")
+        choices = choices.with_mesh("0: a round needs every member with data", min_updates=0)
+    elif has_budget and not is_secure:
         why = "the others continue when a member has spent its privacy budget"
         choices = choices.with_mesh(why, min_updates=1)
     elif "min_updates" not in choices.mesh:

@@ -70,13 +70,15 @@ def rounds_added(settled: SettledState, height: int) -> int:
 @dataclass
 class ExactRule(Rule):
     """schema: the trainable tensors. bits: of each value of an update. statistics: the tensors
-    that get the combined update as it is, because an outer optimiser would distort them."""
+    that get the combined update as it is, because an outer optimiser would distort them.
+    every_site: whether a round waits for all members with data, however long that takes."""
 
     schema: ModelSchema
     verify: Verify
     strategy: Strategy
     bits: int = 32
     statistics: Container[str] = ()
+    every_site: bool = False
     is_exact, pending_max = True, PENDING_MAX
 
     @property
@@ -85,9 +87,12 @@ class ExactRule(Rule):
 
     def updates_min(self, mesh: MeshParameters, conditions: Conditions) -> int:
         """How many updates a round needs: by default, those of most members with data."""
-        return max(
-            self.strategy.min_updates, mesh.min_updates or len(trainers(conditions)) // 2 + 1
-        )
+        usual = mesh.min_updates or len(trainers(conditions)) // 2 + 1
+        return max(self.strategy.min_updates, usual, len(self.required(conditions)))
+
+    def required(self, conditions: Conditions) -> frozenset[bytes]:
+        """The members without which no round closes."""
+        return trainers(conditions) if self.every_site else frozenset()
 
     def first_conditions(self, roster: Roster) -> Conditions:
         unknown = (math.inf,) * len(self.schema.tensors)

@@ -8,6 +8,7 @@ example after a restart, sends keys instead. The round then starts again with it
 in a row, or else only if too few members are left. It also does if the weights are not comparable
 (basis.py), since no update can be taken out of a sum.
 A sum that cannot be opened, or that fails its check, makes its round *void*: it does not count.
+With `every_site`, checkpoints wait for all members, and a round starts again as often as needed.
 """
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -115,8 +116,15 @@ class ExactMaskedRule(ExactRule):
         if len(kinds) < len(cut) or any(each.header.height != conditions.height for each in cut):
             raise GossipError("bad-round", "the round has a repeated or an outdated message")
         updates = [each.header for each in cut if is_update(each.frame)]
+        self._require_complete(conditions, {each.sender for each in updates})
         is_mixed = outranked(bases_of((each.header.sender, self._message(each)) for each in cut))
         return updates if len(updates) >= self.summands_min(conditions) and not is_mixed else ()
+
+    def _require_complete(self, conditions: Conditions, senders: Collection[bytes]) -> None:
+        """Raise GossipError if a sum of these members could be unmasked, but lacks one."""
+        is_sum = len(senders) >= self.summands_min(conditions)
+        if is_sum and not self.required(conditions).issubset(senders):
+            raise GossipError("bad-round", "a round of this mesh needs every member's update")
 
     def apply_cut(
         self,
@@ -133,6 +141,8 @@ class ExactMaskedRule(ExactRule):
             conditions.height, [(it.header, self._message(it)) for it in cut]
         ).keys
         sums, unopened = open_all(opening, keys)
+        if unopened and self.every_site:
+            sums = []
         members = [member for each in sums for member in each.members]
         bases = bases_of(item for it in opening for item in it.updates.items())
         problems, mean = tuple(filter(None, map(unopened_text, unopened))), None
@@ -246,7 +256,8 @@ class ExactMaskedTally(ExactTally):
             return False
         # Otherwise one member could hold up the run. Shares are revealed only after a sum.
         follows_sum = any(keys.revealed for each in self.begun for keys in each.keys.values())
-        return (follows_sum or self.conditions.height == 1) and bool(restarted & self._expected())
+        may_repeat = follows_sum or self.conditions.height == 1 or self.rule.every_site
+        return may_repeat and bool(restarted & self._expected())
 
     def _was_cut_short(self, senders: Collection[bytes], earlier: Earlier | None) -> bool:
         is_given_up = bool(self.begun) and not self._has_updates(earlier or {})
@@ -267,7 +278,8 @@ class ExactMaskedTally(ExactTally):
     def _expected(self) -> frozenset[bytes]:
         if not self.begun:
             return self.conditions.members
-        return frozenset(each for each, plan in self._plans.items() if plan != RoundIntent.FOLLOW)
+        training = (each for each, plan in self._plans.items() if plan != RoundIntent.FOLLOW)
+        return self.rule.required(self.conditions).union(training)
 
     def _due_updates(self, base: DeltaIndex) -> frozenset[bytes]:
         keys = (pair for each in self.opening for pair in each.keys.items())
@@ -285,7 +297,7 @@ class ExactMaskedTally(ExactTally):
         least = self.rule.summands_min(conditions)
         # Keys count too: if an update that the round needs never comes, their senders are enough
         # to start it again after the deadline.
-        is_enough = len(sent) >= least
+        is_enough = len(sent) >= least and sent >= self.rule.required(conditions)
         unable = sent - {member for member, is_update in current if is_update}
         if self._starts_again(current):
             keys = frozenset(member for member, is_update in current if not is_update)

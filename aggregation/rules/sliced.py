@@ -101,6 +101,7 @@ class SlicedRule(ExactMaskedRule):
         said = self._said(cut)
         kind = Head if said.of(Head) else Whole
         updates: Mapping[bytes, Any] = said.of(kind)
+        self._require_complete(conditions, updates)
         is_cancelled = any(each.ask == Ask.CANCEL for each in said.of(Keys).values())
         measures = kind is Whole and not any(len(each.words) for each in updates.values())
         if is_cancelled or measures or len(updates) < self.summands_min(conditions):

@@ -187,7 +187,8 @@ class SlicedTally(ExactMaskedTally):
         )
         if closed is not None and (is_stuck or closed - heads.keys() or not round.counting(closed)):
             roll = waiting(Step.WHOLES, restarted | wholes.keys(), closed)
-            roll = roll._replace(due_bytes=len(closed) * round.slices[-1].stop)
+            is_enough = roll.sent >= self.rule.required(self.conditions)
+            roll = roll._replace(is_enough=is_enough, due_bytes=len(closed) * round.slices[-1].stop)
             return Progress(roll, said, [*keys, *said.headers(Whole, wholes)])
         to_add = {}
         if closed is None:

@@ -66,6 +66,7 @@ def create_mesh(
     local: Local | None = None,
     statistics: Literal["averaged", "frozen", "local"] | None = None,
     secure_aggregation: bool = False,
+    every_site: bool = False,
     public_model: bool = False,
     require_approval: bool = False,
     **parameters: Any,
@@ -92,6 +93,8 @@ def create_mesh(
     - `statistics`: BatchNorm's running statistics are "averaged" like weights (the default in exact
       rounds), "frozen" at their current values, or "local" to each member.
     - `secure_aggregation`: if true, members see only sums of the updates.
+    - `every_site`: if true, each round waits for all members with data, however long that takes,
+      so that no update is ever left out.
     - `public_model`, `require_approval`: the `[access]` table of a preset; a new mesh is closed.
     - `parameters`: the `[mesh]` table of a preset. For example, `rounds=N` ends the run.
     """
@@ -103,6 +106,7 @@ def create_mesh(
     access = {"public_model": public_model, "require_approval": require_approval}
     given = {"strategy": strategy, "strategy_options": strategy_options, "update_bits": update_bits}
     recipe = {name: value for name, value in given.items() if value is not None}
+    recipe |= {"every_site": True} if every_site else {}
     preset = Preset(mesh=parameters, recipe=recipe, privacy=privacy, access=access)
     request = MeshRequest(Path(directory), nodes, host, port, preset=preset, origin="create_mesh")
     return _create(request, model, processor, local, statistics)
@@ -165,7 +169,7 @@ def _choices(size: int, request: MeshRequest) -> Choices:
         return choices.with_mesh("", budget=_budget(size, request.mesh.get("local_steps")))
     steps = min(STEPS_MAX, USUAL_STEPS * math.ceil(max(1, size) / SMALL))
     choices = choices.with_mesh("more for a larger model, to limit the traffic", local_steps=steps)
-    if named is None and not request.mesh.get("rounds"):
+    if named is None and not (request.mesh.get("rounds") or request.strategy.get("every_site")):
         return choices.with_mesh("a program may train while others are offline", min_updates=1)
     return choices
 

@@ -378,6 +378,7 @@ def _program(settings: Settings, genesis: Genesis) -> Mapping[str, Any]:
         "batch": defaults.get("batch", train.batch),
         "averages_statistics": genesis.recipe.averages_statistics,
         "archive": [settings.retention.keep_every, settings.retention.archived_max],
+        "may_stop": genesis.recipe.is_exact and genesis.parameters.rounds > 0,
         "hides_size": genesis.privacy is not None,
     }
 

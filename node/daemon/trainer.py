@@ -123,6 +123,7 @@ class TrainerProcess:
         self.awaits_program = False
         # The rounds that have been ordered and have not ended.
         self.rounds_owed = 0
+        self._stop_after = 0
         # Features that are switched off or replaced by slower ones, one sentence each.
         self.fallbacks: deque[str] = deque(maxlen=FALLBACKS_SHOWN)
         # Held while the evaluation slot is in use.
@@ -240,7 +241,7 @@ class TrainerProcess:
         )
 
     async def next_result(self) -> RoundResult | None:
-        """Wait for the next finished round; None if the privacy budget is exhausted.
+        """Wait for the next finished round; None if there is no privacy budget, or see `take_stop`.
 
         Raises TrainingFailed.
         """
@@ -249,6 +250,11 @@ class TrainerProcess:
             self._rounds.put_nowait(result)
             raise result
         return result
+
+    def take_stop(self) -> int:
+        """If a user program has asked to stop instead of training, return its rounds, once."""
+        rounds, self._stop_after = self._stop_after, 0
+        return rounds
 
     def delta_slot(self, number: int) -> Array:
         """Return the delta of round `number`, valid until round `number + 2` is ordered."""
@@ -421,6 +427,9 @@ class TrainerProcess:
                 elif self.awaits_program:
                     log.info("training.program", what="the training program has connected")
                 self.awaits_program = not event["there"]
+            elif kind == "stop":
+                self.rounds_owed, self._stop_after = self.rounds_owed - 1, event["rounds"]
+                self._rounds.put_nowait(None)
             elif kind == "spent":
                 self._rounds.put_nowait(None)
             elif kind == "rebased":

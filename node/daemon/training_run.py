@@ -28,6 +28,7 @@ from shoal.node.daemon.publisher import Publisher
 from shoal.node.daemon.questions import ANSWERS, Questions
 from shoal.node.daemon.recorder import recorded_run
 from shoal.node.daemon.restores import Restores
+from shoal.node.daemon.rounds.early_stop import vote_to_stop
 from shoal.node.daemon.rounds.kinds import loop_of
 from shoal.node.daemon.rounds.loop import Hooks
 from shoal.node.daemon.run_status import run_status
@@ -81,6 +82,7 @@ class TrainingRun:
             state, rows.tell, database.put_meta, worker.fetch_earlier, identity
         )
         self._evaluation = self._validation.evaluation
+        self._vote = vote
         self._screening = Screening(state, vote)
         self._restores = Restores(state, vote, worker.fetch_earlier)
         state.findings = self._screening.shown_findings
@@ -222,6 +224,7 @@ class TrainingRun:
             begun=partial(self._evaluate_initial_model, trainer),
             ending=partial(self._validation.score_program, trainer),
             failure=partial(await_failure, self._state, self.status),
+            stop=partial(vote_to_stop, self._state, self._vote),
         )
         rounds = loop_of(self._genesis)(self._state, self.publisher, trainer, hooks)
         async with asyncio.TaskGroup() as group:

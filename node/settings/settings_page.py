@@ -65,6 +65,7 @@ RECIPE_SETTINGS = {
     "name": "plain has no special rules; also `--recipe`",
     "strategy": "[how updates are combined](strategies.md), or `module:Class`; also `--strategy`",
     "update_bits": "bits per value of an update in exact rounds: 32, 16 or 8, or 6 if secure",
+    "every_site": "each exact round waits for the updates of all members with data",
     "momentum": "AdamW's first beta",
     "batch": "a built-in task's batch size, which then stays as members join",
     "head": "how a classifier's output layer is initialised and trained",

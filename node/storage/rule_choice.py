@@ -99,7 +99,14 @@ class RuleChoice:
     def _exact(self, strategy: Strategy) -> Rule:
         schema, arithmetic = self.schema.trainable, self.recipe.exact_arithmetic
         statistics = {each.name for each in schema.tensors if is_statistic(each.name)}
-        given = schema, verify, strategy, self.recipe.update_bits, statistics
+        given = (
+            schema,
+            verify,
+            strategy,
+            self.recipe.update_bits,
+            statistics,
+            self.recipe.every_site,
+        )
         is_large = schema.layout.total >= PARAMETERS_MIN
         if self._is_secure:
             rule = SlicedRule if is_large else ExactMaskedRule

@@ -50,6 +50,8 @@ class ProgramConfig:
     proximal_mu: float = 0.0
     # Whether BatchNorm's running statistics are aggregated like weights, instead of being frozen.
     averages_statistics: bool = False
+    # Whether programs may end the run early.
+    may_stop: bool = False
     # `keep_every` and `archived_max` of the node's retention settings.
     archive: Sequence[int] = (1, 0)
 
@@ -58,6 +60,13 @@ class ProgramConfig:
         """Parse the configuration that the node sends."""
         tensors = [(str(name), tuple(shape)) for name, shape in values["tensors"]]
         return cls(**{**values, "directory": Path(values["directory"]), "tensors": tensors})
+
+
+class AsksToStop(Exception):
+    """Instead of training, the program wants the run to end after this many rounds."""
+
+    def __init__(self, rounds: int) -> None:
+        self.rounds = rounds
 
 
 class ProgramSession:
@@ -72,6 +81,7 @@ class ProgramSession:
         hello = {
             "tensors": config.tensors,
             "frozen": config.frozen,
+            "may_stop": config.may_stop,
             "proximal_mu": config.proximal_mu,
             "averages_statistics": config.averages_statistics,
         }
@@ -139,7 +149,7 @@ class ProgramSession:
         """Have the program train, and write its update to `delta`, like TrainingSession.
 
         A program that exits before replying has no effect. `before_step` applies new starting
-        weights, so that the newest are ready when the program replies.
+        weights, so that the newest are ready when the program replies. Raises AsksToStop.
         """
         self._server.set_done(False)
         if order.schedule is not None:
@@ -163,6 +173,8 @@ class ProgramSession:
             trained = self._server.reply(program, before_step)
             seconds, self.is_training = time.perf_counter() - start, False
             if trained is not None:
+                if trained["word"] == "stop":
+                    raise AsksToStop(round - 1)
                 if (reason := self._accept_update(delta)) is None:
                     break
                 program.send("refused", why=reason)
@@ -299,6 +311,12 @@ class ProgramLoop(CommandLoop):
     def _rebase(self, *arguments: Any, position: Mapping[str, Any] = {}, **named: Any) -> None:
         self._program.position = RunPosition(**position)
         super()._rebase(*arguments, **named)
+
+    def _round(self, **order: Any) -> None:
+        try:
+            super()._round(**order)
+        except AsksToStop as request:
+            self._outbox.send("stop", rounds=request.rounds)
 
     def _stop(self) -> NoReturn:
         raise _Stopped

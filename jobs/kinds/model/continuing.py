@@ -142,6 +142,7 @@ def program_options(parent: Parent, options: Mapping[str, Any]) -> dict[str, Any
         inherited |= (
             {"strategy_options": recipe.strategy_options} if recipe.strategy_options else {}
         )
+        inherited |= {"every_site": True} if recipe.every_site else {}
     if not options.keys() & {"rounds", "examples"}:
         if not mesh.rounds:
             raise UserError("give the length of the job, as `rounds` or `examples`")

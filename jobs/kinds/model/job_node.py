@@ -68,6 +68,7 @@ def _program(settings: Settings) -> Iterator[subprocess.Popen[bytes] | None]:
         what = f"the program `{name}` {exit_text(program.wait())}"
         if not program.returncode:
             what += " before the end of the job: it must train until mesh.done is true"
+            what += ", or end the job with mesh.stop()"
         elif why := last_line():
             what += f": {why}"
         raise UserError(what) from None

@@ -18,7 +18,11 @@ class ExactLoop(RoundLoop):
         self, state: NodeState, publisher: Publisher, trainer: TrainerProcess, hooks: Hooks
     ) -> None:
         super().__init__(state, publisher, trainer, hooks)
-        self._own = ExactRounds(publisher, trainer, state.settings.node.directory, state.presence)
+        initial = frozenset(each.node_id for each in state.genesis.initial_members)
+        always_in = initial if state.genesis.recipe.every_site else frozenset()
+        self._own = ExactRounds(
+            publisher, trainer, state.settings.node.directory, state.presence, always_in
+        )
 
     async def run(self) -> None:
         self.facts.state = "waiting for membership"

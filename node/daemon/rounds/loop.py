@@ -62,6 +62,8 @@ class Hooks(NamedTuple):
     ending: Callable[[], Awaitable[None]]
     # Once training has finished: returns why the run has failed, or "".
     failure: Callable[[], Awaitable[str]]
+    # A user program asks to end the run after this many rounds: returns once that is settled.
+    stop: Callable[[int], Awaitable[None]]
 
 
 class RoundLoop(ABC):
@@ -134,6 +136,10 @@ class RoundLoop(ABC):
                 await self._wait_for_policy()
                 await (self._idle() if self._run_is_complete else self._wait_for_turn())
             result = await self._next_result()
+            if result is None and (rounds := self._trainer.take_stop()):
+                self._orders.in_flight -= 1
+                await self._hooks.stop(rounds)
+                continue
             if result is None:
                 # The remaining privacy budget does not cover a round.
                 self.facts.steps_left = 0

@@ -106,7 +106,9 @@ def make_loop(place: Path, model: Any, trainer: Any, **options: Any) -> RoundLoo
     async def nothing(*arguments):
         await asyncio.sleep(0)
 
-    hooks = Hooks(lambda row: None, nothing, options.get("begun", nothing), nothing, nothing)
+    hooks = Hooks(
+        lambda row: None, nothing, options.get("begun", nothing), nothing, nothing, nothing
+    )
     return OpenLoop(state, Publisher(identity, model, sender, state.facts, certain), trainer, hooks)
 
 

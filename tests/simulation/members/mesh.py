@@ -141,7 +141,8 @@ class Mesh:
             rule = ExactMaskedRule if self.plan.masked else ExactRule
             if self.plan.sliced:
                 rule = SlicedRule if self.plan.masked else sliced_clear.ClearSlicedRule
-            return rule(exact_process.SCHEMA, verify_once, BUILT_IN[name](), self.plan.bits)
+            given = exact_process.SCHEMA, verify_once, BUILT_IN[name](), self.plan.bits
+            return rule(*given, every_site=self.plan.every_site)
         return (MaskedRule if self.plan.masked else ClearRule)(SCHEMA, verify_once)
 
     def first_ledger(self):

@@ -63,6 +63,7 @@ class Plan:
     strategy: str = ""
     bits: int = 32
     min_updates: int = 0
+    every_site: bool = False
     deadline_s: float = 0.0
     rounds: int = 0
     # Whether exact rounds are sliced, and how many members lie in them (liars.py): always in
