@@ -165,6 +165,10 @@ class MadeUpTraining(StandIn, real=TrainerProcess, controls=("delta_tensor",)):
     async def shard_tokens(self) -> int:
         return self.size
 
+    def take_stop(self) -> int:
+        """It is no user program."""
+        return 0
+
     def rest(self) -> None:
         """Do nothing."""
 
@@ -239,8 +243,8 @@ class MadeUpTraining(StandIn, real=TrainerProcess, controls=("delta_tensor",)):
         self._start_in = self._slots[0] if used is None else self.delta_tensor(used)
         return self._start_in.numpy()
 
-    def rebase(self, number: int, *, keep: bool = False) -> None:
-        del number, keep
+    def rebase(self, number: int, *, keep: bool = False, position: object = None) -> None:
+        del number, keep, position
         self.starts += 1
         self.start = self._start_in.clone()
 

@@ -53,7 +53,7 @@ class Trainer(StandIn, real=TrainerProcess):
         """Room for a starting point."""
         return np.zeros(SIZE, np.float32)
 
-    def rebase(self, number: int, *, keep: bool = False) -> None:
+    def rebase(self, number: int, *, keep: bool = False, position: object = None) -> None:
         """Count a starting point."""
         self.starts += 1
 
