@@ -78,7 +78,8 @@ def join_training(
     model do.
 
     `local` names tensors or submodules that stay at this member, besides those in `local` of
-    `create_mesh`. Patterns such as `"*.norm"` work too. They are never sent or overwritten.
+    `create_mesh`. Patterns such as `"*.norm"` work too. They are never sent. A module's local
+    tensors are saved at this member with each exchange, and are loaded when it joins again.
 
     `dataset_size` is the number of your training examples, which weights your scores, and your
     updates in exact rounds. The default is the number of examples in each round. If another member
