@@ -115,7 +115,7 @@ class ModuleTraining(Participant, AbstractContextManager["ModuleTraining"]):
         Whenever a round begins, this and the module's local tensors hold what they held after the
         round before, also after a crash or a restore. Under `torchrun`, those of rank 0 count.
         """
-        self._newest = Progress()
+        self._newest, self._has_passed_end = Progress(), False
         try:
             own = patterns_of(local)
             require_matches(own, [saved_name(module, name) for name, _ in named_tensors(module)])
@@ -161,6 +161,12 @@ class ModuleTraining(Participant, AbstractContextManager["ModuleTraining"]):
         to those of the last exchange, and a warning is logged.
         """
         self._local_steps += 1
+        if self.done and not self._has_passed_end:
+            self._has_passed_end = True
+            log.warning(
+                "the run has ended, so further steps change only this site's model; leave the loop "
+                "when `mesh.done` is true to keep the shared one"
+            )
         if examples is not None:
             self._examples = (self._examples or 0) + examples
         if loss is not None:

@@ -47,6 +47,8 @@ def with_a_loop(node: Path) -> None:
                 optimizer.step()
                 optimizer.zero_grad()
                 mesh.step(examples=len(labels), loss=loss)
+                if mesh.done:
+                    break
 
 
 class Reader(lightning.LightningModule):
