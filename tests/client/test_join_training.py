@@ -298,6 +298,6 @@ def test_the_nodes_warnings_come_before_the_next_weights(session, tmp_path, capl
         with rounds(session, 1):
             with pytest.raises(Diverged, match="refused"):
                 mesh.receive()
-            mesh.done = False
+            mesh._is_done = False
             mesh.send(mesh.receive())
     assert caplog.messages == ["meant for an earlier program", "mostly clipped"]

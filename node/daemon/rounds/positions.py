@@ -5,6 +5,7 @@ from collections import Counter
 from shoal.aggregation.rules.exact import ExactTally, trainers
 from shoal.aggregation.rules.exact_senders import ExactSender
 from shoal.aggregation.rules.rule import Sender
+from shoal.gossip.conditions import Conditions
 from shoal.node.daemon.node_state import NodeState
 from shoal.node.identity.identity import short
 from shoal.training.rounds import RunPosition
@@ -30,7 +31,7 @@ class Positions:
         else:
             conditions, done = model.conditions, max(accounted, self._first_order) - self._keys
             is_ahead = False
-        names = self._names(trainers(conditions))
+        names = self._names(conditions)
         return RunPosition(
             round=done + 1,
             rounds=model.mesh_now.rounds or None,
@@ -42,11 +43,11 @@ class Positions:
             sites=[*names.values()],
         )
 
-    def _names(self, members: frozenset[bytes]) -> dict[bytes, str]:
+    def _names(self, conditions: Conditions) -> dict[bytes, str]:
         """Return a unique name for each member, in an order that all of them agree on."""
         state = self._state
         if not (names := state.agreed_names):
-            members |= {state.node_id}
+            members = trainers(conditions) | {state.node_id}
             initial = [each.node_id for each in state.genesis.initial_members]
             known = state.names | {state.node_id: state.settings.node.name}
             order = (each for each in [*initial, *sorted(members)] if each in members)

@@ -57,6 +57,10 @@ class Trainer(StandIn, real=TrainerProcess):
         """Count a starting point."""
         self.starts += 1
 
+    def take_stop(self) -> int:
+        """No program asks to stop."""
+        return 0
+
     def rest(self) -> None:
         """Nobody waits for that."""
 
@@ -101,6 +105,7 @@ def make_loop(place: Path, model: Any, trainer: Any, **options: Any) -> RoundLoo
         presence=lambda: Presence(),
         why_withheld=lambda: "",
         awaits_restore=bool,
+        agreed_names={identity.node_id: "here"},
     )
 
     async def nothing(*arguments):
@@ -119,11 +124,12 @@ def make_model() -> Any:
         live=Anchor(schema, np.zeros(SIZE, np.int32)),
         mesh=MeshParameters,
         short_steps=0,
+        tally=None,
         is_warming_up=False,
         run_plan=RunPlan(),
         mesh_now=MeshParameters().worked_out(2),
         conditions=fake(
-            Conditions, members=(), tokens=0, alpha=1.0, rounds=None, restored=Restored()
+            Conditions, members=(), height=0, tokens=0, alpha=1.0, rounds=None, restored=Restored()
         ),
         tokens=0,
         on_pending=[],
