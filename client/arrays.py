@@ -106,8 +106,8 @@ class ArrayTraining(Participant, AbstractContextManager["ArrayTraining"]):
         self._state_file, self._may_amend = "", False
         # Whether the state was replaced since this was last reset.
         self.has_loaded_state = False
-        self._has_received = False
-        # The dictionaries that the program last received and sent.
+        # The arrays that the program last received, and the dictionaries that it received and sent.
+        self._received: dict[str, NDArray[np.float32]] = {}
         self._lent: list[Mapping[str, Any]] = []
         # Lets the node tell a restart of the program from a new connection.
         self._id = os.urandom(8).hex()
@@ -142,7 +142,7 @@ class ArrayTraining(Participant, AbstractContextManager["ArrayTraining"]):
     def done(self) -> bool:
         """Whether the run has reached its end. After `send`, this waits until that is known.
 
-        At the end, the dictionaries of the last `receive` and `send` get the mesh's final weights.
+        At the end, what `receive` last returned and the dictionary last sent get the final weights.
         Raises Diverged like `receive`. If the run is extended later, `receive` continues it.
         """
         if not (self._is_done or self._is_closed):
@@ -201,10 +201,10 @@ class ArrayTraining(Participant, AbstractContextManager["ArrayTraining"]):
         ended with a clearly worse model than it began with.
         """
         self.await_weights()
-        if not self._has_received and self.has_weights:
+        if not self._received and self.has_weights:
             self.site_state.save_initial()
         weights = self._copied_weights()
-        self._lent, self._has_received = [weights], True
+        self._lent, self._received = [weights], dict(weights)
         return weights
 
     def _copied_weights(self) -> dict[str, NDArray[np.float32]]:
@@ -212,6 +212,9 @@ class ArrayTraining(Participant, AbstractContextManager["ArrayTraining"]):
 
     def _return_final_weights(self) -> None:
         """Make the variables of a loop that has just ended hold the shared model."""
+        for name, values in self._received.items():
+            if values.flags.writeable and values.shape == self.shared[name].shape:
+                values[...] = self.shared[name]
         for each in self._lent:
             if isinstance(each, MutableMapping):
                 each.update(self._copied_weights())

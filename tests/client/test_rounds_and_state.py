@@ -65,9 +65,9 @@ def test_the_loop_trains_each_round_once_and_ends_with_the_shared_model(tmp_path
         while not mesh.done:
             received = mesh.receive()
             rounds.append(mesh.round)
-            mesh.send(sent := {"w": received["w"] + 1})
+            mesh.send(sent := {"w": (array := received["w"]) + 1})
     assert rounds == [1, 2, 3] and mesh.round == 3 and mesh.restores == 0 and mesh.done
-    assert sent["w"][0] == received["w"][0] == FINAL
+    assert sent["w"][0] == received["w"][0] == array[0] == FINAL
     assert not (tmp_path / FOLDER).exists() and not restarts(tmp_path)
 
 
