@@ -377,7 +377,7 @@ class ArrayTraining(Participant, AbstractContextManager["ArrayTraining"]):
             self._noticed.add(setting)
             log.warning("%s; read `mesh.%s` and apply it in your program", problem, setting)
 
-    def _evaluate(self) -> dict[str, float]:
+    def _evaluate(self) -> dict[str, float | None]:
         if self._measure is None:
             return {}
         result = self._measure(self.shared)
@@ -388,7 +388,8 @@ class ArrayTraining(Participant, AbstractContextManager["ArrayTraining"]):
                 "checkpoints"
             )
         scalars = _finite_scalars(metrics)
-        return scalars if "loss" in scalars else {}
+        # None tells the node that a metric is undefined here.
+        return {name: scalars.get(name) for name in _scalars(metrics)} if "loss" in scalars else {}
 
     def _connect(self) -> Channel:
         """Wait for the node, and map the weights."""
@@ -437,10 +438,15 @@ class ArrayTraining(Participant, AbstractContextManager["ArrayTraining"]):
         return channel
 
 
-def _finite_scalars(values: Mapping[str, Any]) -> dict[str, float]:
-    """Keep the values that are finite scalars, of any framework. JSON has no NaN."""
+def _scalars(values: Mapping[str, Any]) -> dict[str, float]:
+    """Keep the values that are scalars, of any framework."""
     scalars = {}
     for name, value in values.items():
         with suppress(TypeError, ValueError, RuntimeError):
             scalars[str(name)] = float(value)
-    return {name: value for name, value in scalars.items() if math.isfinite(value)}
+    return scalars
+
+
+def _finite_scalars(values: Mapping[str, Any]) -> dict[str, float]:
+    """Keep only the finite ones, since JSON has no NaN."""
+    return {name: value for name, value in _scalars(values).items() if math.isfinite(value)}

@@ -528,6 +528,26 @@ class Validation(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class PartialEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     HEIGHT_FIELD_NUMBER: _builtins.int
     FULL_FIELD_NUMBER: _builtins.int
     COUNT_FIELD_NUMBER: _builtins.int
@@ -543,6 +563,7 @@ class Validation(_message.Message):
     SECURE_SUM_FIELD_NUMBER: _builtins.int
     BY_DATA_SIZE_FIELD_NUMBER: _builtins.int
     WITHOUT_FIELD_NUMBER: _builtins.int
+    PARTIAL_FIELD_NUMBER: _builtins.int
     height: _builtins.int
     full: _builtins.bool
     """scored on all validation data, not on the small sample"""
@@ -575,6 +596,10 @@ class Validation(_message.Message):
     def by_member(self) -> _containers.RepeatedCompositeFieldContainer[Global___MemberMetrics]:
         """only for callers on this machine"""
 
+    @_builtins.property
+    def partial(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """The metrics that are undefined at some of the members, each with the number that have it."""
+
     def __init__(
         self,
         *,
@@ -593,10 +618,11 @@ class Validation(_message.Message):
         secure_sum: _builtins.str = ...,
         by_data_size: _builtins.bool = ...,
         without: _builtins.str = ...,
+        partial: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent_members", b"absent_members", "by_data_size", b"by_data_size", "by_member", b"by_member", "count", b"count", "full", b"full", "generated", b"generated", "height", b"height", "is_private", b"is_private", "loss_drop", b"loss_drop", "members", b"members", "mesh_members", b"mesh_members", "metrics", b"metrics", "secure_sum", b"secure_sum", "stage", b"stage", "without", b"without"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent_members", b"absent_members", "by_data_size", b"by_data_size", "by_member", b"by_member", "count", b"count", "full", b"full", "generated", b"generated", "height", b"height", "is_private", b"is_private", "loss_drop", b"loss_drop", "members", b"members", "mesh_members", b"mesh_members", "metrics", b"metrics", "partial", b"partial", "secure_sum", b"secure_sum", "stage", b"stage", "without", b"without"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1338,6 +1364,7 @@ class Checkpoint(_message.Message):
     SIGNERS_FIELD_NUMBER: _builtins.int
     STORED_FIELD_NUMBER: _builtins.int
     MESH_LOSS_FIELD_NUMBER: _builtins.int
+    MESH_ROUNDS_FIELD_NUMBER: _builtins.int
     height: _builtins.int
     round: _builtins.int
     root: _builtins.str
@@ -1356,6 +1383,8 @@ class Checkpoint(_message.Message):
     """it is evaluated and on this node's disk, so it may be the best"""
     mesh_loss: _builtins.float
     """the members' weighted mean of held_out_loss; 0 if one is unknown"""
+    mesh_rounds: _builtins.int
+    """the exact rounds that its weights include"""
     @_builtins.property
     def signers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """hex ids, as many as signatures"""
@@ -1376,10 +1405,11 @@ class Checkpoint(_message.Message):
         signers: _abc.Iterable[_builtins.str] | None = ...,
         stored: _builtins.bool = ...,
         mesh_loss: _builtins.float = ...,
+        mesh_rounds: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["deltas", b"deltas", "height", b"height", "held_out_loss", b"held_out_loss", "materialised", b"materialised", "mesh_loss", b"mesh_loss", "record", b"record", "root", b"root", "round", b"round", "signatures", b"signatures", "signers", b"signers", "stored", b"stored", "tokens", b"tokens", "view", b"view"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deltas", b"deltas", "height", b"height", "held_out_loss", b"held_out_loss", "materialised", b"materialised", "mesh_loss", b"mesh_loss", "mesh_rounds", b"mesh_rounds", "record", b"record", "root", b"root", "round", b"round", "signatures", b"signatures", "signers", b"signers", "stored", b"stored", "tokens", b"tokens", "view", b"view"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -25,6 +25,9 @@ MOMENTS = tuple(f"moment/{name}" for name in ("x", "y", "xx", "yy", "xy"))
 # The mean "size/NAME" is the number of tokens, words or queries per example that the metric NAME
 # averages over. It weights that metric across members, and is not shown either.
 SIZE = "size/"
+# If user code's metric NAME is undefined at some members, the mean "members/NAME" is the number of
+# those that have it. In the score of one such member, it is 0. It is not shown as a metric.
+MEMBERS, MEMBERS_MAX = "members/", 1 << 16
 # Without generating text, a language model has this only on short answers, so members may lack it.
 EXACT_MATCH = "exact_match"
 # The other metrics of a language model's answers (lm/answer_metrics.py), the main one first. Only a
@@ -76,7 +79,7 @@ class Score(Mapping[str, float]):
     @cached_property
     def _metrics(self) -> dict[str, float]:
         """The means, Pearson's correlation, macro F1, and each label's F1 from worst to best."""
-        means = {name: each for name, each in self.means.items() if not name.startswith(SIZE)}
+        means = {n: each for n, each in self.means.items() if not n.startswith((SIZE, MEMBERS))}
         if all(name in means for name in MOMENTS):
             shown = {name: each for name, each in means.items() if name not in MOMENTS}
             return shown | _pearson(*(self.means[name] for name in MOMENTS))
@@ -107,6 +110,15 @@ class Score(Mapping[str, float]):
             "macro_f1" if name == "f1" and self.labels else name: value
             for name, value in self.items()
             if not name.startswith("f1/")
+        }
+
+    @property
+    def partial(self) -> dict[str, int]:
+        """The metrics that are undefined at some members, each with the number that have it."""
+        return {
+            name.removeprefix(MEMBERS): round(min(max(members, 0), MEMBERS_MAX))
+            for name, members in self.means.items()
+            if name.startswith(MEMBERS)
         }
 
     def to_json(self) -> dict[str, Any]:
@@ -210,6 +222,18 @@ def combine(scores: Sequence[Score]) -> Score:
     return Score(means, sum(sizes) if is_counted else 0, labels, generated)
 
 
+def combine_defined(scores: Sequence[Score]) -> Score:
+    """Like `combine`, but each mean covers the scores that have it, such as a program's AUC."""
+    total, means = combine(scores), dict[str, float]()
+    for name in dict.fromkeys(name for each in scores for name in (*each, *each.partial)):
+        having = [each for each in scores if name in each.means]
+        if name not in total and len(having) < len(scores):
+            means[MEMBERS + name] = len(having)
+            if having and name in (part := combine(having)):
+                means[name] = part[name]
+    return replace(total, means={**total.means, **means})
+
+
 def totals_of(score: Score) -> dict[str, float]:
     """Return numbers whose sums over the members give their combined score, sorted by name.
 
@@ -220,7 +244,7 @@ def totals_of(score: Score) -> dict[str, float]:
     # All members must sum the same names.
     totals |= {f"sum/{EXACT_MATCH}": 0, f"weight/{EXACT_MATCH}": 0}
     for name, mean in score.means.items():
-        if name != "spearman" and not name.startswith(SIZE):
+        if name != "spearman" and not name.startswith((SIZE, MEMBERS)):
             examples = totals["count" if name == "loss" else "generated"] or 1
             weight = totals[f"weight/{name}"] = examples * score.means.get(SIZE + name, 1.0)
             totals[f"sum/{name}"] = weight * (mean**2 if name == "rmse" else mean)

@@ -71,7 +71,8 @@ def rounds_added(settled: SettledState, height: int) -> int:
 class ExactRule(Rule):
     """schema: the trainable tensors. bits: of each value of an update. statistics: the tensors
     that get the combined update as it is, because an outer optimiser would distort them.
-    every_site: whether a round waits for all members with data, however long that takes."""
+    every_site: whether a round waits for all members with data, however long that takes.
+    positive: those whose values reach or cross zero only if the combined update does so."""
 
     schema: ModelSchema
     verify: Verify
@@ -79,6 +80,7 @@ class ExactRule(Rule):
     bits: int = 32
     statistics: Container[str] = ()
     every_site: bool = False
+    positive: Container[str] = ()
     is_exact, pending_max = True, PENDING_MAX
 
     @property
@@ -214,8 +216,9 @@ class ExactRule(Rule):
     ) -> Outcome:
         if any(shares.values()):
             anchor = anchor.copy() if anchor.addresses else anchor
+            rounds = conditions.rounds or 0
             problems += take_step(
-                anchor, self.strategy, combined, conditions.rounds or 0, self.statistics
+                anchor, self.strategy, combined, rounds, self.statistics, self.positive
             )
         outcome = Outcome.of(base, anchor, cut, conditions, no_initial_weights)
         return replace(outcome, shares=shares, problems=problems)

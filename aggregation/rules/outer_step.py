@@ -12,6 +12,8 @@ from shoal.gossip.errors import GossipError
 
 STRATEGY_FAILED = "strategy-failed"
 NOT_FINITE = "part of the model was left unchanged, because its new values were not finite"
+# An update is a difference of float32 values, so a mean of 0 may come out below 0 by this share.
+ROUNDING = 2.0**-20
 
 
 def take_step(
@@ -20,10 +22,11 @@ def take_step(
     combined: Callable[[Piece], Values],
     round: int,
     statistics: Container[str] = (),
+    positive: Container[str] = (),
 ) -> tuple[str, ...]:
     """Change an anchor in place, and return what went wrong. Raises GossipError or FrameError.
 
-    combined: returns the combined update of a piece. statistics: as in ExactRule.
+    combined: returns the combined update of a piece. The last two are as in ExactRule.
     """
     assert not anchor.addresses, "a committed anchor must not change"
     schema, layout = anchor.schema, anchor.schema.trainable.layout
@@ -31,8 +34,12 @@ def take_step(
     names = (each.name.removeprefix(STATE_PREFIX) for each in schema.tensors[::-1][: schema.state])
     states = words[schema.saved.layout.total :].reshape(schema.state, layout.total)[::-1]
     stored = dict(zip(names, states, strict=True))
-    of_tensors = [each.name in statistics for each in schema.trainable.tensors]
-    is_statistic = np.repeat(of_tensors, np.diff(layout.tensor_chunks))
+    is_statistic, is_positive = (
+        np.repeat(
+            [it.name in each for it in schema.trainable.tensors], np.diff(layout.tensor_chunks)
+        )
+        for each in (statistics, positive)
+    )
     problems = set[str]()
     for piece in pieces(layout) if strategy.coordinatewise else (whole(layout),):
         place = piece.values
@@ -40,8 +47,12 @@ def take_step(
         try:
             with np.errstate(all="ignore"):
                 update = np.asarray(combined(piece), np.float64)
-                plain = is_statistic[piece.chunks]
-                change = strategy.step(update.copy() if plain.any() else update, state, round)
+                plain, guarded = is_statistic[piece.chunks], is_positive[piece.chunks]
+                needs_update = plain.any() or guarded.any()
+                change = strategy.step(update.copy() if needs_update else update, state, round)
+                if guarded.any():
+                    safe = _without_overshoot(words[place], update, change)
+                    change = np.where(np.repeat(guarded, piece.sizes), safe, change)
                 if plain.any():
                     change = np.where(np.repeat(plain, piece.sizes), update, change)
                 # Adding 0 turns -0.0 into 0.0. Sorting may put them in either order.
@@ -60,3 +71,9 @@ def take_step(
         for target, values in zip((words, *stored.values()), new, strict=True):
             target[place] = values
     return tuple(problems)
+
+
+def _without_overshoot(start: Values, update: Values, change: Values) -> Values:
+    """Use the combined update wherever only the strategy's change would leave no positive value."""
+    overshoots = (start + change <= 0) & (start + update >= -ROUNDING * np.abs(start))
+    return np.where(overshoots, np.maximum(update, -start), change)

@@ -88,7 +88,7 @@ class ClearSlicedRule(ExactRule):
     def summing(self) -> SlicedRule:
         """The rule for slices."""
         given = self.schema, self.verify, self.strategy, self.bits, self.statistics
-        return _Summing(*given, has_full=False)
+        return _Summing(*given, positive=self.positive, has_full=False)
 
     def are_few(self, conditions: Conditions) -> bool:
         """Whether these members always send whole updates."""

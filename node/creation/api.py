@@ -29,6 +29,7 @@ from shoal.node.settings.presets import Preset
 from shoal.recipe.choose import Choices
 from shoal.recipe.recipe import DELTA_LOG, FEDAVG, Recipe
 from shoal.training.errors import TrainingError
+from shoal.training.models.config import POSITIVE
 from shoal.training.privacy.settings import SHARD_TOKENS
 from shoal.training.settings import Defaults
 
@@ -44,6 +45,7 @@ STEPS_MAX = 100
 EXACT_PARAMETERS_MAX = 500_000_000
 # Fixed-point numbers would keep fewer than four digits of a smaller tensor.
 FIXED_POINT_MIN = 1e-3
+WITHOUT_OUTER_STEP = (DELTA_LOG, FEDAVG, "fedprox", "trimmed-mean", "median")
 STATISTICS = ("averaged", "frozen", "local")
 _SECURE_HAS_NO_END = (
     "`examples` cannot be combined with secure aggregation; omit it and pass `rounds=N`, or let "
@@ -141,8 +143,10 @@ def _measure(
     flat = torch.cat([each.detach().float().cpu().flatten() for each in tensors.values()])
     shapes = [(name, tuple(each.shape)) for name, each in tensors.items()]
     anchor = anchor_of(shapes, flat, is_exact=is_exact).with_constants(encoded(constants))
+    positive = _positive(tensors) if choices.recipe.strategy not in WITHOUT_OUTER_STEP else []
+    config = {**weights.config, **({POSITIVE: positive} if positive else {})}
     measured = Measurements(
-        config=weights.config,
+        config=config,
         schema=anchor.schema,
         files=weights.files,
         lora=weights.lora,
@@ -150,10 +154,18 @@ def _measure(
         recipe=replace(choices.recipe, averages_statistics=statistics == "averaged"),
         train=Defaults({"program": True, **({"base": str(weights.base)} if weights.base else {})}),
         own_address=own_address(),
-        own_keys=own_keys(weights.config, {}),
+        own_keys=own_keys(config, {}),
         origin=weights.origin,
     )
     return measured, anchor
+
+
+def _positive(tensors: Mapping[str, torch.Tensor]) -> list[str]:
+    """Return the tensors that may be variances or the like, whatever their framework calls them.
+
+    Those are positive throughout, and no gradient trains them. Only a module reveals the latter.
+    """
+    return [name for name, each in tensors.items() if not each.requires_grad and each.min() > 0]
 
 
 def _choices(size: int, request: MeshRequest) -> Choices:

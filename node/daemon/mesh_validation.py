@@ -24,7 +24,7 @@ from shoal.node.common.errors import PeerError, UnreachableError
 from shoal.node.common.signals import Signal, Watch
 from shoal.node.daemon.best_checkpoint import NEAR, Losses
 from shoal.node.daemon.evaluation import Evaluation
-from shoal.node.daemon.member_scores import MemberScores, ScoreKey, metric_messages
+from shoal.node.daemon.member_scores import MemberScores, ScoreKey, bounded, metric_messages
 from shoal.node.daemon.node_state import NodeState
 from shoal.node.daemon.rounds.slow_members import has_stopped, is_done, named
 from shoal.node.daemon.score_sum import FINAL
@@ -46,7 +46,7 @@ from shoal.node.telemetry.validation_text import (
     SUMMED,
 )
 from shoal.proto import inspect_pb2
-from shoal.training.scores import Score, combine
+from shoal.training.scores import Score, combine, combine_defined
 
 log = structlog.get_logger()
 
@@ -542,7 +542,13 @@ class MeshValidation:
     ) -> None:
         state = self._state
         names = {**state.names, state.node_id: state.settings.node.name}
-        _describe(summary, key, combine([*scores.values()]), len(scores))
+        if state.genesis.workload.needs_program:
+            # Together, the members may have more metrics than a status holds.
+            total = combine_defined([*scores.values()])
+            total = replace(total, means=bounded(total.means))
+        else:
+            total = combine([*scores.values()])
+        _describe(summary, key, total, len(scores))
         weights = [each.weight for each in scores.values()]
         summary.by_data_size = not summary.count and bool(comparable(weights))
         if self._shares:
@@ -562,3 +568,4 @@ def _describe(summary: inspect_pb2.Validation, shown: ScoreKey, total: Score, me
     summary.height, summary.full = shown
     summary.count, summary.generated, summary.members = total.count, total.generated, members
     summary.metrics.extend(metric_messages(total.summary))
+    summary.partial.update(total.partial)

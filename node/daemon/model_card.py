@@ -145,6 +145,7 @@ def _overview(genesis: Genesis, reply: StatusReply, checkpoint: CheckpointReply)
     if genesis.lora:
         facts.append(f"LoRA adapters of rank {genesis.lora.rank} for {_code(genesis.lora.base)}")
     facts += [f"Origin: {_code(each, 3 * TEXT_MAX)}" for each in origin_lines(genesis.origin)]
+    facts += [f"Rounds: {checkpoint.mesh_rounds:,}"] if checkpoint.mesh_rounds else []
     facts += [
         f"Parameters in the checkpoint: {reply.training.parameters:,}",
         f"Mesh id: `{reply.mesh_id}`",

@@ -50,6 +50,7 @@ class CheckpointFacts:
     deltas: int
     tokens: int
     materialised: bool = False
+    mesh_rounds: int = 0
 
 
 @dataclass(slots=True)
@@ -262,6 +263,7 @@ class NodeState:
             deltas=len(found.record.cut),
             tokens=found.conditions.tokens,
             materialised=materialised,
+            mesh_rounds=found.conditions.rounds or 0,
         )
         for member in {each.member for each in found.record.cut}:
             self.last_updates[member] = max(found.height, self.last_updates.get(member, 0))

@@ -10,6 +10,7 @@ Every member that knows the result passes it on. Like other scores, it is not ve
 
 import json
 import os
+from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple
@@ -30,7 +31,7 @@ from shoal.node.identity.identity import Identity
 from shoal.proto import inspect_pb2
 from shoal.proto.inspect_pb2 import MaskedScore
 from shoal.recipe.run_plan import CHECKPOINTS, Span
-from shoal.training.scores import OF_ANSWERS, Score, from_totals, totals_of
+from shoal.training.scores import MEMBERS, OF_ANSWERS, Score, from_totals, totals_of
 
 # The database key of everything that a restart must not change.
 STORED_SUM = "summed validation score"
@@ -46,6 +47,8 @@ FINAL = ScoreKey(0, True)
 # Among the names of an offer: how its scores can be weighted. A sum uses only one weighting, since
 # two would be two equations for the same scores.
 BY_COUNT, BY_SIZE = "by count", "by size"
+# Also among them: the metrics of a program's last score that have a value, and those that do not.
+DEFINED, UNDEFINED = "defined/", "undefined/"
 # Only a model that has diverged reaches this limit of fixed_point.py.
 NUMBER_MAX = 2.0**168
 
@@ -65,8 +68,13 @@ class ScoreSum:
     """
 
     def __init__(
-        self, identity: Identity, remember: Callable[[str, bytes], Awaitable[None]]
+        self,
+        identity: Identity,
+        remember: Callable[[str, bytes], Awaitable[None]],
+        *,
+        by_programs: bool = False,
     ) -> None:
+        self._by_programs = by_programs
         self._identity, self._me, self._remember = identity, identity.node_id, remember
         # What other members see. With a root but no nonce, it says that no offer will follow.
         self.message = MaskedScore()
@@ -147,6 +155,9 @@ class ScoreSum:
             # Only the last score has these. They are summed only if the whole group offers them,
             # since the sum over one member with answers in JSON would be that member's own.
             names |= {each for each in totals_of(final) if each.partition("/")[2] in OF_ANSWERS}
+            if self._by_programs:
+                names |= {DEFINED + each for each in final if f"sum/{each}" in totals_of(final)}
+                names |= {UNDEFINED + each for each in final.partial}
             if all(each.count for each in scores):
                 names.add(BY_COUNT)
             if final.weight.size and final.weight.basis:
@@ -238,12 +249,17 @@ class ScoreSum:
 
 
 class _Conditions(NamedTuple):
-    """What all members of a group have offered."""
+    """What all members of a group have offered.
+
+    `partial` has the metrics that some of them lack, each with the number that have it. These get
+    equal weights, since a second sum of weights would reveal the sizes of the others.
+    """
 
     sum: Sum
     heights: list[int]
     names: list[str]
     weighting: str
+    partial: dict[str, int]
 
     @classmethod
     def of(cls, group: Group, offers: Mapping[bytes, MaskedScore]) -> _Conditions:
@@ -251,9 +267,19 @@ class _Conditions(NamedTuple):
         names = sorted(set.intersection(*({*offers[each].names} for each in group)))
         weightings = [each for each in names if each.startswith((BY_COUNT, BY_SIZE))]
         nonces = [(each.hex(), offers[each].nonce.hex()) for each in group]
-        label = json.dumps(["scores", offers[group[0]].root.hex(), nonces, heights, names])
-        names = [each for each in names if each not in weightings]
-        return cls(Sum(label.encode(), group), heights, names, min(weightings, default=""))
+        offered = Counter(name for each in group for name in {*offers[each].names})
+        metrics = {it.partition("/")[2] for it in offered if it.startswith((DEFINED, UNDEFINED))}
+        partial = {it: offered[DEFINED + it] for it in sorted(metrics) if f"sum/{it}" not in names}
+        label = ["scores", offers[group[0]].root.hex(), nonces, heights, names, *partial.items()]
+        names = [it for it in names if not it.startswith((BY_COUNT, BY_SIZE, DEFINED, UNDEFINED))]
+        total = Sum(json.dumps(label).encode(), group)
+        return cls(total, heights, names, min(weightings, default=""), partial)
+
+    @property
+    def summed_partly(self) -> list[str]:
+        """Those of `partial` that enough members have to hide each of them in the sum."""
+        least = summands_min(len(self.sum.members))
+        return [name for name, members in self.partial.items() if members >= least]
 
     def numbers(self, scores: Sequence[Score], weight: Weight) -> list[float]:
         """Return a member's numbers. The sum of the first is 0 only if the masks cancel."""
@@ -261,13 +287,14 @@ class _Conditions(NamedTuple):
             size = weight.size if self.weighting else 1
             scores = [replace(each, count=size, generated=0) for each in scores]
         numbers = (each.get(name, 0) for each in map(totals_of, scores) for name in self.names)
-        return [0, *(max(-NUMBER_MAX, min(each, NUMBER_MAX)) for each in numbers)]
+        last = (scores[0].means.get(name, 0) for name in self.summed_partly)
+        return [0, *(max(-NUMBER_MAX, min(each, NUMBER_MAX)) for each in (*numbers, *last))]
 
     def unmasked(self, messages: Mapping[bytes, MaskedScore]) -> list[inspect_pb2.Score]:
         """Return the combined scores, or none if a summand is missing or invalid."""
         keys, size = [FINAL, *(ScoreKey(each, False) for each in self.heights)], len(self.names)
         sizes = {len(messages[each].masked) for each in self.sum.members}
-        if sizes != {fixed_point.DIGIT_BYTES * (1 + len(keys) * size)}:
+        if sizes != {fixed_point.DIGIT_BYTES * (1 + len(keys) * size + len(self.summed_partly))}:
             return []
         (lane,) = self.sum.total(lambda member: (messages[member].masked,))
         check, *sums = map(float, fixed_point.decode(bytes(lane)))
@@ -282,8 +309,16 @@ class _Conditions(NamedTuple):
             is_possible = 0 <= score.generated <= score.count <= GROUP_MAX * TOKENS_MAX
             if check or "loss" not in score or not is_possible:
                 return []
+            if key == FINAL:
+                partial = self._partial_means(sums[len(keys) * size :])
+                score = replace(score, means={**score.means, **partial})
             totals.append(_total_message(key, score))
         return totals
+
+    def _partial_means(self, sums: Sequence[float]) -> dict[str, float]:
+        pairs = zip(self.summed_partly, sums, strict=True)
+        means = {name: total / self.partial[name] for name, total in pairs}
+        return {MEMBERS + name: members for name, members in self.partial.items()} | means
 
 
 def _hides_members(group: Group, members: Collection[bytes]) -> bool:

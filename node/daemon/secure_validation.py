@@ -61,7 +61,8 @@ class SecureValidation:
         identity: Identity,
         remember: Callable[[str, bytes], Awaitable[None]],
     ) -> None:
-        self._state, self._own, self.sum = state, own, ScoreSum(identity, remember)
+        self._state, self._own = state, own
+        self.sum = ScoreSum(identity, remember, by_programs=state.genesis.workload.needs_program)
         self.sums = state.genesis.privacy is not None and state.genesis.privacy.sum_metrics
         # The last weights, and what has happened since the run ended with them.
         self._root, self._stage, self._progress = b"", COLLECTING, 0

@@ -203,6 +203,7 @@ def _checkpoint(state: NodeState, height: int, brief: bool) -> inspect_pb2.Check
         tokens=facts.tokens,
         record=facts.record.hex(),
         materialised=facts.materialised,
+        mesh_rounds=facts.mesh_rounds,
     )
 
 

@@ -26,6 +26,7 @@ from shoal.node.telemetry.validation_text import (
     PENDING,
     SCORING,
     advice_to_continue,
+    checkpoint_name,
     member_rows,
     of_best,
     validation_state,
@@ -146,7 +147,8 @@ def run_summary(
     advise: Callable[[StatusReply, Path], str] = advice_to_continue,
 ) -> Iterator[str]:
     """Yield the lines to print at the end. `generates_text` is as in workloads.py."""
-    best = f" The best checkpoint is {reply.best_height}." if reply.best_height else ""
+    name = checkpoint_name(reply, reply.best_height)
+    best = f" The best model is that of {name}." if reply.best_height else ""
     if why := ruin(reply):
         yield f"Training failed, since {why}."
         yield from map(printable, harm_lines(reply, directory))

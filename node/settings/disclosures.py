@@ -69,7 +69,7 @@ class Disclosure(NamedTuple):
 
 
 _METRIC = "name value"
-_VALIDATION = "height full count generated members is_private secure_sum by_data_size"
+_VALIDATION = "height full count generated members is_private secure_sum by_data_size partial"
 
 DISCLOSURES = (
     Disclosure(
@@ -92,7 +92,7 @@ DISCLOSURES = (
             "quorum byzantine_tolerance members pending_operations commit_seconds epoch_digest "
             "invitation_floor may_validate inbox commit_interval_seconds members_left",
             "status.checkpoints": "height round root signatures view deltas tokens record "
-            "materialised signers",
+            "materialised signers mesh_rounds",
             "status.peers": "node_id address state round_trip_ms sent_bytes received_bytes "
             "last_sequence validator committed_height liveness why heard_seconds silent_seconds "
             "deadline_ms timeout_seconds accusers incarnation pending_deltas through join_address "
@@ -129,7 +129,7 @@ DISCLOSURES = (
             "genesis.founders": "shard_tokens",
             "config": "shoal_kind shoal_task shoal_by_programs shoal_submodels "
             "shoal_adapter_scales shoal_untied shoal_local shoal_no_model shoal_multimodal "
-            "shoal_base_size",
+            "shoal_base_size shoal_positive",
         },
     ),
     Disclosure(

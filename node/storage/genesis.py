@@ -41,7 +41,12 @@ from shoal.recipe.recipe import Recipe
 from shoal.recipe.run_plan import RunPlan, run_plan
 from shoal.training.errors import validated
 from shoal.training.lora import Lora
-from shoal.training.models.config import ADAPTER_MATRICES, MODULE_FILE, PARAMETERS_MAX
+from shoal.training.models.config import (
+    ADAPTER_MATRICES,
+    MODULE_FILE,
+    PARAMETERS_MAX,
+    positive_tensors,
+)
 from shoal.training.privacy.settings import Privacy
 from shoal.training.workloads import Description, describe
 
@@ -169,6 +174,7 @@ class Genesis:
             privacy=self.privacy,
             predicts=self.workload.predicts,
             sampled=self.sampled,
+            positive=positive_tensors(self.model_config),
         )
 
     @property

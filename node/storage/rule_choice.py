@@ -36,7 +36,7 @@ FRAME_BYTES_MAX = (1 << 32) - 1 - BLOB_OVERHEAD_BYTES
 
 @dataclass(frozen=True, kw_only=True)
 class RuleChoice:
-    """The fields are those of `Genesis`, and `predicts` is that of its workload."""
+    """The fields are those of `Genesis`, but the last three follow from its model."""
 
     schema: ModelSchema
     parameters: MeshParameters
@@ -44,6 +44,7 @@ class RuleChoice:
     privacy: Privacy | None
     predicts: bool
     sampled: bool
+    positive: frozenset[str]
 
     @property
     def _is_secure(self) -> bool:
@@ -106,6 +107,7 @@ class RuleChoice:
             self.recipe.update_bits,
             statistics,
             self.recipe.every_site,
+            self.positive,
         )
         is_large = schema.layout.total >= PARAMETERS_MIN
         if self._is_secure:

@@ -8,6 +8,7 @@ from shoal.aggregation.weighting.decline import is_clearly_worse
 from shoal.node.telemetry.status_client import CheckpointReply, StatusReply
 from shoal.node.telemetry.validation_text import (
     LABEL_F1,
+    checkpoint_name,
     describe_metrics,
     metrics_of,
     worst_labels,
@@ -86,7 +87,7 @@ def best_state(reply: StatusReply) -> str:
     """Return which checkpoint is best, or "" if none has been evaluated."""
     if not reply.best_height:
         return ""
-    best = f"checkpoint {reply.best_height} is the best so far"
+    best = f"{checkpoint_name(reply, reply.best_height)} is the best so far"
     return "; ".join(filter(None, [best, loss_warning(reply)]))
 
 

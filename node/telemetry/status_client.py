@@ -73,6 +73,7 @@ STATUSES = Screen(
         "MaskedScore.names": 64,
         "MaskedScore.totals": 16,
         "Validation.metrics": 19,
+        "Validation.partial": 16,
         "Validation.by_member": 1024,
         "MemberMetrics.metrics": 19,
     },

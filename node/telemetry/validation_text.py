@@ -28,6 +28,12 @@ def unit_of(reply: StatusReply) -> str:
     return "examples" if reply.training.unit == "examples" else "tokens"
 
 
+def checkpoint_name(reply: StatusReply, height: int) -> str:
+    """Return text such as "round 10 (checkpoint 21)". A secure round takes several checkpoints."""
+    rounds = next((each.mesh_rounds for each in reply.checkpoints if each.height == height), 0)
+    return f"round {rounds} (checkpoint {height})" if rounds else f"checkpoint {height}"
+
+
 def metrics_of(messages: Iterable[MetricReply]) -> dict[str, float]:
     """Return metrics by name, with the loss last."""
     return {each.name: each.value for each in sorted(messages, key=lambda m: m.name == "loss")}
@@ -88,7 +94,19 @@ def validation_scope(reply: StatusReply) -> str:
         data += in_answers(metrics_of(validation.metrics), validation.generated)
     elif validation.generated:
         owners += f", with text generated for {validation.generated:,}"
-    return f"checkpoint {validation.height} on {data} from {owners}"
+    scope = f"{checkpoint_name(reply, validation.height)} on {data} from {owners}"
+    return "; ".join([scope, *(_partial_text(reply, name) for name in sorted(validation.partial))])
+
+
+def _partial_text(reply: StatusReply, name: str) -> str:
+    validation, title = reply.validation, metric_title(name)
+    if not (members := validation.partial[name]):
+        return f"{title} is undefined"
+    some = f"{members} of {validation.members} members"
+    if name not in metrics_of(validation.metrics):
+        return f"{title} is defined at only {some}, too few to combine it privately"
+    how = "unweighted mean" if validation.secure_sum == SUMMED else "mean"
+    return f"{title} is the {how} of the {some} at which it is defined"
 
 
 def of_best(reply: StatusReply) -> StatusReply:

@@ -28,6 +28,8 @@ KEPT_TENSORS = "kept_tensors"
 MULTIMODAL = "shoal_multimodal"
 # Marks a model that only user programs can train.
 BY_PROGRAMS = "shoal_by_programs"
+# In such a model: the tensors that an outer optimiser must not take below zero (outer_step.py).
+POSITIVE = "shoal_positive"
 # Holds the name of the built-in task (tasks/), if the model is not a language model.
 BUILTIN_TASK = "shoal_kind"
 # Whether an NER model tags whole words (tasks/whole_words.py). Older meshes tag single tokens.
@@ -41,7 +43,7 @@ MODULE_FILE = re.compile(r"[0-9]{1,2}_[A-Za-z]{1,32}/(config\.json|model\.safete
 _OTHER_CODE = re.compile(
     r"auto_map|trust_remote_code|use_kernels|kernel_config|(?!cache_)\w*_implementation\w*"
 )
-_OF_FILES = ("_name_or_path", QUANTIZATION, OWN_NAME, BASE_SIZE, LOCAL)
+_OF_FILES = ("_name_or_path", QUANTIZATION, OWN_NAME, BASE_SIZE, LOCAL, POSITIVE)
 ADAPTER_MATRICES = (".lora_A.weight", ".lora_B.weight")
 # The part of their names that peft removes in files.
 ADAPTER_PART = re.compile(r"(?<=\.lora_[AB])\.default(?=\.)|(?<=\.lora_embedding_[AB])\.default$")
@@ -125,6 +127,12 @@ def is_masked_lm(config: Mapping[str, Any]) -> bool:
     """Whether a configuration is for a masked language model, like BertForMaskedLM."""
     names = config.get("architectures")
     return isinstance(names, list) and any(str(name).endswith(MASKED_SUFFIX) for name in names)
+
+
+def positive_tensors(config: Mapping[str, Any]) -> frozenset[str]:
+    """Return the names under `POSITIVE` in a configuration, which may come from another member."""
+    names = config.get(POSITIVE)
+    return frozenset(map(str, names)) if isinstance(names, list) else frozenset()
 
 
 def name_in_files(name: str) -> str:

@@ -22,7 +22,7 @@ from shoal.client.progress import Progress
 from shoal.compression.vectors import Array
 from shoal.training.models.checkpoint_values import read_checkpoint
 from shoal.training.rounds import RoundOrder, RoundReport, RunPosition
-from shoal.training.scores import Score, ScreeningLoss
+from shoal.training.scores import MEMBERS, Score, ScreeningLoss
 from shoal.training.worker.command_loop import CommandLoop, Inbox, Outbox, queue_commands
 from shoal.training.worker.program_restarts import note_program
 from shoal.training.worker.program_states import LOST, ProgramStates
@@ -285,7 +285,8 @@ class ProgramSession:
         program.send("measure")
         reply = self._server.reply(program) or {}
         metrics, self._dataset_size = reply.get("values", {}), int(reply.get("dataset_size") or 0)
-        return Score({str(name): float(value) for name, value in metrics.items()})
+        defined = {name: float(value) for name, value in metrics.items() if value is not None}
+        return Score(defined | {MEMBERS + name: 0 for name in metrics if name not in defined})
 
     def answers(self, path: Path | None) -> list[str]:
         """Return no answers, because a program cannot generate them."""

@@ -29,11 +29,11 @@ def anchor_for(strategy):
     return anchor.with_constants(constant).with_state(strategy.state)
 
 
-def step(anchor, strategy, update=UPDATE, round=1, statistics=()):
+def step(anchor, strategy, update=UPDATE, round=1, statistics=(), positive=()):
     def combined(piece):
         return update[piece.values].copy()
 
-    return take_step(anchor, strategy, combined, round, statistics)
+    return take_step(anchor, strategy, combined, round, statistics, positive)
 
 
 def weights(anchor):
@@ -68,6 +68,22 @@ def test_statistics_get_the_update_as_it_is(strategy, gain):
     step(anchor, strategy, statistics={"running_mean"})
     gains = np.repeat([gain, 1, gain], SCHEMA.trainable.layout.sizes)
     assert np.allclose(weights(anchor), START[:TOTAL] + gains * UPDATE, atol=1e-6)
+
+
+@pytest.mark.parametrize("strategy", [FedAdam(), DiLoCo()])
+def test_a_positive_tensor_crosses_zero_only_with_the_mean(strategy):
+    guarded, free, sent = anchor_for(strategy), anchor_for(strategy), np.array([0.01, 0.0, -0.5])
+    lowest = []
+    for anchor, positive in ((guarded, {"bias"}), (free, ())):
+        weights(anchor)[-3:], seen = 1, []
+        for round in range(1, 40):
+            update = np.concatenate([UPDATE[:-3], sent - weights(anchor)[-3:]])
+            step(anchor, strategy, update, round, positive=positive)
+            seen.append(weights(anchor)[-3:].copy())
+        lowest.append(np.min(seen, axis=0))
+    assert lowest[0][0] > 0 and lowest[0][1] == 0 and (lowest[1] < 0).all()
+    assert weights(guarded)[-1] == weights(free)[-1] < 0
+    assert np.array_equal(weights(guarded)[:-3], weights(free)[:-3])
 
 
 # The last two overflow only as float32, and the very last only in the state.

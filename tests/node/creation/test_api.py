@@ -44,6 +44,20 @@ def test_a_saved_model_brings_its_tokenizer(tmp_path):
     assert {"tokenizer.json", "generation_config.json"} <= genesis.tokenizer_hashes.keys()
 
 
+@pytest.mark.parametrize("is_secure", [False, True])
+def test_untrained_tensors_that_start_positive_stay_positive(tmp_path, is_secure):
+    def positive(name, model, strategy="fedadam"):
+        options = {"strategy": strategy, "secure_aggregation": is_secure}
+        return founded(tmp_path / name, model, **options)[0].rule.positive
+
+    arrays = {"moving_variance": torch.ones(2).numpy(), "bias": torch.zeros(2).numpy()}
+    module = torch.nn.LayerNorm(2)
+    module.register_buffer("spread", torch.ones(2))
+    assert positive("arrays", arrays) == {"moving_variance"}
+    assert positive("module", module) == {"spread"}
+    assert not positive("mean", arrays, "fedavg")
+
+
 def test_running_statistics_need_a_choice_with_delta_log(tmp_path):
     module = torch.nn.BatchNorm1d(2)
     with pytest.raises(ValueError, match=r'running_mean cannot be .* Pass statistics="frozen"'):

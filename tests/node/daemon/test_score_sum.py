@@ -15,20 +15,21 @@ from shoal.node.telemetry.status_client import STATUSES, StatusReply
 from shoal.proto.inspect_pb2 import MaskedScore
 from shoal.recipe.run_plan import Span
 from shoal.training.lm.answer_metrics import score_answers
-from shoal.training.scores import LabelCounts, Score, combine, regression_score
+from shoal.training.scores import LabelCounts, Score, combine, combine_defined, regression_score
 
 SCORES = [Score({"loss": 1 / n, "accuracy": n / 10}, 10 * n) for n in range(1, 5)]
 ROOT = b"root"
 
 
 class Member:
-    def __init__(self, score):
+    def __init__(self, score, *, by_programs=False):
+        self.by_programs = by_programs
         self.identity, self.score, self.stored = Identity.generate(), score, None
         self.id = self.identity.node_id
         self.restart()
 
     def restart(self):
-        self.sum = ScoreSum(self.identity, self.remember)
+        self.sum = ScoreSum(self.identity, self.remember, by_programs=self.by_programs)
         self.sum.restore(self.stored)
 
     async def remember(self, key, value):
@@ -106,6 +107,28 @@ def test_every_member_gets_the_metrics_of_a_mesh_without_privacy(score, members)
     for total, count in exchange([*map(Member, scores)]):
         assert total.summary == pytest.approx(wanted, rel=1e-9, abs=0)
         assert (total.count, total.generated, count) == (clear.count, clear.generated, members)
+
+
+@pytest.mark.parametrize(
+    ("values", "clear", "secure"),
+    [
+        ((0.9, 0.7, None), 0.7 + 0.2 / 3, None),
+        ((0.9, 0.6, 0.3, None), 0.5, 0.6),
+        ((0.9, 0.6, 0.3, None, None, None), 0.5, None),
+        ((None, None, None), None, None),
+    ],
+)
+def test_a_metric_that_some_members_lack_is_summed_only_if_that_hides_them(values, clear, secure):
+    scores = [
+        Score({"loss": n} | ({"auc": it} if it else {"members/auc": 0}), weight=Weight(n, 1))
+        for n, it in enumerate(values, 1)
+    ]
+    having, total = {"auc": sum(map(bool, values))}, combine_defined(scores)
+    assert (total.get("auc"), total.partial) == (pytest.approx(clear), having)
+    mesh = [Member(each, by_programs=True) for each in scores]
+    for summed, _ in exchange(mesh):
+        assert (summed.get("auc"), summed.partial) == (pytest.approx(secure), having)
+        assert summed["loss"] == pytest.approx(total["loss"])
 
 
 def test_only_the_whole_group_can_be_unmasked(mesh):

@@ -50,7 +50,7 @@ def score_programs(
         with _program(node, dataset) as (session, _, alive):
             scores.append(_measured(session, alive))
     shutil.rmtree(node)
-    names = set.intersection(*({*each.means} for each in scores))
+    names = set.intersection(*(each.means.keys() & {*each} for each in scores))
     fractions = {name: np.array([[(each.means[name], 1.0) for each in scores]]) for name in names}
     return fractions, scores[0].weight.size
 
