@@ -14,8 +14,12 @@ import psutil
 import pytest
 from safetensors.numpy import load_file
 
+import shoal
 from shoal.node.storage.checkpoint_dirs import newest_checkpoint
-from tests.support.consortium import Consortium
+from tests.integration.test_exact_rounds import lab  # noqa: F401 - a fixture
+from tests.support.consortium import Consortium, say
+
+# ruff: noqa: F811
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
 
@@ -118,3 +122,39 @@ def test_programs_end_a_job_early_together(sites):
     propose(sites, "early", hyperparameters={"stop_after": 2})
     summary = check_end(sites, "early", 2)
     assert summary.startswith("Training finished") and "started again" not in summary
+
+
+def count(mesh, rounds):
+    """Add 1 to the weight and to the state, and return what each round began with."""
+    seen = []
+    while len(seen) < rounds and not mesh.done:
+        weights = mesh.receive()
+        seen.append((mesh.round, mesh.state.get("count", 0), round(float(weights["w"][0]))))
+        mesh.state["count"] = mesh.state.get("count", 0) + 1
+        mesh.send({"w": weights["w"] + 1})
+    return seen
+
+
+def test_the_state_returns_with_a_restored_checkpoint(lab):
+    lab.create(1, rounds=8)
+    lab.start()
+    with shoal.join_training(lab.nodes[0]) as mesh:
+        assert count(mesh, 9) == [(n + 1, n, n) for n in range(8)]
+    say("restore", lab.nodes[0], 2)
+    lab.until(lambda it: it.restore.height and not it.run.done)
+    with shoal.join_training(lab.nodes[0]) as mesh:
+        assert count(mesh, 9) == [(n + 1, n, n) for n in range(2, 8)]
+        assert mesh.restores == 1
+
+
+def test_with_delta_log_a_site_counts_its_own_rounds_across_a_crash(lab):
+    lab.create(1, strategy="delta-log", learning_rate=1.0)
+    lab.start()
+    with shoal.join_training(lab.nodes[0]) as mesh:
+        seen = count(mesh, 5)
+        lab.running[0].kill()
+        lab.start()
+        seen += count(mesh, 5)
+    rounds = [each[0] for each in seen]
+    assert rounds[:5] == [1, 2, 3, 4, 5] and sorted({*rounds}) == [*range(1, max(rounds) + 1)]
+    assert all(round == state + 1 for round, state, _ in seen)

@@ -97,7 +97,7 @@ class StartingWeights:
                 self._model.live.write_weights(slot)
             if not is_final:
                 self.residual.write_start(slot)
-            position = self._positions and self._positions.now(self.accounted)
+            position = self._positions.now(self.accounted) if self._positions else None
             return time.perf_counter() - began, position
 
         took_s, position = await self._model.compute_briefly(fill)
