@@ -80,6 +80,7 @@ nav:
       - Choose a strategy: strategies.md
       - Deal with a harmful or different member: harm.md
       - Use your own training loop: your-program.md
+      - Run a Flower app: flower.md
       - Use a GPU or a Mac: hardware.md
       - Evaluate a model: evaluate.md
       - Protect privacy: privacy.md

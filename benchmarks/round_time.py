@@ -1,16 +1,17 @@
 """The wall time and bytes of a round in Shoal and in Flower. Prints JSON lines.
 
     python -m benchmarks.round_time [--members 4] [--parameters 1000000] [--work epoch none]
-        [--systems shoal shoal-secure shoal-8-bits flower flower-secure superlink] [--mbit 0 100]
-        [--server-mbit 1000] [--strategy diloco] [--model gpt2] [--rounds 10] [--repeats 3]
-        [--keep FOLDER] [--data FOLDER]
+        [--systems shoal shoal-secure shoal-8-bits shoal-app flower flower-secure superlink]
+        [--mbit 0 100] [--server-mbit 1000] [--strategy diloco] [--model gpt2] [--rounds 10]
+        [--repeats 3] [--keep FOLDER] [--data FOLDER]
 
 Every node, server and client is a process of its own, and all clients run rounds/work.py. `epoch`
 is one epoch of an MLP on hashed words of a member's share of Banking77. `none` shows the overhead
 alone. `flower` is `start_server` and `start_client`, which are deprecated but faster than
 `superlink`, the recommended deployment, and `flower-secure` adds SecAgg+ to them. rivals/install.sh
 installs them. Flower runs without TLS and stores nothing, whereas Shoal signs, encrypts and stores
-as usual. `shoal-8-bits` is secure too. Shoal runs with this interpreter and its PYTHONPATH.
+as usual. `shoal-8-bits` is secure too, and so is `shoal-app`, a job that runs the app of
+`superlink` unchanged. Shoal runs with this interpreter and its PYTHONPATH.
 `--model gpt2 --parameters 124000000` has the 148 tensors of GPT-2.
 
 Each member and Flower's server is a site with a network namespace and a link (network.py). The
@@ -53,6 +54,7 @@ from benchmarks.rivals.places import FLOWER_PORT, FLOWER_READY, MESH_PORT, RIVAL
 from benchmarks.rounds.work import FEATURES, MODELS, Work, expected_model, flat, initial_weights
 
 FLOWER = RIVALS / "flower" / "bin"
+APP = ROOT / "benchmarks" / "rounds" / "flower_app"
 HOST = "127.0.0.1"
 WARM_UP = 2
 POLL_S, LONGEST_S, LOG_SHOWN = 0.1, 900.0, 2000
@@ -148,6 +150,27 @@ def start_shoal(run: Run, work: Work, is_secure: bool = False, bits: int = 32) -
     return daemons
 
 
+def start_shoal_app(run: Run, work: Work) -> list[int]:
+    """The same for a secure job that runs the Flower app."""
+    mesh, where = run.directory / "mesh", ("--host", "10.88.{index}.1", "--port", str(MESH_PORT))
+    init = [*SHOAL, "init", str(mesh), "--no-model", "--nodes", str(work.members), *where]
+    subprocess.run(init, check=True, capture_output=True)
+    nodes, daemons = [mesh / f"node{site}" for site in range(work.members)], []
+    for site, node in enumerate(nodes):
+        app = {"flower": APP, "python": FLOWER.parent, "node_config": f"partition-id={site}"}
+        shoal.Jobs(node).add_dataset("own", run.directory / "work.json", **app)
+        daemons.append(run.start(node.name, *SHOAL, "run", node, site=site))
+    config = ("--flower", APP, "--run-config", f'work="{run.directory}"', "--dataset", "own")
+    run.start("propose", *SHOAL, "job", "propose", nodes[0], "app", *config)
+    run.wait(lambda: run.processes[-1].poll() == 0)
+    # The proposer has tried the app once.
+    (run.directory / "marks0").unlink()
+    for site, node in enumerate(nodes):
+        run.wait(shoal.Jobs(node, notify=lambda note: None).list)
+        run.start(f"accept{site}", *SHOAL, "job", "accept", node, "app", site=site)
+    return daemons
+
+
 def start_flower(run: Run, work: Work, is_secure: bool = False) -> list[int]:
     """The same for Flower's server and clients."""
     program = (FLOWER / "python", "-m", "benchmarks.rounds.with_flower", run.directory)
@@ -171,8 +194,8 @@ def start_superlink(run: Run, work: Work) -> list[int]:
     node = (FLOWER / "flower-supernode", "--insecure", "--superlink", address)
     for site in range(work.members):
         run.start(f"supernode{site}", *node, "--node-config", f"partition-id={site}", site=site)
-    app, config = ROOT / "benchmarks" / "rounds" / "flower_app", f'work="{run.directory}"'
-    at_server("flwr", FLOWER / "flwr", "run", app, "here", "--run-config", config)
+    config = f'work="{run.directory}"'
+    at_server("flwr", FLOWER / "flwr", "run", APP, "here", "--run-config", config)
     return [server]
 
 
@@ -180,6 +203,7 @@ SYSTEMS: dict[str, Callable[[Run, Work], list[int]]] = {
     "shoal": start_shoal,
     "shoal-secure": partial(start_shoal, is_secure=True),
     "shoal-8-bits": partial(start_shoal, is_secure=True, bits=8),
+    "shoal-app": start_shoal_app,
     "flower": start_flower,
     "flower-secure": partial(start_flower, is_secure=True),
     "superlink": start_superlink,
@@ -326,8 +350,8 @@ def summarize(runs: dict[str, list[dict[str, float]]]) -> Iterator[dict[str, Any
         for name in own[0]:
             pick = max if name.startswith(("peak", "model_error")) else median
             figures[name] = pick([run[name] for run in own])
-        if "flower" in runs:
-            figures["over_flower"] = figures["seconds"] / median(seconds["flower"])
+        for rival in runs.keys() & {"flower", "flower-secure"}:
+            figures[f"over_{rival.replace('-', '_')}"] = figures["seconds"] / median(seconds[rival])
         rounded = {name: float(f"{each:.4g}") for name, each in figures.items()}
         yield {"system": system, **rounded, "all_seconds": [round(it, 4) for it in seconds[system]]}
 
@@ -355,9 +379,11 @@ def main() -> None:
         parser.error("--rounds, --repeats, --members and --parameters must be at least 1")
     if args.model != "mlp" and "epoch" in args.work:
         parser.error(f"--model {args.model} needs --work none")
-    if "superlink" in args.systems and (args.model, args.strategy) != ("mlp", "fedavg"):
-        parser.error("superlink runs only --model mlp and --strategy fedavg")
-    if not (FLOWER / "python").exists() and any("shoal" not in it for it in args.systems):
+    runs_app = not {"superlink", "shoal-app"}.isdisjoint(args.systems)
+    if runs_app and (args.model, args.strategy) != ("mlp", "fedavg"):
+        parser.error("the Flower app has only --model mlp and --strategy fedavg")
+    needs_flower = runs_app or any("shoal" not in it for it in args.systems)
+    if needs_flower and not (FLOWER / "python").exists():
         parser.error(f"{FLOWER} is missing; run benchmarks/rivals/install.sh, or set SHOAL_RIVALS")
     # Before the network is left behind.
     dataset = fetch("banking77", args.data, ROOT / "runs/data") if "epoch" in args.work else None

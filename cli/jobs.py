@@ -121,6 +121,7 @@ _PROPOSE = grouped(
             "--set",
             "--alone",
         ),
+        "A Flower app": ("--flower", "--run-config", "--epsilon"),
         "Privacy": ("--secure-aggregation", "--identifiers"),
         "Other kinds of jobs": ("--kind", "--option"),
     }
@@ -218,6 +219,24 @@ def add_dataset(
             "needs differential privacy. 0 removes the budget.",
         ),
     ] = None,
+    flower: Annotated[
+        str, typer.Option(metavar="APP", help="Let jobs run the Flower app in this directory.")
+    ] = "",
+    python: Annotated[
+        str,
+        typer.Option(
+            metavar="ENV",
+            help="The app's environment, or its Python. Default: APP/.venv, or that of `flwr`.",
+        ),
+    ] = "",
+    node_config: Annotated[
+        str,
+        typer.Option(
+            metavar="CONFIG",
+            help="The app's node config, as for flower-supernode, in which {data} stands for "
+            "SOURCE. Default: partition-id, num-partitions and data-path.",
+        ),
+    ] = "",
     as_json: AsJson = False,
 ) -> None:
     """Register a dataset, or replace its entry. Only this site knows its path.
@@ -239,6 +258,9 @@ def add_dataset(
         patterns=patterns,
         epsilon=epsilon,
         command=command or (),
+        flower=flower,
+        python=python,
+        node_config=node_config,
     )
     facts = next(each for each in jobs.datasets() if each["name"] == name)
     answer(facts, [*_dataset_table([facts])], as_json=as_json)
@@ -320,6 +342,17 @@ def propose(
     budget: init.Budget = None,
     preset: PresetFile = None,
     settings: Overrides = [],  # noqa: B006 - typer reads the default, nobody changes it
+    flower: Annotated[
+        Path | None, typer.Option(metavar="APP", help="Run the Flower app in this directory.")
+    ] = None,
+    run_config: Annotated[
+        str | None,
+        typer.Option(metavar="CONFIG", help="Override values of its config, as for `flwr run`."),
+    ] = None,
+    epsilon: Annotated[
+        float | None,
+        typer.Option(min=0, help="Charge the app's steps with Opacus, up to this epsilon."),
+    ] = None,
     kind: Annotated[
         str | None,
         typer.Option(help="The kind of job, as `shoal job list` names it. Default: training."),
@@ -344,8 +377,17 @@ def propose(
     """
     flags, agrees = without_consent(parse_overrides(settings))
     flags = ({"train.seed": seed} if seed else {}) | flags
+    if (run_config or epsilon) and not flower:
+        raise UserError(
+            "--run-config and --epsilon belong to --flower APP; for a model that Shoal trains, "
+            "pass --set privacy.epsilon=E"
+        )
+    kind = kind or ("flower" if flower else None)
     given = {
         "kind": kind,
+        "flower": flower,
+        "run_config": run_config,
+        "epsilon": epsilon,
         "secure_aggregation": secure_aggregation,
         "from_job": from_job,
         "alone": alone or None,
@@ -379,7 +421,7 @@ def propose(
     avoid_spinning()
     if dry_run:
         if kind:
-            raise UserError("--dry-run plans a model that Shoal trains; remove --kind")
+            raise UserError("--dry-run plans a model that Shoal trains; remove --kind or --flower")
         with progress_bar("loading"):
             plan = jobs_of(directory).plan(job, **options)
         answer(plan, plan["description"], as_json=as_json)

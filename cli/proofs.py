@@ -51,6 +51,7 @@ def verify(
     """
     from shoal.node.storage.checkpoint_dirs import BEST, complete_checkpoint, reading
     from shoal.node.storage.releases import Reference, is_release
+    from shoal.node.verify.app_result import APP_RESULT, verified_app
     from shoal.node.verify.compressed import FACTS
     from shoal.node.verify.release import proof_lines, verify_release
     from shoal.node.verify.verify import verify_checkpoint
@@ -68,6 +69,10 @@ def verify(
         return
     if (directory / FACTS).is_file():
         _verify_compressed(directory, checkpoint, mesh_id, as_json=as_json)
+        return
+    if (directory / APP_RESULT).is_file():
+        with _refusal_as_json(as_json):
+            answer(*verified_app(directory, mesh_id), as_json=as_json)
         return
     if is_result(directory) and (directory.is_dir() or directory.name == RESULT_FILE):
         from shoal.jobs.verify import verified_result

@@ -36,3 +36,9 @@ def read_arrays(path: Path) -> tuple[Any, dict[str, NDArray[Any]]]:
     with path.open("rb") as file:
         header, names = json.loads(file.readline())
         return header, {name: np.lib.format.read_array(file) for name in names}
+
+
+def read_header(path: Path) -> Any:
+    """Return only the header of a file; raises OSError or ValueError."""
+    with path.open("rb") as file:
+        return json.loads(file.readline())[0]

@@ -120,7 +120,7 @@ class ProgramServer:
         self._file = tempfile.TemporaryFile(prefix="shoal-", dir=shared)  # noqa: SIM115
         self._file.truncate(4 * parameters)
         self.weights = mmap.mmap(self._file.fileno(), 4 * parameters)
-        self._listener = _listen(directory)
+        self._listener = listen(directory)
         self._changed = threading.Condition()
         self._program: Channel | None = None
         # The last reply, with its sender, until it is taken.
@@ -221,7 +221,7 @@ class ProgramServer:
             self._changed.notify_all()
 
 
-def _listen(directory: Path) -> socket.socket:
+def listen(directory: Path) -> socket.socket:
     """Listen on a socket that only this process's user can access."""
     listener = socket.socket(socket.AF_UNIX)
     (directory / SOCKET).unlink(missing_ok=True)

@@ -12,7 +12,13 @@ from shoal.jobs import dataset_log
 from shoal.jobs.core import budgets, consent
 from shoal.jobs.core.activity import Condition
 from shoal.jobs.core.asking import Frame, NameTaken, members_of, new_name, wake_daemon
-from shoal.jobs.core.datasets import add_dataset, new_dataset, read_datasets, remove_dataset
+from shoal.jobs.core.datasets import (
+    add_dataset,
+    new_dataset,
+    read_datasets,
+    remove_dataset,
+    with_flower_app,
+)
 from shoal.jobs.core.description import described, listing
 from shoal.jobs.core.identifiers import choose, finding_lines
 from shoal.jobs.core.job import Job
@@ -89,12 +95,17 @@ class Jobs:
         patterns: str | Path = "",
         epsilon: float | None = None,
         command: Names = (),
+        flower: str | Path = "",
+        python: str | Path = "",
+        node_config: str = "",
     ) -> None:
         """Register a dataset, with its unit of privacy, its total budget and its program.
 
         An earlier limit of this name or of these files stays unless you pass another one.
         `record=""` and `epsilon=0` remove it. `identifiers` says what happens to email addresses
-        and the like in its text, and `patterns` is a file that describes further ones.
+        and the like in its text, and `patterns` is a file that describes further ones. `flower` is
+        the directory of a Flower app that jobs may run on it, `python` the app's environment, and
+        `node_config` is as for `flower-supernode`.
         """
         dataset = new_dataset(
             str(source),
@@ -105,6 +116,7 @@ class Jobs:
             epsilon=epsilon or 0,
             command=command,
         )
+        dataset = with_flower_app(dataset, str(flower), str(python), node_config)
         drops = {"drops_epsilon": epsilon == 0, "drops_record": record == ""}
         for note in add_dataset(self.site.directory, name, dataset, **drops):
             self._notify(note)
@@ -275,6 +287,25 @@ class Jobs:
             alone=alone,
             hyperparameters=hyperparameters,
             **options,
+        )
+
+    def propose_flower(
+        self,
+        job: str,
+        app: str | Path,
+        *,
+        dataset: str,
+        run_config: str | Mapping[str, bool | int | float | str] = "",
+        **options: Any,
+    ) -> Facts:
+        """Run `shoal job propose --flower`. `run_config` overrides values of the app's own.
+
+        `options` are `sites`, `min_sites`, `wait`, `secure_aggregation`, `seed`, and for an app
+        that trains with Opacus `epsilon` and `delta`. The job's `outcome` will have the path of the
+        `model`, and the pooled `metrics` of each round.
+        """
+        return self.propose(
+            job, dataset=dataset, kind="flower", flower=app, run_config=run_config, **options
         )
 
     def propose_evaluation(
@@ -510,7 +541,7 @@ class Jobs:
         """
         found = self.site.job(job)
         member = found.participant_named(for_site) if for_site else self.site.id
-        if not found.proposal.is_mesh:
+        if not found.proposal.trains:
             raise UserError(f"job {found.name} trains no model, so it has no updates")
         if member != self.site.id and member in members_of(self.site):
             raise UserError(

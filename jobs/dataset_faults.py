@@ -18,6 +18,9 @@ def _fault(dataset: Dataset) -> str:
         new_dataset(dataset.source)
     except UserError as error:
         return str(error)
+    for path in filter(None, map(dataset.flower.get, ("app", "python"))):
+        if not os.path.exists(path):
+            return f"{path}, which its Flower app needs, does not exist"
     if not dataset.command:
         return ""
     if not os.path.isdir(dataset.cwd):

@@ -15,11 +15,14 @@ class Entry(NamedTuple):
     field: str = "request"
     # Whether its sites form a mesh, which goes on with a quorum. Any other job needs all of them.
     is_mesh: bool = False
+    # Whether its sites send updates of a model, round after round.
+    trains: bool = False
 
 
 KINDS = {
-    "training": Entry("shoal.jobs.kinds.model.kind:Training", "draft", is_mesh=True),
-    "program": Entry("shoal.jobs.kinds.model.kind:Program", "draft", is_mesh=True),
+    "training": Entry("shoal.jobs.kinds.model.kind:Training", "draft", is_mesh=True, trains=True),
+    "program": Entry("shoal.jobs.kinds.model.kind:Program", "draft", is_mesh=True, trains=True),
+    "flower": Entry("shoal.jobs.kinds.flower.kind:Flower", trains=True),
     "analysis": Entry("shoal.jobs.kinds.analysis.kind:AnalysisKind", "analysis"),
     "evaluation": Entry("shoal.jobs.kinds.evaluation.kind:EvaluationKind", "evaluation"),
 }

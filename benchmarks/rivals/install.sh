@@ -27,5 +27,5 @@ install() { # NAME REQUIREMENT...
 }
 
 mkdir -p "$target"
-install flower flwr==1.42.0
+install flower flwr==1.47.0 opacus scikit-learn xgboost-cpu
 install hivemind hivemind==1.1.12

@@ -51,11 +51,11 @@ def overdraft(store: Store, site: Site, proposal: Propose, job_id: str = "") -> 
     """Return why a job does not fit the dataset's budget, or ""."""
     if not proposal.epsilon:
         return ""
-    if not (limit := budget_of(site, proposal.dataset)) and not proposal.is_mesh:
+    if not (limit := budget_of(site, proposal.dataset)) and not proposal.trains:
         return ""
     jobs = jobs_on(store, site, proposal.dataset, job_id)
     # Without a budget, a dataset allows one private model, whatever has been analysed.
-    spent = spent_on(site, (each for each in jobs if limit or each.proposal.is_mesh))
+    spent = spent_on(site, (each for each in jobs if limit or each.proposal.trains))
     # The tolerance lets ten jobs with 0.1 use a budget of 1.
     if spent + proposal.epsilon <= (limit or proposal.epsilon) + 1e-9:
         return ""
@@ -70,7 +70,7 @@ def overdraft(store: Store, site: Site, proposal: Propose, job_id: str = "") -> 
 def beyond_total(store: Store, site: Site, job: Job) -> str:
     """Return why only the operator may accept a job, because of the dataset's total, or ""."""
     proposal = job.proposal
-    if proposal.is_mesh or not proposal.epsilon or budget_of(site, proposal.dataset):
+    if proposal.trains or not proposal.epsilon or budget_of(site, proposal.dataset):
         return ""
     total = total_of(site, jobs_on(store, site, proposal.dataset, job.id), proposal)
     if total <= EPSILON_MAX:

@@ -7,6 +7,7 @@ replaced or removed.
 import json
 import os
 import re
+import shutil
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -35,6 +36,8 @@ class Dataset(NamedTuple):
     # The site's user program for jobs that need one, and its working directory.
     command: Sequence[str] = ()
     cwd: str = ""
+    # The Flower app that the site allows: its directory `app`, its `python` and its `node_config`.
+    flower: Mapping[str, str] = {}
 
     @property
     def unit(self) -> str:
@@ -109,6 +112,33 @@ def new_dataset(
             "{weights} and {result}, the files that it reads and writes in each round"
         )
     return Dataset(source, float(epsilon), [*command], os.getcwd() if command else "")
+
+
+def with_flower_app(dataset: Dataset, app: str, python: str, node_config: str) -> Dataset:
+    """Allow a Flower app on a dataset, without running it; raises UserError."""
+    if not app:
+        if python or node_config:
+            raise UserError("--python and --node-config belong to a Flower app; pass --flower APP")
+        return dataset
+    directory = Path(app).expanduser().resolve()
+    if not (directory / "pyproject.toml").is_file():
+        raise UserError(f"{app} is not the directory of a Flower app, which has a pyproject.toml")
+    if node_config.endswith(".toml"):
+        node_config = os.path.realpath(os.path.expanduser(node_config))
+    allowed = {"app": str(directory), "python": _python_of(directory, python)}
+    return dataset._replace(flower=allowed | {"node_config": node_config})
+
+
+def _python_of(app: Path, given: str) -> str:
+    """Return the Python of an app's environment. It is a link, which must not be resolved."""
+    places = [os.path.expanduser(given)] if given else [str(app / ".venv")]
+    if not given and (flwr := shutil.which("flwr")):
+        places.append(os.path.join(os.path.dirname(os.path.realpath(flwr)), "python"))
+    for each in places:
+        if found := shutil.which(f"{each}/bin/python") or shutil.which(each):
+            return os.path.abspath(found)
+    why = f"{given} is neither a Python nor an environment" if given else f"{app} has no .venv"
+    raise UserError(f"{why}; pass the environment in which the app is installed, as --python ENV")
 
 
 def _require_patterns(path: str) -> None:

@@ -14,10 +14,11 @@ from shoal.jobs.core.job import Job
 from shoal.jobs.network.messages import DATA_BYTES_MAX
 from shoal.node.common.atomic_files import TEMPORARY, settle, sync
 from shoal.node.common.errors import PeerError
+from shoal.node.common.signals import Watch
 from shoal.node.common.threads import aside
 from shoal.node.network.checked_stubs import strict_stub
 from shoal.node.network.transfer_messages import WantFile
-from shoal.node.network.transfers import FetchFailed, download_file
+from shoal.node.network.transfers import FILE_WAIT_S, FetchFailed, download_file
 
 PAUSE_S, PAUSE_MAX_S = 0.05, 10.0
 
@@ -27,6 +28,16 @@ async def pieces_of(file: BinaryIO) -> AsyncGenerator[bytes]:
     size = os.fstat(file.fileno()).st_size
     while file.tell() < size and (data := await aside(partial(file.read, DATA_BYTES_MAX), None)):
         yield data
+
+
+async def await_file(board: Board, path: Path, require_reader: Callable[[], None]) -> None:
+    """Wait for a file that another site has asked for; raises OSError if it does not appear."""
+    watch = Watch(board.changed, board.written)
+    async with asyncio.timeout(FILE_WAIT_S):
+        require_reader()
+        while not path.exists():  # noqa: ASYNC240
+            await watch.wait()
+            require_reader()
 
 
 def pause_s(failures: int) -> float:

@@ -86,7 +86,7 @@ def _namesake(job: Job, other: Job) -> str:
 
 def _cost(site: Site, job: Job, others: Sequence[Job], limit: float) -> str:
     cost = f"it costs epsilon {job.proposal.epsilon:g}"
-    if not (job.proposal.is_mesh or limit):
+    if not (job.proposal.trains or limit):
         return f"{cost}, and brings the dataset's total to {total_of(site, others, job.proposal):g}"
     spent = spent_on(site, others)
     total = f"the dataset's budget is {limit:g}" if limit else "the dataset has no budget"

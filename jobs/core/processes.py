@@ -5,9 +5,10 @@ import os
 import signal
 import sys
 import threading
+import time
 from asyncio.subprocess import PIPE, Process
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -16,21 +17,49 @@ import psutil
 from shoal.node.common.cancellation import cancel_and_wait
 
 STOP_S = 20.0
+# A process is started again at most this often in a row after an error, and after a signal.
+ERRORS_MAX, KILLS_MAX = 3, 10
+# It no longer counts as failing in a row after running this long, or once it has got further.
+STABLE_S = 600.0
 # A process is at work if it uses this share of a core between two looks.
 LOOK_S, GLANCE_S, BUSY_SHARE = 3.0, 1.0, 0.02
 
 
-@asynccontextmanager
-async def running(
+class Failures:
+    """Counts how often a process has failed in a row."""
+
+    def __init__(self) -> None:
+        self._errors = self._kills = 0
+        self._began_s = time.monotonic()
+
+    def are_too_many(self, *, is_error: bool, has_advanced: bool) -> bool:
+        """Count an error or else a signal, and return whether to give up."""
+        if has_advanced or time.monotonic() - self._began_s > STABLE_S:
+            self._errors = self._kills = 0
+        self._errors, self._kills = self._errors + is_error, self._kills + (not is_error)
+        self._began_s = time.monotonic()
+        return self._errors >= ERRORS_MAX or self._kills >= KILLS_MAX
+
+
+def running(
     module: str, *arguments: str | Path, answers: bool = False
-) -> AsyncIterator[Process]:
+) -> AbstractAsyncContextManager[Process]:
     """Run a module until the block ends. With `answers`, its output can be read."""
+    return started([sys.executable, "-P", "-m", module, *arguments], answers=answers)
+
+
+@asynccontextmanager
+async def started(
+    command: Sequence[str | Path], *, answers: bool, **options: Any
+) -> AsyncIterator[Process]:
+    """Like `running`, for any command, with further options of `subprocess.Popen`."""
     process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-P", "-m", module, *arguments),
+        *command,
         stdin=PIPE,
         stdout=PIPE if answers else None,
         # Ctrl-C then reaches only the daemon, which stops its jobs in order.
         start_new_session=True,
+        **options,
     )
     try:
         yield process

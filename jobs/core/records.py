@@ -104,6 +104,11 @@ class Propose(_Strict):
         """Whether its sites form a mesh, which goes on with a quorum of them."""
         return KINDS[self.kind].is_mesh
 
+    @property
+    def trains(self) -> bool:
+        """Whether its sites send updates of a model."""
+        return KINDS[self.kind].trains
+
 
 class Accept(_Strict):
     """Agrees to a job, if at least `minimum` sites take part."""

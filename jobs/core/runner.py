@@ -4,10 +4,11 @@ import asyncio
 import re
 from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, Collection
+from functools import partial
 from typing import ClassVar
 
 from shoal.jobs.core.board import Board
-from shoal.jobs.core.files import pieces_of
+from shoal.jobs.core.files import await_file, pieces_of
 from shoal.jobs.core.job import UNDECIDED, Job
 from shoal.jobs.core.processes import exit_text, running
 from shoal.jobs.core.records import REASON_MAX, End
@@ -56,6 +57,8 @@ class Runner(ABC):
     # that take part may. All others stay here.
     proposal_files: ClassVar[re.Pattern[str]] = NO_FILES
     private_files: ClassVar[re.Pattern[str]] = NO_FILES
+    # Those that a site may ask for before they exist. `board.written` announces them.
+    awaited_files: ClassVar[re.Pattern[str]] = NO_FILES
 
     def __init__(self, board: Board) -> None:
         self.board = board
@@ -117,8 +120,12 @@ class Runner(ABC):
 
     async def read(self, job: Job, caller: str, name: str) -> AsyncGenerator[bytes]:
         """Yield a file in pieces; raises PeerError or OSError."""
-        self.require_reader(job, caller, name)
-        with (self.board.site.place(job) / name).open("rb") as file:
+        path = self.board.site.place(job) / name
+        require_reader = partial(self.require_reader, job, caller, name)
+        if self.awaited_files.fullmatch(name):
+            await await_file(self.board, path, require_reader)
+        require_reader()
+        with path.open("rb") as file:
             async for data in pieces_of(file):
                 yield data
 

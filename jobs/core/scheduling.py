@@ -14,7 +14,7 @@ from shoal.jobs.network.service import SiteReport
 # A model is small up to this many parameters, unless it adapts a base model.
 SMALL_PARAMETERS = 1_000_000
 # The jobs of each class that run on a site at once. An analysis is checked against all before it,
-# and any other small job that is no mesh shares its place.
+# and any other small job that trains no model shares its place.
 SLOTS = {"large": 1, "small": 4, "analysis": 1}
 # How long a job may stall before it makes way: for a fault, for a site that is slower than the
 # others or than it was, and for work of which nobody knows how long it takes.
@@ -29,7 +29,7 @@ Turn = tuple[int, int]
 def _class_of(job: Job) -> str:
     if job.proposal.is_large:
         return "large"
-    return "small" if job.proposal.is_mesh else "analysis"
+    return "small" if job.proposal.trains else "analysis"
 
 
 def _place(job: Job, turns: Mapping[str, Turn]) -> tuple[Turn, str]:

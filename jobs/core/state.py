@@ -298,7 +298,7 @@ def _progress(job: Job, report: SiteReport) -> str:
         return f"{report.done} of {report.total} rounds done"
     if report.share:
         return f"{report.share:.0%} done"
-    unit = "checkpoint" if job.proposal.is_mesh else "sum"
+    unit = "checkpoint" if job.proposal.is_mesh else "round" if job.proposal.trains else "sum"
     return f"at {unit} {report.done}" if report.done else ""
 
 

@@ -23,7 +23,9 @@ def await_signatures(site: Site, job: Job) -> Job:
     return job
 
 
-def keep_certificate(job: Job, place: Path, *, unless_kept: bool = False) -> None:
+def keep_certificate(
+    job: Job, place: Path, *, result: str = RESULT_FILE, unless_kept: bool = False
+) -> None:
     """Store the records of a job beside its result, so that both can be verified offline."""
     if not place.is_dir():
         return
@@ -31,7 +33,7 @@ def keep_certificate(job: Job, place: Path, *, unless_kept: bool = False) -> Non
     with locked(place):
         # Without it, a key that is stolen later unmasks no stored part.
         (place / SEED_FILE).unlink(missing_ok=True)
-        if not (place / RESULT_FILE).is_file() or (unless_kept and (place / CERTIFICATE).exists()):
+        if not (place / result).is_file() or (unless_kept and (place / CERTIFICATE).exists()):
             return
         for path in (place / "sums").glob("*-*"):
             with path.open("rb") as file:

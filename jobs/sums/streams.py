@@ -8,14 +8,13 @@ from contextlib import suppress
 from itertools import count
 
 from shoal.jobs.core.board import Board
-from shoal.jobs.core.files import fetch_file, pause_s, pieces_of
+from shoal.jobs.core.files import await_file, fetch_file, pause_s, pieces_of
 from shoal.jobs.core.job import Job
 from shoal.jobs.network.messages import DATA_BYTES_MAX
 from shoal.jobs.sums.summands import BYTES_MAX, SUMS_MAX, file_name
 from shoal.node.common.errors import PeerError
-from shoal.node.common.signals import Watch
 from shoal.node.network.transfer_messages import WantFile
-from shoal.node.network.transfers import FILE_WAIT_S, FetchFailed
+from shoal.node.network.transfers import FetchFailed
 
 SUMMAND = re.compile(r"sums/(\d{1,4})-(\d{1,2})")
 _SIZE_BYTES = 4
@@ -25,14 +24,9 @@ async def stream_summands(
     board: Board, job: Job, number: int, place: int, require_reader: Callable[[], None]
 ) -> AsyncGenerator[bytes]:
     """Yield a site's summands from `number` on as they appear; raises OSError if none does."""
-    watch = Watch(board.changed, board.written)
     for each in count(number):
         path = board.site.place(job) / file_name(each, place)
-        async with asyncio.timeout(FILE_WAIT_S):
-            require_reader()
-            while not path.exists():
-                await watch.wait()
-                require_reader()
+        await await_file(board, path, require_reader)
         with path.open("rb") as file:
             size = os.fstat(file.fileno()).st_size
             # Most summands are small and just written, so reading one needs no thread.

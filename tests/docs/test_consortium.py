@@ -10,8 +10,7 @@ from pathlib import Path
 import pytest
 
 import shoal
-from shoal.jobs.core import asking, job, records, scheduling, store
-from shoal.jobs.kinds.model import model_run
+from shoal.jobs.core import asking, job, processes, records, scheduling, store
 from shoal.jobs.models.draft import TOKENIZER, read_draft
 from shoal.node.common.errors import UserError
 from shoal.node.settings.node_settings import load_settings
@@ -113,5 +112,5 @@ def test_the_guide_states_the_limits_of_the_code() -> None:
     assert f"{asking.WAIT_S:g} seconds after" in text
     assert f"at most {scheduling.SMALL_PARAMETERS:,} parameters" in text
     assert f"{scheduling.FAULT_S:g} seconds for a faulty site, or {scheduling.SLOW_S:g} " in text
-    assert scheduling.UNKNOWN_S == 3600 and model_run.ERRORS_MAX == 3
+    assert scheduling.UNKNOWN_S == 3600 and processes.ERRORS_MAX == 3
     assert scheduling.SLOTS == {"large": 1, "small": 4, "analysis": 1}

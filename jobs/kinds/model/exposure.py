@@ -26,7 +26,7 @@ Exposed = Mapping[str, list[Job]]
 
 def has_exact_updates(proposal: Propose) -> bool:
     """Whether a job trains a model without enough noise to hide a site's records."""
-    return proposal.is_mesh and not 0 < proposal.epsilon <= EPSILON_MAX
+    return proposal.trains and not 0 < proposal.epsilon <= EPSILON_MAX
 
 
 def _readable(proposal: Propose, sums: Iterable[Summands]) -> set[Summands]:
@@ -82,11 +82,12 @@ def _related(site: Site, proposal: Propose, jobs: Iterable[Job]) -> list[Job]:
     """Return the jobs whose sums may have the same updates, as far as this site can tell."""
     apart = names_of_other_data(site.directory, proposal.dataset)
     started = (each for each in jobs if each.start and has_exact_updates(each.proposal))
-    # A program and Shoal's own training compute different things, which do not cancel.
+    # The sites' own code and Shoal's training compute different things, which do not cancel.
+    is_built_in = proposal.kind == "training"
     return [
         it
         for it in started
-        if it.proposal.kind == proposal.kind and it.proposal.dataset not in apart
+        if (it.proposal.kind == "training") == is_built_in and it.proposal.dataset not in apart
     ]
 
 

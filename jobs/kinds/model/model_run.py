@@ -15,7 +15,7 @@ from shoal.jobs.core.activity import Condition
 from shoal.jobs.core.board import Board
 from shoal.jobs.core.budgets import policy_for
 from shoal.jobs.core.job import Job
-from shoal.jobs.core.processes import exit_text, first_of, is_busy, running
+from shoal.jobs.core.processes import Failures, exit_text, first_of, is_busy, running
 from shoal.jobs.core.safeguards import Unacceptable
 from shoal.jobs.core.site import (
     FAILURE_FILE,
@@ -46,10 +46,6 @@ from shoal.node.telemetry.learning_state import RUINED
 from shoal.node.telemetry.status_client import fetch_status
 from shoal.training.worker.program_restarts import restarts
 
-# A process is started again at most this often in a row after an error, and after a signal.
-ERRORS_MAX, KILLS_MAX = 3, 10
-# It no longer counts as failing in a row after running this long, or once its program gets further.
-STABLE_S = 600.0
 RESTART_S, EXPEL_AGAIN_S = 1.0, 2.0
 # How often the process is asked for its status, and how long it may then take to answer.
 OBSERVE_S, SILENT_S = 1.0, 10.0
@@ -111,10 +107,9 @@ class ModelRun:
     async def train(self) -> None:
         """Return when training has finished. The process resumes after a crash."""
         await self._prepare()
-        board, loop, errors, kills = self._board, asyncio.get_running_loop(), 0, 0
-        why = ""
+        board, failures, why = self._board, Failures(), ""
         while not (self._place / OUTCOME_FILE).exists():
-            began, earlier, reached = loop.time(), why, self._restarted_in()
+            earlier, reached = why, self._restarted_in()
             code, why = await self._run_process(trains=True)
             if (self._place / OUTCOME_FILE).exists():
                 self._explain_dropout(earlier)
@@ -124,10 +119,8 @@ class ModelRun:
                 board.report(self._job, Condition.DISK, last_refusal(self._place) or full)
                 await asyncio.sleep(DISK_S)
                 continue
-            if loop.time() - began > STABLE_S or self._restarted_in() > reached:
-                errors = kills = 0
-            errors, kills = errors + (code > 0), kills + (code <= 0)
-            if errors >= ERRORS_MAX or kills >= KILLS_MAX:
+            has_advanced = self._restarted_in() > reached
+            if failures.are_too_many(is_error=code > 0, has_advanced=has_advanced):
                 raise UserError(why)
             board.report(self._job, Condition.RESTARTING, why)
             await asyncio.sleep(RESTART_S)

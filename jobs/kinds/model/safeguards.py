@@ -21,17 +21,31 @@ from shoal.node.storage.genesis import Genesis
 from shoal.tables.source import REPLACE
 
 
-class ModelSafeguards(Safeguards):
-    """The draft fixes a job's protection, and other jobs may undo it (exposure.py)."""
-
-    def permit(self, site: Site, job: Job) -> Dataset:
-        """Check the draft against the proposal, and both against the site's limits."""
-        return permitted_model(site, job.proposal, checked_draft(site, job))
+class UpdateSafeguards(Safeguards):
+    """For a kind that trains. Other jobs may undo a job's protection (exposure.py)."""
 
     def risks(self, site: Site, proposal: Propose, job: Job | None) -> Risks:
         """Without masks, a site must consent even if its updates have noise."""
         readable = readable_risk(site, proposal.sites, is_hidden=proposal.is_secure)
         return Risks(readable=readable, together=exposure.own_risk(site, proposal, job))
+
+    def acceptance(self, store: Store, site: Site, job: Job, checked: DataCheck) -> dict[str, Any]:
+        """State any consent to readable updates."""
+        is_allowed = site.settings.policy.allow_readable_updates
+        return {"is_readable": is_allowed and exposure.has_exact_updates(job.proposal)}
+
+    def refusal(self, site: Site, job: Job, sites: Collection[str]) -> str:
+        """Return why the job may not continue its parent, or add up these sites' updates, or ""."""
+        withdrawn = withdrawal_text(site.jobs_by_id(), job.proposal.parent)
+        return withdrawn or exposure.refusal_to_run(site, job, sites)
+
+
+class ModelSafeguards(UpdateSafeguards):
+    """The draft fixes a job's protection."""
+
+    def permit(self, site: Site, job: Job) -> Dataset:
+        """Check the draft against the proposal, and both against the site's limits."""
+        return permitted_model(site, job.proposal, checked_draft(site, job))
 
     def needs_operator(self, site: Site, job: Job) -> str:
         """The proposer configures a custom task, and a configuration may name files."""
@@ -44,17 +58,9 @@ class ModelSafeguards(Safeguards):
         return ""
 
     def acceptance(self, store: Store, site: Site, job: Job, checked: DataCheck) -> dict[str, Any]:
-        """State the size of the data, and any consent to readable updates."""
-        is_allowed = site.settings.policy.allow_readable_updates
-        return {
-            "size": _stated_size(site, job, checked.size),
-            "is_readable": is_allowed and exposure.has_exact_updates(job.proposal),
-        }
-
-    def refusal(self, site: Site, job: Job, sites: Collection[str]) -> str:
-        """Return why the job may not continue its parent, or add up these sites' updates, or ""."""
-        withdrawn = withdrawal_text(site.jobs_by_id(), job.proposal.parent)
-        return withdrawn or exposure.refusal_to_run(site, job, sites)
+        """Also state the size of the data."""
+        size = _stated_size(site, job, checked.size)
+        return super().acceptance(store, site, job, checked) | {"size": size}
 
     def renew(self, site: Site, job: Job, checked: DataCheck, dataset: Dataset) -> DataCheck:
         """Train on the dataset's present source."""

@@ -1,0 +1,143 @@
+"""An installed Flower app, whose ServerApp and ClientApp take turns in one process.
+
+Every site runs a copy of the ServerApp, so that must get the same random numbers everywhere. The
+ClientApp must get secret ones, since it may use them for noise. As on a SuperNode, it is imported
+anew for each message, so `context.state` is all that it remembers, and a restart changes nothing.
+"""
+
+from __future__ import annotations
+
+import importlib
+import os
+import random
+import secrets
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import reduce
+from importlib.util import find_spec
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+import numpy as np
+from flwr.app import Context, Message, RecordDict
+from flwr.common.config import get_fused_config_from_dir, get_project_config, parse_config_args
+from flwr.supercore.task_identity import TaskIdentity
+
+from shoal.client.flower import records
+from shoal.client.flower.legacy import adapt_legacy_api
+
+# Flower reserves the smallest ids for its own services.
+RUN_ID, SERVER_ID, FIRST_NODE_ID = 1, 1, 100
+# An app may draw its initial weights while it is imported, so PyTorch must be seeded before.
+_torch: Any = importlib.import_module("torch") if find_spec("torch") else None
+_default_rng = np.random.default_rng
+
+
+def seed_arrays(seed: int) -> None:
+    """Seed the generators from which apps draw weights and noise."""
+    np.random.seed(np.random.SeedSequence(seed).generate_state(4))
+    if _torch:
+        _torch.manual_seed(seed % 2**64)
+
+
+def _seeded_rng(seed: Any = None) -> np.random.Generator:
+    return _default_rng(np.random.randint(2**62, size=2) if seed is None else seed)
+
+
+class App:
+    """An app with its run config, and this site's node config."""
+
+    def __init__(self, directory: str, run_config: Any, node_config: str, data: str) -> None:
+        """`run_config` has the overrides, as a dictionary or in the syntax of `flwr run`."""
+        self._directory, self._data = Path(directory), data
+        project = get_project_config(directory)
+        self._components = project["tool"]["flwr"]["app"]["components"]
+        self.overrides = _parsed(run_config) if isinstance(run_config, str) else run_config
+        self.run_config = get_fused_config_from_dir(self._directory, self.overrides)
+        self._node_config = _parsed(node_config)
+        sys.path.insert(0, directory)
+        TaskIdentity.task_id, TaskIdentity.run_id, TaskIdentity.node_id = 1, RUN_ID, SERVER_ID
+        adapt_legacy_api()
+
+    def check(self) -> None:
+        """Raise an error unless both of its parts can be imported."""
+        self._import("serverapp")
+        self._import("clientapp")
+
+    def server(self, seed: int) -> tuple[Any, Context]:
+        """Return a new ServerApp and its context. What it does from now on follows from a seed."""
+        self._forget_modules()
+        random.seed(seed)
+        seed_arrays(seed)
+        np.random.default_rng = _seeded_rng
+        context = Context(RUN_ID, SERVER_ID, {}, RecordDict(), dict(self.run_config))
+        return self._import("serverapp"), context
+
+    def client_context(self, place: int, sites: int) -> Context:
+        """Return the first context of the ClientApp at a site."""
+        config = {
+            name: each.replace("{data}", self._data) if isinstance(each, str) else each
+            for name, each in self._node_config.items()
+        }
+        default = {"partition-id": place, "num-partitions": sites, "data-path": self._data}
+        node_id = FIRST_NODE_ID + place
+        return Context(RUN_ID, node_id, config or default, RecordDict(), dict(self.run_config))
+
+    def answer(self, message: Message, context: Context) -> RecordDict:
+        """Return the content of the ClientApp's reply; raises whatever the app does."""
+        own = Message(content=records.copy(message.content), metadata=message.metadata)
+        with self._as_client():
+            reply = self._import("clientapp")(own, context)
+        if reply.has_error():
+            raise RuntimeError(f"the ClientApp has replied with an error: {reply.error.reason}")
+        return reply.content
+
+    @contextmanager
+    def _as_client(self) -> Iterator[None]:
+        modules = self._forget_modules()
+        states = random.getstate(), np.random.get_state(), _torch and _torch.get_rng_state()
+        np.random.default_rng = _default_rng
+        random.seed()
+        seed_arrays(secrets.randbits(128))
+        try:
+            yield
+        finally:
+            self._forget_modules()
+            sys.modules.update(modules)
+            np.random.default_rng = _seeded_rng
+            random.setstate(states[0])
+            np.random.set_state(states[1])
+            if _torch:
+                _torch.set_rng_state(states[2])
+
+    def _import(self, component: str) -> Any:
+        name, _, attributes = self._components[component].partition(":")
+        module = importlib.import_module(name)
+        # The job's hash covers only the app's directory.
+        if not self._is_own(module):
+            raise ImportError(f"{name} must be in {self._directory}, but it is {module.__file__}")
+        return reduce(getattr, attributes.split("."), module)
+
+    def _forget_modules(self) -> dict[str, ModuleType]:
+        """Remove the app's modules, but not its libraries, from those that are imported."""
+        loaded = sys.modules.copy()
+        own = {name for name, each in loaded.items() if "." not in name and self._is_own(each)}
+        return {name: sys.modules.pop(name) for name in loaded if name.partition(".")[0] in own}
+
+    def _is_own(self, module: object) -> bool:
+        spec = getattr(module, "__dict__", {}).get("__spec__")
+        places = spec and (spec.submodule_search_locations or [spec.origin or ""])
+        # The environment may be inside the app's directory.
+        return any(
+            each.startswith(f"{self._directory}{os.sep}") and "site-packages" not in each
+            for each in places or ()
+        )
+
+
+def _parsed(config: str) -> dict[str, Any]:
+    found: dict[str, Any] = parse_config_args([config])
+    if config.strip() and not found:
+        raise ValueError(f"{config!r} is not a config; write NAME=VALUE, with strings in quotes")
+    return found

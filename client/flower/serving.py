@@ -1,0 +1,183 @@
+"""Run a ServerApp against a function that answers its messages, and find its result."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from itertools import count
+from typing import Any
+
+from flwr.app import Array, ArrayRecord, Context, Error, Message, MessageType, RecordDict
+from flwr.common.constant import ErrorCode
+from flwr.compat.common.recorddict_compat import EMPTY_TENSOR_KEY, parameters_to_arrayrecord
+from flwr.server import History, Server
+from flwr.server.workflow.constant import MAIN_PARAMS_RECORD
+from flwr.serverapp import Grid
+from flwr.serverapp.strategy import Result
+from flwr.supercore.run import Run
+
+from shoal.client.flower import records
+from shoal.client.flower.app import FIRST_NODE_ID, RUN_ID, App
+from shoal.client.flower.errors import Unsupported
+from shoal.client.flower.legacy import too_few_sites
+
+# Returns the content of the reply to each message, or None where the ClientApp has failed.
+Answer = Callable[[Sequence[Message]], Sequence[RecordDict | None]]
+# A ServerApp that lists the nodes this often without a message is waiting for more of them.
+LISTINGS_MAX = 12
+
+
+def category_of(message: Message) -> str:
+    """Return train, evaluate or query, or a type of the older API."""
+    return str(message.metadata.message_type.partition(".")[0])
+
+
+def place_of(message: Message) -> int:
+    """Return the place of the site that a message is for."""
+    return int(message.metadata.dst_node_id - FIRST_NODE_ID)
+
+
+class _LocalGrid(Grid):  # type: ignore[misc]
+    """The nodes as a ServerApp sees them. What it pushes is answered once it asks for a reply."""
+
+    def __init__(self, sites: int, answer: Answer) -> None:
+        self._sites, self._answer, self._run = sites, answer, Run.create_empty(RUN_ID)
+        self._ids, self._listings = map(str, count()), 0
+        self._pushed: list[Message] = []
+        self._replies: dict[str, Message] = {}
+        self.last: Message | None = None
+
+    @property
+    def run(self) -> Run:
+        return self._run
+
+    def set_run(self, run: Run) -> None:
+        self._run = run
+
+    def create_message(
+        self,
+        content: RecordDict,
+        message_type: str,
+        dst_node_id: int,
+        group_id: str,
+        ttl: float | None = None,
+    ) -> Message:
+        return Message(content, dst_node_id, message_type, ttl=ttl, group_id=group_id)
+
+    def get_node_ids(self) -> Iterable[int]:
+        # The older API also lists them in a thread, every few seconds.
+        self._listings += threading.current_thread() is threading.main_thread()
+        if self._listings > LISTINGS_MAX:
+            raise too_few_sites(self._sites)
+        return [*range(FIRST_NODE_ID, FIRST_NODE_ID + self._sites)]
+
+    def push_messages(self, messages: Iterable[Message]) -> Iterable[str]:
+        ids = []
+        for each in messages:
+            if not 0 <= place_of(each) < self._sites:
+                raise Unsupported("the ServerApp writes to a node that `get_node_ids` did not list")
+            # Flower's own grids set this private field too.
+            each.metadata.__dict__["_message_id"] = next(self._ids)
+            ids.append(each.metadata.message_id)
+            self._pushed.append(each)
+        return ids
+
+    def pull_messages(
+        self,
+        reply_to_message_ids: Iterable[str] | None = None,
+        *,
+        message_ids: Iterable[str] | None = None,
+    ) -> Iterable[Message]:
+        if messages := self._pushed:
+            self._pushed, self._listings, self.last = [], 0, messages[0]
+            for message, content in zip(messages, self._answer(messages), strict=True):
+                why = "the ClientApp has failed; the cause is in the app's log at that site"
+                failure = Error(ErrorCode.CLIENT_APP_RAISED_EXCEPTION, why)
+                reply = Message(failure if content is None else content, reply_to=message)
+                self._replies[message.metadata.message_id] = reply
+        wanted = [*(reply_to_message_ids or message_ids or ())]
+        return [self._replies.pop(each) for each in wanted if each in self._replies]
+
+    def send_and_receive(
+        self, messages: Iterable[Message], *, timeout: float | None = None
+    ) -> Iterable[Message]:
+        return self.pull_messages(self.push_messages(messages))
+
+
+@contextmanager
+def _instances(kind: Any) -> Iterator[list[Any]]:
+    """Yield a list that receives each new instance of a class."""
+    found, initialise = [], kind.__init__
+
+    def watched(self: Any, *arguments: Any, **options: Any) -> None:
+        initialise(self, *arguments, **options)
+        found.append(self)
+
+    kind.__init__ = watched
+    try:
+        yield found
+    finally:
+        kind.__init__ = initialise
+
+
+class ServerRun:
+    """One run of a ServerApp. That returns nothing, so its result is read where Flower keeps it."""
+
+    def __init__(self, app: App, sites: int, seed: int, answer: Answer) -> None:
+        self._app, self._seed, self._grid = app, seed, _LocalGrid(sites, answer)
+        self._context: Context | None = None
+        self._made: dict[Any, list[Any]] = {}
+
+    def serve(self) -> None:
+        """Run the ServerApp to its end."""
+        with ExitStack() as stack:
+            self._made = {
+                it: stack.enter_context(_instances(it)) for it in (Result, Server, History)
+            }
+            server, self._context = self._app.server(self._seed)
+            server(self._grid, self._context)
+
+    def model(self) -> dict[str, Array]:
+        """Return the ServerApp's model after its last step, if it has one."""
+        return {key: each for key, each in self._model().items() if key != EMPTY_TENSOR_KEY}
+
+    def _model(self) -> Mapping[str, Array]:
+        kept = self._context.state.array_records if self._context else {}
+        found: ArrayRecord
+        if results := self._made[Result]:
+            found = results[-1].arrays
+        elif servers := self._made[Server]:
+            found = parameters_to_arrayrecord(servers[-1].parameters, keep_input=True)
+        elif MAIN_PARAMS_RECORD in kept:
+            found = kept[MAIN_PARAMS_RECORD]
+        elif (last := self._grid.last) and category_of(last) == MessageType.EVALUATE:
+            # An app with a loop of its own has sent its final model to be evaluated.
+            found = dict(records.arrays_in(last.content))
+        else:
+            found = {}
+        return dict(found)
+
+    def client_metrics(self) -> dict[str, Any]:
+        """Return all that the strategy has made of the sites' metrics, by any distinct names."""
+        found = {}
+        for result in self._made[Result]:
+            for name in ("train_metrics_clientapp", "evaluate_metrics_clientapp"):
+                for number, metrics in getattr(result, name).items():
+                    found |= {f"{name} {number} {key}": each for key, each in metrics.items()}
+        for history in self._made[History]:
+            for name in ("metrics_distributed_fit", "metrics_distributed"):
+                found |= {f"{name} {key}": each for key, each in getattr(history, name).items()}
+            found["losses_distributed"] = history.losses_distributed
+        return found
+
+    def server_metrics(self) -> dict[str, float]:
+        """Return the last metrics of the ServerApp's own evaluation."""
+        found = {}
+        for result in self._made[Result]:
+            for metrics in result.evaluate_metrics_serverapp.values():
+                found = dict(metrics)
+        for history in self._made[History]:
+            series = {"loss": history.losses_centralized, **history.metrics_centralized}
+            found = {key: each[-1][1] for key, each in series.items() if each}
+        return {key: float(each) for key, each in found.items() if isinstance(each, int | float)}

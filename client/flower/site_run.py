@@ -1,0 +1,265 @@
+"""One site in the job of a Flower app: a copy of the ServerApp, and the site's own ClientApp.
+
+The copies get the same replies, and so send the same messages. After a crash, the ServerApp starts
+from the beginning and gets the stored replies, which rebuilds whatever it keeps in memory.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import math
+import traceback
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from flwr.app import Array, ArrayRecord, Message, MessageType, RecordDict
+from flwr.common import MessageTypeLegacy
+
+from shoal.client.array_files import Arrays, read_arrays, write_arrays
+from shoal.client.exchanges import FINAL, FOLDER, Exchanges, OutOfStep
+from shoal.client.flower import records
+from shoal.client.flower.app import App
+from shoal.client.flower.errors import Unsupported
+from shoal.client.flower.means import WEIGHT, Mean, reads_each_site
+from shoal.client.flower.private import covered
+from shoal.client.flower.process import Node
+from shoal.client.flower.records import USUAL_WEIGHTS
+from shoal.client.flower.serving import ServerRun, category_of, place_of
+from shoal.client.opacus import recorder
+
+# The ClientApp's state with its last replies.
+TURN = f"{FOLDER}/turn"
+# Processors round differently. Up to this share of an array's norm, the proposer's copy counts.
+ROUNDING_MAX = 1e-4
+Replies = list[RecordDict | None]
+
+
+class _Spent(BaseException):
+    """Ends the ServerApp, because a site cannot afford another round."""
+
+
+class _Site:
+    def __init__(
+        self,
+        app: App,
+        node: Node,
+        directory: Path,
+        sites: Sequence[str],
+        place: int,
+        proposer: int,
+        weighted_by: Sequence[str] | None,
+        is_private: bool,
+    ) -> None:
+        self._recorder = recorder() if is_private else None
+        self._app, self._node, self._turn = app, node, directory / TURN
+        self._sites, self._place, self._proposer = sites, place, proposer
+        self._weighted_by, self._exchanges = weighted_by, Exchanges(directory)
+        self._context = app.client_context(place, len(sites))
+        self._step = self.rounds = 0
+        self.metrics: list[dict[str, Any]] = []
+        self.notes: dict[str, None] = {}
+
+    def answer(self, messages: Sequence[Message]) -> Replies:
+        """Return the sites' replies to the ServerApp's next messages."""
+        self._step += 1
+        self._agree_on(messages)
+        category = category_of(messages[0])
+        if category == MessageTypeLegacy.GET_PARAMETERS and self._step == 1:
+            # Only the proposer has agreed to show its initial weights.
+            return self._gathered(messages, [self._proposer] * len(messages))
+        if self._recorder is not None:
+            if category != MessageType.TRAIN:
+                return [None] * len(messages)
+            self._require_budget(messages)
+        self.rounds += category == MessageType.TRAIN
+        if self._weighted_by is None:
+            replies = self._gathered(messages, [*map(place_of, messages)])
+            pooled = _pooled([records.flatten(each) for each in replies if each is not None])
+        else:
+            replies, pooled = self._averaged(messages, self._weighted_by)
+        if None in replies:
+            self.notes[f"a ClientApp has failed to answer a message of type {category}"] = None
+        if pooled and self._recorder is None:
+            defined = {key: it if math.isfinite(it) else None for key, it in pooled.items()}
+            self.metrics.append({"round": self.rounds, "type": category, "metrics": defined})
+        self._node.tell(rounds=self.rounds)
+        return replies
+
+    def _require_budget(self, messages: Sequence[Message]) -> None:
+        """Train now, and end the run unless every site's steps could be charged."""
+        key, is_spent = f"{self._step} budget", False
+        if not self._exchanges.has_begun(key):
+            is_spent = None in self._own_replies(self._asked(messages))
+        if any(self._exchanges.gather(key, b"spent" if is_spent else b"")):
+            self.notes["the run ended early, because a site had spent the job's epsilon"] = None
+            raise _Spent
+
+    def _asked(self, messages: Sequence[Message]) -> Sequence[Message]:
+        """Return the messages that this site answers. In a secure job, there always is one."""
+        own = [each for each in messages if place_of(each) == self._place]
+        return own if own or self._weighted_by is None else messages[:1]
+
+    def _gathered(self, messages: Sequence[Message], places: Sequence[int]) -> Replies:
+        """Have each message answered at the site with that place, and read every reply."""
+        key, data = f"{self._step} replies", b""
+        if not self._exchanges.has_begun(key):
+            asked = [it for it, at in zip(messages, places, strict=True) if at == self._place]
+            data = _joined(self._own_replies(asked))
+        by_site = [iter(_split(each)) for each in self._exchanges.gather(key, data)]
+        return [next(by_site[at], None) for at in places]
+
+    def _averaged(
+        self, messages: Sequence[Message], weighted_by: Sequence[str]
+    ) -> tuple[Replies, dict[str, float]]:
+        """Return the mean of all sites' replies in place of each, and its metrics.
+
+        A sum over a sample of the sites would reveal a site by its difference from another sum.
+        """
+        if reads_each_site(messages, len(self._sites)):
+            raise Unsupported(
+                f"after round {self.rounds}, the ServerApp asks single sites, which secure "
+                "aggregation cannot hide; propose the job with --no-secure-aggregation"
+            )
+        if len(messages) < len(self._sites):
+            self.notes["all sites took part where the strategy sampled only some"] = None
+        key, mean, summand = f"{self._step} sum", Mean(messages, weighted_by), {}
+        if not self._exchanges.has_begun(key):
+            (reply,) = self._own_replies(self._asked(messages))
+            summand = {} if reply is None else mean.summand(reply)
+        try:
+            total = self._exchanges.sum(key, summand)
+        except OutOfStep:
+            raise Unsupported(
+                f"in round {self.rounds}, the sites' replies to {category_of(messages[0])} cannot "
+                "be averaged: a ClientApp has failed, or their arrays or metrics differ in their "
+                "names or shapes"
+            ) from None
+        if WEIGHT not in total:
+            return [None] * len(messages), {}
+        means = mean.of(total)
+        pooled = records.metrics_in(means, records.weight_in(means, weighted_by)[0])
+        return [*mean.replies(total)], pooled
+
+    def _own_replies(self, messages: Sequence[Message]) -> Replies:
+        """Run the ClientApp once for a step. Its state is stored together with its replies."""
+        if self._turn.exists():
+            step, stored = read_arrays(self._turn)
+            if step == self._step:
+                return _split(stored["replies"].tobytes())
+            self._context.state = records.unpack(stored["state"].tobytes())
+        replies = [*map(self._own_reply, messages)]
+        turn = {"replies": _joined(replies), "state": records.pack(self._context.state)}
+        arrays = {name: np.frombuffer(each, np.uint8) for name, each in turn.items()}
+        write_arrays(self._turn, self._step, arrays)
+        return replies
+
+    def _own_reply(self, message: Message) -> RecordDict | None:
+        trains = category_of(message) == MessageType.TRAIN
+        try:
+            reply = self._app.answer(message, self._context)
+        except Exception:
+            # Going on would leave this site's data out of the model.
+            if trains:
+                raise
+            traceback.print_exc()
+            return None
+        if trains and self._recorder is not None:
+            return covered(reply) if self._node.charge(self._recorder.report()) else None
+        return reply
+
+    def _agree_on(self, messages: Sequence[Message]) -> None:
+        """Make sure that all copies of the ServerApp send the same models to the same sites."""
+        asked = [(each.metadata.message_type, place_of(each)) for each in messages]
+        distinct = {id(it): it for each in messages for it in each.content.array_records.values()}
+        self.agree(str(self._step), asked, [*distinct.values()])
+
+    def agree(self, key: str, asked: object, models: Sequence[ArrayRecord]) -> None:
+        """Compare some models with the other sites' copies, and remove differences of rounding."""
+        digest = hashlib.sha256()
+        for array in (each for model in models for each in model.values()):
+            digest.update(array.data)
+        own = json.dumps([asked, digest.hexdigest()]).encode()
+        found = self._exchanges.gather(f"{key} digest", own)
+        if len({*found, own}) == 1:
+            return
+        if len({each.rpartition(b",")[0] for each in (*found, own)}) > 1:
+            raise self._diverged()
+        is_proposer = self._place == self._proposer
+        content = RecordDict({str(at): each for at, each in enumerate(models)})
+        sent = self._exchanges.gather(f"{key} model", records.pack(content) if is_proposer else b"")
+        reference = records.unpack(sent[self._proposer])
+        for at, model in enumerate(models):
+            theirs = reference.array_records.get(str(at), {})
+            if [*model] != [*theirs] or not all(_is_close(model[it], theirs[it]) for it in model):
+                raise self._diverged()
+            model.update(theirs)
+
+    def _diverged(self) -> Unsupported:
+        return Unsupported(
+            f"after round {self.rounds}, the sites' copies of the ServerApp disagree. It must "
+            "depend only on the replies and the run config, not on a site's files or the time, "
+            "and all sites need the same versions of the app's libraries"
+        )
+
+
+def _is_close(first: Array, second: Array) -> bool:
+    own, theirs = (records.values_of(each).astype(np.float64) for each in (first, second))
+    if own.shape != theirs.shape:
+        return False
+    return bool(np.linalg.norm(own - theirs) <= ROUNDING_MAX * np.linalg.norm(theirs))
+
+
+def _joined(replies: Replies) -> bytes:
+    parts = [None if each is None else records.pack(each) for each in replies]
+    sizes = json.dumps([None if each is None else len(each) for each in parts])
+    return b"".join([sizes.encode(), b"\n", *filter(None, parts)])
+
+
+def _split(data: bytes) -> Replies:
+    start = data.index(b"\n") + 1
+    replies: Replies = []
+    for size in json.loads(data[:start]):
+        replies.append(None if size is None else records.unpack(data[start : start + size]))
+        start += size or 0
+    return replies
+
+
+def _pooled(replies: Sequence[Arrays]) -> dict[str, float]:
+    """Return the weighted mean of each metric, over the readable replies that have it."""
+    pairs: dict[str, list[tuple[float, float]]] = {}
+    for each in replies:
+        name, weight = records.weight_in(each, USUAL_WEIGHTS)
+        for key, value in records.metrics_in(each, name).items() if weight > 0 else ():
+            pairs.setdefault(key, []).append((weight, value))
+    return {
+        key: sum(weight * value for weight, value in own) / sum(weight for weight, _ in own)
+        for key, own in pairs.items()
+    }
+
+
+def run_site(
+    app: App,
+    node: Node,
+    *,
+    directory: str,
+    sites: Sequence[str],
+    seed: int,
+    **facts: Any,
+) -> Mapping[str, float]:
+    """Store what all sites sign as FINAL, and return the ServerApp's own metrics at this site."""
+    site = _Site(app, node, Path(directory), sites, **facts)
+    run = ServerRun(app, len(sites), seed, site.answer)
+    with suppress(_Spent):
+        run.serve()
+    model = ArrayRecord(run.model())
+    site.agree("final", None, [model])
+    arrays = {key: records.values_of(each) for key, each in model.items()}
+    if any(np.isnan(each).any() for each in arrays.values()):
+        raise Unsupported("the app's model contains NaN; training has diverged")
+    result = {"rounds": site.rounds, "metrics": site.metrics, "notes": [*site.notes]}
+    write_arrays(Path(directory) / FINAL, result, arrays)
+    return run.server_metrics()

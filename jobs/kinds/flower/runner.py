@@ -1,0 +1,147 @@
+"""Flower jobs in the daemon, which runs the site's app and carries its exchanges."""
+
+import asyncio
+import json
+import math
+from asyncio.subprocess import Process
+from collections.abc import Mapping, Sequence
+from functools import partial
+from typing import Any
+
+from shoal.client.exchanges import FINAL
+from shoal.jobs.core.activity import Condition, Position
+from shoal.jobs.core.board import Board
+from shoal.jobs.core.job import Job
+from shoal.jobs.core.processes import Failures, exit_text, first_of, next_line, started
+from shoal.jobs.core.records import End
+from shoal.jobs.core.runner import JobFailed, Runner
+from shoal.jobs.core.site import DataCheck
+from shoal.jobs.exchanges.host import PART, ExchangeHost, forget_exchanges
+from shoal.jobs.kinds.flower.installed import command_for, environment
+from shoal.jobs.kinds.flower.request import request_of
+from shoal.jobs.kinds.flower.result import LOG, OUTPUT, keep_own_facts, keep_result, own_facts
+from shoal.jobs.kinds.flower.safeguards import require_app
+from shoal.jobs.sums.certificate import keep_certificate
+from shoal.jobs.sums.plan import site_names
+from shoal.node.common.errors import UserError, one_line
+from shoal.node.common.threads import aside
+from shoal.node.verify.app_result import APP_RESULT
+from shoal.training.errors import TrainingError
+
+RESTART_S = 1.0
+
+
+class FlowerRunner(Runner):
+    """Runs each job in an `_AppRun`."""
+
+    private_files = awaited_files = PART
+
+    async def run(self, job: Job, checked: DataCheck) -> End:
+        """Run the app to its end."""
+        run = _AppRun(self.board, job, checked)
+        root = await first_of(run.finish(), ExchangeHost(self.board, job, run.awaits).serve())
+        return End(outcome="finished", root=root)
+
+    async def close(self, job: Job) -> None:
+        """Store the signatures beside the result, and delete what only a restart would need."""
+        place = self.board.site.place(job)
+        await aside(partial(keep_certificate, job, place, result=APP_RESULT), None)
+        await aside(partial(forget_exchanges, place), None)
+
+
+class _AppRun:
+    def __init__(self, board: Board, job: Job, checked: DataCheck) -> None:
+        self._board, self._job, self._dataset = board, job, checked.dataset
+        self._place, self._request = board.site.place(job).absolute(), request_of(job)
+        self._position, self._is_waiting = Position(total=self._request.rounds), False
+
+    async def finish(self) -> str:
+        """Return the hash of the result. The app is started again after a crash."""
+        board, job, place, failures = self._board, self._job, self._place, Failures()
+        reached = 0
+        while not (answer := await self._run_process()).keys() & {"result", "unsupported"}:
+            why = one_line(f"the app has failed: {answer['error']}; see {place / LOG}")
+            has_advanced, reached = self._position.done > reached, self._position.done
+            if failures.are_too_many(is_error=not answer.get("is_killed"), has_advanced=has_advanced):
+                raise JobFailed(why, "the app has failed at that site")
+            board.report(job, Condition.RESTARTING, why)
+            await asyncio.sleep(RESTART_S)
+        if why := answer.get("unsupported", ""):
+            raise JobFailed(why, why, is_general=True)
+        metrics = {name: it for name, it in answer["result"].items() if math.isfinite(it)}
+        await aside(partial(keep_own_facts, place, server_metrics=metrics), None)
+        return await aside(partial(keep_result, job, place, place / FINAL), None)
+
+    def awaits(self, late: Sequence[str]) -> None:
+        """Show which sites an exchange waits for."""
+        self._is_waiting = bool(late)
+        if late:
+            why = f"this site is waiting for {self._job.site_names(late)}"
+            self._board.report(self._job, Condition.IDLE, why, self._position)
+        else:
+            self._at_work()
+
+    def _at_work(self) -> None:
+        if not self._is_waiting:
+            steps = self._position.own[1] + 1
+            self._position = self._position._replace(own=(self._position.done, steps))
+            self._board.report(self._job, Condition.WORKING, position=self._position)
+
+    def _prepare(self) -> list[str]:
+        """Return the command. The code is checked at each start, since a job may last for weeks."""
+        job, request, sites = self._job, self._request, site_names(self._job)
+        require_app(self._board.site, job, self._dataset)
+        (self._place / OUTPUT).mkdir(exist_ok=True)
+        keep_own_facts(self._place, starts=own_facts(self._place)["starts"] + 1)
+        return command_for(
+            self._dataset,
+            "run",
+            request.run_config,
+            directory=str(self._place),
+            sites=[*sites.values()],
+            place=[*sites].index(self._board.site.id),
+            is_private=bool(job.proposal.epsilon),
+            proposer=[*sites].index(job.proposer),
+            **request.model_dump(include={"seed", "weighted_by"}),
+        )
+
+    async def _run_process(self) -> Mapping[str, Any]:
+        """Return the last answer of the app's process (client/flower/process.py)."""
+        command = await aside(self._prepare, None)
+        self._board.report(self._job, Condition.STARTING, position=self._position)
+        options = {"cwd": self._place / OUTPUT, "env": environment(self._dataset)}
+        try:
+            with (self._place / LOG).open("ab") as log:
+                async with started(command, answers=True, stderr=log, **options) as process:
+                    while line := await next_line(process, self._at_work):
+                        if not await self._is_served(answer := dict(json.loads(line)), process):
+                            return answer
+                    code = await process.wait()
+        except (FileNotFoundError, PermissionError) as error:
+            raise UserError(f"cannot start {command[0]}: {error.strerror}") from None
+        return {"error": f"its process {exit_text(code)}", "is_killed": code < 0}
+
+    async def _is_served(self, message: Mapping[str, Any], process: Process) -> bool:
+        """Handle a message of the app's process, unless it is the last."""
+        if "rounds" in message:
+            done = max(self._position.done, message["rounds"])
+            self._position = self._position._replace(done=done)
+            self._at_work()
+        elif "steps" in message:
+            is_charged = await aside(partial(self._charge, message["steps"]), None)
+            assert process.stdin is not None
+            if process.returncode is None:
+                process.stdin.write(json.dumps(is_charged).encode() + b"\n")
+        return "rounds" in message or "steps" in message
+
+    def _charge(self, report: object) -> bool:
+        from shoal.training.privacy.program_ledger import OverBudget, ProgramLedger
+
+        try:
+            ledger = ProgramLedger(self._place, self._job.proposal.epsilon, self._request.delta)
+            keep_own_facts(self._place, epsilon=ledger.charge(report))
+        except OverBudget:
+            return False
+        except TrainingError as error:
+            raise JobFailed(str(error), "that site's update has no differential privacy") from None
+        return True

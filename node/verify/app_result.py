@@ -1,0 +1,37 @@
+"""The result of an app's job: app.json, which every site has signed, and the model it names."""
+
+import hashlib
+import json
+from pathlib import Path
+from typing import Any
+
+from shoal.node.common.errors import one_line
+from shoal.node.verify.agreement import verify_result
+from shoal.node.verify.formats import Refused
+
+APP_RESULT, APP_MODEL = "app.json", "model.safetensors"
+NOT_PROVED = "that the sites ran the app unchanged: a site that lies can move any mean"
+
+
+def verified_app(directory: Path, trust: bytes | None) -> tuple[dict[str, Any], list[str]]:
+    """Verify an app's result, and return the proof as JSON and as text; raises Refused."""
+    agreement, digest = verify_result(directory, trust, APP_RESULT)
+    result, model = json.loads((directory / APP_RESULT).read_bytes()), "none"
+    if result["model"]:
+        try:
+            with (directory / APP_MODEL).open("rb") as file:
+                found = hashlib.file_digest(file, "sha256").hexdigest()
+        except OSError as error:
+            raise Refused("app-model", f"{APP_MODEL}: {error.strerror}") from None
+        if found != result["model"]:
+            raise Refused("app-model", f"{APP_MODEL} is not the model that the sites have signed")
+        model = f"{APP_MODEL} after round {result['rounds']}, SHA-256 {found}"
+    facts = {"proved": True, "result": digest, "app": result["app"], "model": result["model"]}
+    lines = [
+        f"proved     every site of the job computed and signed {directory / APP_RESULT}",
+        f"app        {result['app']}, SHA-256 {result['digest']}",
+        *agreement.lines(),
+        f"model      {model}",
+        f"not proved {NOT_PROVED}",
+    ]
+    return facts | {"job": agreement.to_json(), "not_proved": [NOT_PROVED]}, [*map(one_line, lines)]

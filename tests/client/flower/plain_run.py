@@ -1,0 +1,47 @@
+"""Run a Flower app in one process and without Shoal: python plain_run.py APP RUN_CONFIG DATA..."""
+
+import sys
+import threading
+from pathlib import Path
+from pkgutil import resolve_name
+
+from flwr.app import Context, Message, RecordDict
+from flwr.common.config import get_fused_config_from_dir, get_project_config, parse_config_args
+from flwr.supercore.run import Run
+from flwr.supercore.task_identity import TaskIdentity
+
+app, overrides, *data = sys.argv[1:]
+sys.path.insert(0, app)
+TaskIdentity.task_id = TaskIdentity.run_id = TaskIdentity.node_id = 1
+config = get_fused_config_from_dir(Path(app), parse_config_args([overrides]))
+components = get_project_config(app)["tool"]["flwr"]["app"]["components"]
+contexts = {
+    10 + site: Context(1, 10 + site, {"data-path": path}, RecordDict(), config)
+    for site, path in enumerate(data)
+}
+
+
+class Grid:
+    run, lock, replies = Run.create_empty(1), threading.Lock(), {}
+
+    def get_node_ids(self):
+        return [*contexts]
+
+    def send_and_receive(self, messages, timeout=None):
+        client = resolve_name(components["clientapp"])
+        with self.lock:
+            own = (Message(each.content.copy(), metadata=each.metadata) for each in messages)
+            return [client(each, contexts[each.metadata.dst_node_id]) for each in own]
+
+    def push_messages(self, messages):
+        for number, each in enumerate(messages):
+            each.metadata.__dict__["_message_id"] = f"message {number}"
+        replies = self.send_and_receive(messages)
+        self.replies.update((each.metadata.reply_to_message_id, each) for each in replies)
+        return [*self.replies]
+
+    def pull_messages(self, ids):
+        return [self.replies.pop(each) for each in [*ids]]
+
+
+resolve_name(components["serverapp"])(Grid(), Context(1, 1, {}, RecordDict(), config))

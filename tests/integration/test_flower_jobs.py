@@ -1,0 +1,127 @@
+"""Unchanged Flower apps as jobs of three separate operators."""
+
+import json
+import shutil
+import subprocess
+
+import numpy as np
+import pytest
+from opacus.accountants import PRVAccountant
+from safetensors.numpy import load_file
+
+import shoal
+from tests.support.consortium import Consortium, say
+from tests.support.flower import (
+    EXAMPLES,
+    ROOT,
+    allow,
+    difference,
+    flower_environment,
+    kill_at_exchange,
+)
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+STRATEGIES = ROOT / "tests/client/flower/strategies"
+
+
+@pytest.fixture(scope="module")
+def sites(tmp_path_factory):
+    with Consortium.of_operators(tmp_path_factory.mktemp("flower"), 3) as running:
+        yield running
+
+
+def plain_run(sites, app, config=""):
+    """Return the file that an app saves when it runs without Shoal."""
+    script, data = ROOT / "tests/client/flower/plain_run.py", sorted((sites.place / app).iterdir())
+    command = [flower_environment() / "bin/python", script, EXAMPLES / app, config, *data]
+    subprocess.run(command, cwd=sites.place, check=True, capture_output=True)
+    return sites.place / "final.npz"
+
+
+def test_a_secure_job_ends_with_the_apps_own_model_although_a_site_is_killed(sites):
+    allow(sites, "pytorch", EXAMPLES / "pytorch", flower_environment())
+    config, node = 'strategy="FedAvgM"', sites.directories[0]
+    app = ("--flower", EXAMPLES / "pytorch", "--run-config", config)
+    assert sites.json("job", "propose", node, "a", "--dataset", "pytorch", *app)[
+        "secure_aggregation"
+    ]
+    sites.accept("a", 1, 2)
+    kill_at_exchange(sites, "a", 1, 6)
+    outcome, place = sites.jobs[1].wait("a")["outcome"], sites.jobs[1].directory("a")
+
+    expected = plain_run(sites, "pytorch", config)
+    assert difference(place / "output/final.npz", expected) < 1e-5
+    model = load_file(outcome["model"])
+    with np.load(expected) as arrays:
+        for name, values in zip(outcome["arrays"], arrays.values(), strict=True):
+            np.testing.assert_allclose(model[name], values, atol=1e-5)
+    assert outcome["rounds"] == 3 and len(outcome["metrics"]) == 6
+    assert any("started again" in line for line in outcome["summary"])
+    assert len({*sites.roots(1, "a")}) == 1
+    sites.until(lambda: not (place / "exchanges").exists())
+    assert sites.json("verify", place)["proved"]
+    (place / "model.safetensors").write_bytes(b"another")
+    assert "not the model that the sites have signed" in say("verify", place, code=4)
+
+
+def test_a_site_runs_only_the_code_that_it_has_allowed_and_undefined_metrics_say_so(sites):
+    allow(sites, "numbers", STRATEGIES, flower_environment())
+    changed = shutil.copytree(STRATEGIES, sites.place / "changed")
+    (changed / "more.py").touch()
+    with pytest.raises(shoal.UserError, match="has not allowed that app"):
+        sites.jobs[0].propose_flower("b", changed, dataset="numbers")
+    sites.jobs[0].propose_flower(
+        "b", STRATEGIES, dataset="numbers", run_config={"case": "sampling"}
+    )
+    data, environment = sites.place / "numbers/rows1.csv", flower_environment()
+    sites.jobs[1].add_dataset("numbers", data, flower=changed, python=environment)
+    with pytest.raises(shoal.UserError, match="install the proposer's version"):
+        sites.accept("b", 1)
+
+    (changed / "more.py").unlink()
+    source = changed / "strategies.py"
+    source.write_bytes(source.read_bytes().replace(b"\n", b"\r\n"))
+    sites.accept("b", 1, 2)
+    summary = " ".join(sites.jobs[2].wait("b")["outcome"]["summary"])
+    assert "loss 0.25, auc is undefined at one or more sites" in summary
+    assert "all sites took part where the strategy sampled only some" in summary
+
+
+def test_a_strategy_that_reads_each_reply_needs_every_sites_consent(tmp_path):
+    with Consortium.of_operators(tmp_path, 3) as sites:
+        allow(sites, "xgboost", app := EXAMPLES / "xgboost", flower_environment())
+        with pytest.raises(shoal.UserError, match="needs more than the weighted mean"):
+            sites.jobs[0].propose_flower("c", app, dataset="xgboost")
+        sites.jobs[0].propose_flower("c", app, dataset="xgboost", secure_aggregation=False)
+        with pytest.raises(shoal.UserError, match="can read this site's own updates"):
+            sites.accept("c", 1)
+        sites.jobs[:] = [shoal.Jobs(it, allow_readable_updates=True) for it in sites.directories]
+        sites.accept("c", 1, 2)
+        sites.reach("c", "finished")
+        found = sites.jobs[2].directory("c") / "output/final.npz"
+        assert difference(found, plain_run(sites, "xgboost")) < 1e-5
+
+
+def test_the_steps_of_opacus_are_charged_until_the_epsilon_is_spent(sites):
+    allow(sites, "opacus", app := EXAMPLES / "opacus", flower_environment(), epsilon=4)
+    with pytest.raises(shoal.UserError, match="pass --epsilon"):
+        sites.jobs[0].propose_flower("d", app, dataset="opacus")
+
+    def epsilon_after(rounds):
+        """That of the first site, which has five batches."""
+        accountant = PRVAccountant()
+        accountant.history = [(1.5, 0.2, 5 * rounds)]
+        return accountant.get_epsilon(1e-5, eps_error=0.001)
+
+    limit = (epsilon_after(2) + epsilon_after(3)) / 2
+    sites.jobs[0].propose_flower("d", app, dataset="opacus", epsilon=limit)
+    sites.accept("d", 1, 2)
+    kill_at_exchange(sites, "d", 0, 3)
+    outcome = sites.jobs[0].wait("d")["outcome"]
+    assert outcome["rounds"] == 2 and outcome["metrics"] == []
+    assert outcome["epsilon"] == pytest.approx(epsilon_after(2), rel=0.01)
+    assert "ended early" in outcome["notes"][0]
+    signed = json.loads((sites.jobs[0].directory("d") / "app.json").read_bytes())
+    assert "rests on each site's own app" in signed["privacy"]["caveat"]
+    with pytest.raises(shoal.UserError, match="would exceed its budget of 4"):
+        sites.jobs[0].propose_flower("e", app, dataset="opacus", epsilon=limit)

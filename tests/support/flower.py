@@ -1,0 +1,77 @@
+"""An environment with Flower, and jobs that run the apps of examples/flower in it."""
+
+import os
+import subprocess
+import sys
+import sysconfig
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import psutil
+
+from shoal.client.exchanges import FOLDER, request_path, result_path
+from shoal.node.common.atomic_files import locked
+from shoal.node.verify.app_result import APP_RESULT
+from tests.support.consortium import Consortium
+
+ROOT = Path(__file__).parents[2]
+EXAMPLES = ROOT / "examples/flower"
+REQUIREMENTS = ("flwr", "xgboost-cpu")
+PATIENCE_S = 280.0
+
+
+def flower_environment() -> Path:
+    """Install Flower apart, since it needs older libraries. PyTorch and the like come from here."""
+    place = Path(os.environ.get("SHOAL_TESTS_FLOWER", ROOT / ".venv-flower"))
+    place.mkdir(exist_ok=True)
+    packages = Path(sysconfig.get_path("purelib", vars={"base": str(place)}))
+    with locked(place):
+        if not (link := packages / "zz_main.pth").exists():
+            subprocess.run([sys.executable, "-m", "venv", "--without-pip", place], check=True)
+            pip = [sys.executable, "-m", "pip", "--python", str(place / "bin/python"), "install"]
+            subprocess.run([*pip, "--quiet", "--no-compile", *REQUIREMENTS], check=True)
+            link.write_text(sysconfig.get_path("purelib"))
+    return place
+
+
+def write_rows(place: Path, sites: int) -> list[Path]:
+    """Write a table for each site, of different sizes and with different means."""
+    paths = [place / f"rows{site}.csv" for site in range(sites)]
+    for site, path in enumerate(paths):
+        rng = np.random.default_rng(site)
+        x = rng.normal(site / 4, size=(100 * (site + 1), 8))
+        y = x[:, 0] - x[:, 1] + rng.normal(size=len(x)) > 0
+        np.savetxt(path, np.column_stack([x, y]), delimiter=",")
+    return paths
+
+
+def allow(sites: Consortium, name: str, app: Path, environment: Path, **options: Any) -> None:
+    """Register the dataset `name` at all sites, with files of its own and this app."""
+    (folder := sites.place / name).mkdir()
+    for jobs, path in zip(sites.jobs, write_rows(folder, len(sites.jobs)), strict=True):
+        jobs.add_dataset(name, path, flower=app, python=environment, **options)
+
+
+def kill_at_exchange(sites: Consortium, job: str, index: int, number: int) -> None:
+    """Kill -9 a site's node and its app once it has begun an exchange, and start it again."""
+    place, deadline = sites.jobs[index].directory(job), time.monotonic() + PATIENCE_S
+    paths = [each(place / FOLDER, number) for each in (request_path, result_path)]
+    while not any(each.exists() for each in paths):
+        assert time.monotonic() < deadline, f"{job} has not reached exchange {number}"
+        time.sleep(0.002)
+    children = sites.running[index].children()
+    sites.kill(index)
+    for each in children:
+        with suppress(psutil.NoSuchProcess):
+            each.kill()
+    assert not (place / APP_RESULT).exists(), "the job had ended before the site was killed"
+    sites.start(index)
+
+
+def difference(first: Path, second: Path) -> float:
+    """Return the largest difference between the arrays that two runs of an app have saved."""
+    with np.load(first) as own, np.load(second) as other:
+        return max(float(np.abs(own[name] - other[name]).max()) for name in {*own, *other})
