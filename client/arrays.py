@@ -33,8 +33,9 @@ from shoal.client.dataset_size import checked_size
 from shoal.client.genesis_files import GenesisFiles
 from shoal.client.ipc import PROTOCOL, Channel, socket_path
 from shoal.client.local import Local, is_local, patterns_of, require_unshared
-from shoal.client.progress import Participant, Progress
+from shoal.client.progress import Participant, Progress, T
 from shoal.client.site_state import SiteState
+from shoal.client.together import Together
 
 log = logging.getLogger("shoal")
 
@@ -101,6 +102,7 @@ class ArrayTraining(Participant, AbstractContextManager["ArrayTraining"]):
         self._is_done = False
         # What came with the newest weights.
         self.progress: Progress | None = None
+        self._exchanges = Together(self._directory)
         self.site_state = SiteState(self._directory)
         # The file for the state after this round, and whether the program may still change that.
         self._state_file, self._may_amend = "", False
@@ -166,6 +168,15 @@ class ArrayTraining(Participant, AbstractContextManager["ArrayTraining"]):
             self.await_weights()
         assert self.progress is not None, "it comes with all weights"
         return self.progress
+
+    def _together(self, call: Callable[[Together], T]) -> T:
+        self._progress()
+        if not (self.has_weights or self._is_done):
+            # After a crash, the program would go on with the next round, and never make this call.
+            raise ValueError(
+                "call mesh.sum, mesh.pool and mesh.gather between `receive` and `send`"
+            )
+        return call(self._exchanges)
 
     @cached_property
     def _constant_changes(self) -> ConstantChanges:
@@ -325,6 +336,8 @@ class ArrayTraining(Participant, AbstractContextManager["ArrayTraining"]):
     def _follow(self, message: Mapping[str, Any]) -> None:
         """Take the progress and the state that belong to new weights."""
         self.progress = Progress(**message.get("progress", {}))
+        is_done = message["word"] == "done"
+        self._exchanges.begin(self.progress.restores, self.progress.round, is_done=is_done)
         self.has_loaded_state |= self.site_state.load(message.get("load"))
         self._state_file = message.get("save", "")
 
@@ -361,6 +374,7 @@ class ArrayTraining(Participant, AbstractContextManager["ArrayTraining"]):
     def close(self) -> None:
         """Disconnect. The node keeps running and waits for the next program."""
         self._channel.close()
+        self._exchanges.close()
         self.shared, self.has_weights, self._is_closed = {}, False, True
 
     def _set_learning_rate(self, rate: float | None) -> None:

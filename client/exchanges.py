@@ -78,10 +78,10 @@ class Exchanges:
                 raise ValueError(f"{name} has the type {each.dtype}, whose values cannot be added")
         return self._exchange(key, SUM, arrays)
 
-    def gather(self, key: str, data: bytes) -> list[bytes]:
-        """Return the data of each site, in the order of the job's sites; raises ValueError."""
+    def gather(self, key: str, data: bytes) -> dict[str, bytes]:
+        """Return the data of each site by its name, in the order of the names; raises ValueError."""
         replies = self._exchange(key, GATHER, {"data": np.frombuffer(data, np.uint8)})
-        return [each.tobytes() for each in replies.values()]
+        return {name: each.tobytes() for name, each in replies.items()}
 
     def close(self) -> None:
         """Disconnect from the node."""
@@ -97,6 +97,7 @@ class Exchanges:
                     f"is {BYTES_MAX >> 20} MiB"
                 )
             number = self._last + 1
+            self._folder.mkdir(mode=0o700, exist_ok=True)
             write_arrays(request_path(self._folder, number), {"key": key, "kind": kind}, arrays)
             self._numbers[key] = self._last = number
         path = result_path(self._folder, self._numbers[key])

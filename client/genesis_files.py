@@ -29,10 +29,15 @@ class GenesisFiles:
         return [*self.document.get("model", {}).get(LOCAL, ())]
 
     @property
-    def hyperparameters(self) -> dict[str, Any]:
-        """The values in the proposal of a job, which is the first of its records."""
+    def proposal(self) -> dict[str, Any]:
+        """The proposal of a job, which is the first of its records. Outside a job, it is empty."""
         records = self.document.get("job")
-        return json.loads(records[0]["text"])["body"].get("hyperparameters", {}) if records else {}
+        return json.loads(records[0]["text"])["body"] if records else {}
+
+    @property
+    def hyperparameters(self) -> dict[str, Any]:
+        """The values that a job's proposal has for its programs."""
+        return dict(self.proposal.get("hyperparameters", {}))
 
     def constants(self) -> dict[str, NDArray[Any]]:
         """Return the constants by name."""

@@ -29,10 +29,11 @@ from shoal.client.jumps import JumpDetector
 from shoal.client.local import Local, patterns_of, require_matches
 from shoal.client.local_tensors import LocalTensors
 from shoal.client.model_keys import is_statistic
-from shoal.client.progress import Participant, Progress
+from shoal.client.progress import Participant, Progress, T
 from shoal.client.proximal import ProximalTerm
 from shoal.client.ranks import Ranks, gathered
 from shoal.client.tensor_names import named_tensors, saved_name, shared_tensors
+from shoal.client.together import Together
 
 # The number of exchanges that are timed, the fraction of a round above which they are too costly,
 # and the fraction to aim for.
@@ -220,6 +221,9 @@ class ModuleTraining(Participant, AbstractContextManager["ModuleTraining"]):
 
     def _progress(self) -> Progress:
         return self._newest
+
+    def _together(self, call: Callable[[Together], T]) -> T:
+        return self._ranks.on_first(lambda: cast(ArrayTraining, self._client)._together(call))
 
     def _offer_local_tensors(self) -> None:
         """Have them saved with the state. Every process must take part."""

@@ -2,9 +2,16 @@
 
 from __future__ import annotations
 
+import math
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
-from typing import NamedTuple
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, NamedTuple, TypeVar
+
+from numpy.typing import ArrayLike, NDArray
+
+from shoal.client.together import Together
+
+T = TypeVar("T")
 
 
 class Progress(NamedTuple):
@@ -23,6 +30,36 @@ class Participant(ABC):
     @abstractmethod
     def _progress(self) -> Progress:
         """Return what came with the newest weights, after waiting for the first ones."""
+
+    @abstractmethod
+    def _together(self, call: Callable[[Together], T]) -> T:
+        """Make an exchange of the current round."""
+
+    def sum(self, values: Mapping[str, ArrayLike]) -> dict[str, NDArray[Any]]:
+        """Return the sum of each number or array over all sites, which see only that sum.
+
+        Integers are exact, and an array with NaN or infinity at any site is NaN. This needs a job
+        with `every_site=True`, whose sites all make the same calls in a round before they send its
+        update. A round that is trained again gets the earlier results. Raises ValueError.
+        """
+        return self._together(lambda together: together.sum(values))
+
+    def pool(self, metrics: Mapping[str, float], examples: float = 1) -> dict[str, float]:
+        """Return the mean of each metric over all sites, weighted by `examples`, as by `sum`.
+
+        A metric that is NaN at any site with examples is NaN.
+        """
+        weighted = {name: float(it) * examples if examples else 0.0 for name, it in metrics.items()}
+        sums = self.sum({**weighted, "": float(examples)})
+        total = float(sums.pop("")) or math.nan
+        return {name: float(each) / total for name, each in sums.items()}
+
+    def gather(self, data: bytes) -> dict[str, bytes]:
+        """Return every site's data by the site's name. Each may have any size up to 512 MiB.
+
+        The other sites can read it, so the job must have no secure aggregation. See also `sum`.
+        """
+        return self._together(lambda together: together.gather(data))
 
     @property
     def round(self) -> int:

@@ -94,7 +94,7 @@ class _Site:
         key, is_spent = f"{self._step} budget", False
         if not self._exchanges.has_begun(key):
             is_spent = None in self._own_replies(self._asked(messages))
-        if any(self._exchanges.gather(key, b"spent" if is_spent else b"")):
+        if any(self._exchanges.gather(key, b"spent" if is_spent else b"").values()):
             self.notes["the run ended early, because a site had spent the job's epsilon"] = None
             raise _Spent
 
@@ -109,7 +109,7 @@ class _Site:
         if not self._exchanges.has_begun(key):
             asked = [it for it, at in zip(messages, places, strict=True) if at == self._place]
             data = _joined(self._own_replies(asked))
-        by_site = [iter(_split(each)) for each in self._exchanges.gather(key, data)]
+        by_site = [iter(_split(each)) for each in self._exchanges.gather(key, data).values()]
         return [next(by_site[at], None) for at in places]
 
     def _averaged(
@@ -183,7 +183,7 @@ class _Site:
         for array in (each for model in models for each in model.values()):
             digest.update(array.data)
         own = json.dumps([asked, digest.hexdigest()]).encode()
-        found = self._exchanges.gather(f"{key} digest", own)
+        found = self._exchanges.gather(f"{key} digest", own).values()
         if len({*found, own}) == 1:
             return
         if len({each.rpartition(b",")[0] for each in (*found, own)}) > 1:
@@ -191,7 +191,7 @@ class _Site:
         is_proposer = self._place == self._proposer
         content = RecordDict({str(at): each for at, each in enumerate(models)})
         sent = self._exchanges.gather(f"{key} model", records.pack(content) if is_proposer else b"")
-        reference = records.unpack(sent[self._proposer])
+        reference = records.unpack(sent[self._sites[self._proposer]])
         for at, model in enumerate(models):
             theirs = reference.array_records.get(str(at), {})
             if [*model] != [*theirs] or not all(_is_close(model[it], theirs[it]) for it in model):

@@ -83,7 +83,8 @@ def exchange(
         return Outcome({"key": request["key"], "digest": _digest(history, []), "error": why}, {})
     bodies = [each[len(head) :] for each in parts]
     if forms is None:
-        result = {str(at): np.frombuffer(each, np.uint8) for at, each in enumerate(bodies)}
+        named = zip(seat.sites.values(), bodies, strict=True)
+        result = {name: np.frombuffer(each, np.uint8) for name, each in named}
     else:
         _require_sizes(seat, bodies, [len(own)] * len(bodies))
         (bounds,) = _total(seat, sum_for(b"bounds"), [(each,) for each in bodies])

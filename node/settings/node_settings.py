@@ -221,7 +221,7 @@ class PolicySettings(_Section):
     budget_directory: str = ""
     """where spent privacy budgets are recorded; default: ~/.local/state/shoal/privacy"""
     accept_jobs: Annotated[list[str], NoDecode, BeforeValidator(_comma_separated)] = []
-    """kinds of jobs to accept without the operator: training, program, analysis, evaluation"""
+    """kinds of jobs to accept unasked: training, program, flower, analysis, evaluation"""
     accept_from: Annotated[list[NodeId], NoDecode, BeforeValidator(_comma_separated)] = []
     """ids of the members whose jobs are accepted automatically; default: all members"""
     independent_sites: Annotated[list[IdOrAll], NoDecode, BeforeValidator(_comma_separated)] = []

@@ -69,6 +69,13 @@ ELSEWHERE = {
         ),
         "needs a release; tests/integration/test_withdrawal.py",
     ),
+    **dict.fromkeys(
+        (
+            "shoal dataset add runs/study/node0 rows site0.csv --flower my-app",
+            "shoal job propose runs/study/node0 first --dataset rows --flower my-app",
+        ),
+        "needs an environment with Flower; tests/integration/test_flower_jobs.py",
+    ),
     "docker compose up --build --detach": "needs a container engine; make compose-test",
     "docker compose exec node0 shoal status /data": "needs a container engine; make compose-test",
     'with shoal.join_training("runs/lab/node0", model, dataset_size=len(loader.dataset)) '
@@ -87,6 +94,7 @@ UNTYPED = {
     "runs this page",
     "docs/your-program.md": "needs programs of one's own; tests/integration/test_own_programs.py "
     "and tests/client/test_join_training.py have some",
+    "docs/flower.md": "needs an environment with Flower; tests/integration/test_flower_jobs.py",
     "docs/tasks.md": "needs a pretrained encoder; tests/training/tasks types these commands",
     "docs/statistics.md": "needs tables at several sites; tests/integration has some",
     "docs/dictionary.md": "needs an export; tests/tables/test_commands.py types these commands",

@@ -16,7 +16,7 @@ FOLDERS = {name: each.kind_class.split(".")[3] for name, each in KINDS.items()}
 # The lowest first. Any further kind may import these.
 ORDER = ("analysis", "evaluation", "model")
 PUBLIC = re.compile(
-    r"shoal\.jobs\.(releases\.(api|view)|own\.api|(?!core|kinds|models|own|sums|releases)\w+)\b"
+    r"shoal\.jobs\.(releases\.(api|view)|own\.api|(?!core|exchanges|kinds|models|own|sums|releases)\w+)\b"
 )
 
 
@@ -77,7 +77,9 @@ def imports_of(*folders: str) -> Iterator[tuple[Path, str]]:
 
 
 def test_what_the_kinds_share_imports_none_of_them() -> None:
-    shared = imports_of("jobs/core", "jobs/sums", "jobs/models", "jobs/network", "jobs/own")
+    shared = imports_of(
+        "jobs/core", "jobs/sums", "jobs/models", "jobs/network", "jobs/own", "jobs/exchanges"
+    )
     assert not [each for each in shared if each[1].startswith("shoal.jobs.kinds")]
 
 

@@ -62,7 +62,9 @@ class _AppRun:
         while not (answer := await self._run_process()).keys() & {"result", "unsupported"}:
             why = one_line(f"the app has failed: {answer['error']}; see {place / LOG}")
             has_advanced, reached = self._position.done > reached, self._position.done
-            if failures.are_too_many(is_error=not answer.get("is_killed"), has_advanced=has_advanced):
+            if failures.are_too_many(
+                is_error=not answer.get("is_killed"), has_advanced=has_advanced
+            ):
                 raise JobFailed(why, "the app has failed at that site")
             board.report(job, Condition.RESTARTING, why)
             await asyncio.sleep(RESTART_S)

@@ -11,6 +11,7 @@ from shoal.jobs.core.processes import first_of
 from shoal.jobs.core.records import SUMS_MAX, End
 from shoal.jobs.core.runner import Runner
 from shoal.jobs.core.site import DataCheck, Site
+from shoal.jobs.exchanges.host import PART, ExchangeHost, forget_exchanges
 from shoal.jobs.kinds.evaluation.proposing import propose_follow_ups
 from shoal.jobs.kinds.model.exposure import begin_record, read_opened_sums
 from shoal.jobs.kinds.model.files import fetch_draft
@@ -113,7 +114,19 @@ class ModelRunner(Runner):
 
 
 class ProgramRunner(ModelRunner):
-    """For the models that the sites' user programs train."""
+    """For the models that the sites' user programs train, and for their exchanges."""
+
+    private_files = re.compile(f"{ModelRunner.private_files.pattern}|{PART.pattern}")
+    awaited_files = PART
+
+    async def run(self, job: Job, checked: DataCheck) -> End:
+        """Also carry the sums and replies that the programs ask for."""
+        end: End = await first_of(super().run(job, checked), ExchangeHost(self.board, job).serve())
+        return end
+
+    async def close(self, job: Job) -> None:
+        """Delete what only a restart would need."""
+        await aside(partial(forget_exchanges, self.board.site.place(job)), None)
 
     async def decide(self, job: Job) -> str:
         """Decide without a process, since only the site's program reads the data."""
