@@ -79,7 +79,7 @@ class Exchanges:
         return self._exchange(key, SUM, arrays)
 
     def gather(self, key: str, data: bytes) -> dict[str, bytes]:
-        """Return the data of each site by its name, in the order of the names; raises ValueError."""
+        """Return each site's data by its name, in the order of the names; raises ValueError."""
         replies = self._exchange(key, GATHER, {"data": np.frombuffer(data, np.uint8)})
         return {name: each.tobytes() for name, each in replies.items()}
 

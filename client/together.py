@@ -62,7 +62,7 @@ class Together:
         recipe = GenesisFiles(self._directory).document.get("recipe", {})
         if not (self._proposal and recipe.get("every_site")):
             raise ValueError(
-                "mesh.sum, mesh.pool and mesh.gather need all sites in every round; run the program "
-                "as a job, with propose_program(..., every_site=True)"
+                "mesh.sum, mesh.pool and mesh.gather need all sites in every round; run the "
+                "program as a job, with propose_program(..., every_site=True)"
             )
         return Exchanges(self._directory)
