@@ -157,8 +157,13 @@ def start_shoal_app(run: Run, work: Work) -> list[int]:
     subprocess.run(init, check=True, capture_output=True)
     nodes, daemons = [mesh / f"node{site}" for site in range(work.members)], []
     for site, node in enumerate(nodes):
-        app = {"flower": APP, "python": FLOWER.parent, "node_config": f"partition-id={site}"}
-        shoal.Jobs(node).add_dataset("own", run.directory / "work.json", **app)
+        shoal.Jobs(node).add_dataset(
+            "own",
+            run.directory / "work.json",
+            flower=APP,
+            python=FLOWER.parent,
+            node_config=f"partition-id={site}",
+        )
         daemons.append(run.start(node.name, *SHOAL, "run", node, site=site))
     config = ("--flower", APP, "--run-config", f'work="{run.directory}"', "--dataset", "own")
     run.start("propose", *SHOAL, "job", "propose", nodes[0], "app", *config)

@@ -57,7 +57,8 @@ def _carry_out(order: Mapping[str, Any], node: Node) -> object:
         return run_site(app, node, **order["job"])
     if order["do"] == "try":
         return try_app(app, **order["job"])
-    return app.check()
+    app.check()
+    return None
 
 
 def main() -> None:

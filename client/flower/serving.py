@@ -160,7 +160,7 @@ class ServerRun:
 
     def client_metrics(self) -> dict[str, Any]:
         """Return all that the strategy has made of the sites' metrics, by any distinct names."""
-        found = {}
+        found: dict[str, Any] = {}
         for result in self._made[Result]:
             for name in ("train_metrics_clientapp", "evaluate_metrics_clientapp"):
                 for number, metrics in getattr(result, name).items():

@@ -54,7 +54,8 @@ class _Trial:
 
     def observe(self, vary: Vary) -> dict[str, NDArray[Any]]:
         """Return all that the ServerApp sends and concludes, by names that say what it is."""
-        seen, steps = {}, iter(range(STEPS_MAX))
+        seen: dict[str, NDArray[Any]] = {}
+        steps = iter(range(STEPS_MAX))
 
         def answer(messages: Sequence[Message]) -> Sequence[RecordDict | None]:
             if (step := next(steps, None)) is None:

@@ -3,6 +3,7 @@
 import json
 import shutil
 import subprocess
+from functools import cache
 
 import numpy as np
 import pytest
@@ -107,11 +108,12 @@ def test_the_steps_of_opacus_are_charged_until_the_epsilon_is_spent(sites):
     with pytest.raises(shoal.UserError, match="pass --epsilon"):
         sites.jobs[0].propose_flower("d", app, dataset="opacus")
 
+    @cache
     def epsilon_after(rounds):
         """That of the first site, which has five batches."""
         accountant = PRVAccountant()
         accountant.history = [(1.5, 0.2, 5 * rounds)]
-        return accountant.get_epsilon(1e-5, eps_error=0.001)
+        return accountant.get_epsilon(1e-5, eps_error=0.005)
 
     limit = (epsilon_after(2) + epsilon_after(3)) / 2
     sites.jobs[0].propose_flower("d", app, dataset="opacus", epsilon=limit)

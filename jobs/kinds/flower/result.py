@@ -67,7 +67,7 @@ def keep_own_facts(place: Path, **changes: Any) -> None:
 def outcome_of(job: Job, place: Path) -> dict[str, Any]:
     """Return the result with its summary, or {} if there is none here."""
     try:
-        result = json.loads((place / APP_RESULT).read_bytes()) | own_facts(place)
+        result = dict(json.loads((place / APP_RESULT).read_bytes())) | own_facts(place)
     except FileNotFoundError:
         return {}
     summary = [*map(printable, _summary(job, place, result))]
