@@ -25,8 +25,8 @@ from shoal.client.flower import records
 from shoal.client.flower.app import App
 from shoal.client.flower.errors import Unsupported
 from shoal.client.flower.means import WEIGHT, Mean, reads_each_site
+from shoal.client.flower.parent import Parent
 from shoal.client.flower.private import covered
-from shoal.client.flower.process import Node
 from shoal.client.flower.records import USUAL_WEIGHTS
 from shoal.client.flower.serving import ServerRun, category_of, place_of
 from shoal.client.opacus import recorder
@@ -46,7 +46,7 @@ class _Site:
     def __init__(
         self,
         app: App,
-        node: Node,
+        node: Parent,
         directory: Path,
         sites: Sequence[str],
         place: int,
@@ -243,7 +243,7 @@ def _pooled(replies: Sequence[Arrays]) -> dict[str, float]:
 
 def run_site(
     app: App,
-    node: Node,
+    node: Parent,
     *,
     directory: str,
     sites: Sequence[str],

@@ -53,7 +53,7 @@ def test_a_secure_job_ends_with_the_apps_own_model_although_a_site_is_killed(sit
     expected = plain_run(sites, "pytorch", config)
     assert difference(place / "output/final.npz", expected) < 1e-5
     model = load_file(outcome["model"])
-    with np.load(expected) as arrays:
+    with np.load(expected, allow_pickle=False) as arrays:
         for name, values in zip(outcome["arrays"], arrays.values(), strict=True):
             np.testing.assert_allclose(model[name], values, atol=1e-5)
     assert outcome["rounds"] == 3 and len(outcome["metrics"]) == 6

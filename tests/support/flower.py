@@ -73,5 +73,5 @@ def kill_at_exchange(sites: Consortium, job: str, index: int, number: int) -> No
 
 def difference(first: Path, second: Path) -> float:
     """Return the largest difference between the arrays that two runs of an app have saved."""
-    with np.load(first) as own, np.load(second) as other:
+    with np.load(first, allow_pickle=False) as own, np.load(second, allow_pickle=False) as other:
         return max(float(np.abs(own[name] - other[name]).max()) for name in {*own, *other})
