@@ -19,6 +19,7 @@ from tests.support.flower import (
     difference,
     flower_environment,
     kill_at_exchange,
+    saved_arrays,
 )
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
@@ -53,9 +54,8 @@ def test_a_secure_job_ends_with_the_apps_own_model_although_a_site_is_killed(sit
     expected = plain_run(sites, "pytorch", config)
     assert difference(place / "output/final.npz", expected) < 1e-5
     model = load_file(outcome["model"])
-    with np.load(expected, allow_pickle=False) as arrays:
-        for name, values in zip(outcome["arrays"], arrays.values(), strict=True):
-            np.testing.assert_allclose(model[name], values, atol=1e-5)
+    for name, values in zip(outcome["arrays"], saved_arrays(expected), strict=True):
+        np.testing.assert_allclose(model[name], values, atol=1e-5)
     assert outcome["rounds"] == 3 and len(outcome["metrics"]) == 6
     assert any("started again" in line for line in outcome["summary"])
     assert len({*sites.roots(1, "a")}) == 1

@@ -11,6 +11,8 @@ from typing import Any
 
 import numpy as np
 import psutil
+from numpy.lib.npyio import NpzFile
+from numpy.typing import NDArray
 
 from shoal.client.exchanges import FOLDER, request_path, result_path
 from shoal.node.common.atomic_files import locked
@@ -71,7 +73,13 @@ def kill_at_exchange(sites: Consortium, job: str, index: int, number: int) -> No
     sites.start(index)
 
 
+def saved_arrays(path: Path) -> list[NDArray[Any]]:
+    """Return the arrays that an app has saved. This reader refuses pickles."""
+    with NpzFile(path) as arrays:
+        return [*arrays.values()]
+
+
 def difference(first: Path, second: Path) -> float:
     """Return the largest difference between the arrays that two runs of an app have saved."""
-    with np.load(first, allow_pickle=False) as own, np.load(second, allow_pickle=False) as other:
-        return max(float(np.abs(own[name] - other[name]).max()) for name in {*own, *other})
+    pairs = zip(saved_arrays(first), saved_arrays(second), strict=True)
+    return max(float(np.abs(own - other).max()) for own, other in pairs)
