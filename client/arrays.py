@@ -103,6 +103,7 @@ class ArrayTraining(Participant, AbstractContextManager["ArrayTraining"]):
         # What came with the newest weights.
         self.progress: Progress | None = None
         self._exchanges = Together(self._directory)
+        self._unread: list[dict[str, Any]] = []
         self.site_state = SiteState(self._directory)
         # The file for the state after this round, and whether the program may still change that.
         self._state_file, self._may_amend = "", False
@@ -164,13 +165,16 @@ class ArrayTraining(Participant, AbstractContextManager["ArrayTraining"]):
         return self.site_state.values
 
     def _progress(self) -> Progress:
-        if self.progress is None:
-            self.await_weights()
-        assert self.progress is not None, "it comes with all weights"
+        while self.progress is None:
+            # It is only looked at, because the program may not be ready for a call of `measure`.
+            self._unread.append(message := self._next_message())
+            if message["word"] in ("train", "measure", "done"):
+                self._follow(message)
         return self.progress
 
     def _together(self, call: Callable[[Together], T]) -> T:
-        self._progress()
+        if self.progress is None or self._unread:
+            self.await_weights()
         if not (self.has_weights or self._is_done):
             # After a crash, the program would go on with the next round, and never make this call.
             raise ValueError(
@@ -295,32 +299,19 @@ class ArrayTraining(Participant, AbstractContextManager["ArrayTraining"]):
 
     def await_weights(self) -> bool:
         """Wait until `shared` holds the next or the final weights; returns whether they are new."""
-        if self._is_closed:
-            raise ValueError(
-                f"this connection to the node in {self._directory} was closed, or replaced by a "
-                "later call of `join_training`"
-            )
+        self._require_open()
         if self.has_weights:
             return False
         self._amend_state()
         while not self.has_weights and (not self._is_done or self._channel.peek()):
-            if not self._channel.poll(WARN_IDLE_AFTER_S):
-                log.warning(
-                    "waiting for weights from the node; `shoal status %s` shows what it is doing",
-                    self._directory,
-                )
-            match self._channel.receive():
-                case None:
-                    log.warning(
-                        "the node in %s has stopped; waiting for it to restart", self._directory
-                    )
-                    self._channel.close()
-                    self._channel = self._connect()
+            match self._unread.pop(0) if self._unread else self._next_message():
                 case {"word": "train", "steps": steps} as message:
                     self._set_learning_rate(message.get("learning_rate"))
                     self._follow(message)
                     self.steps, self._is_done, self.has_weights = int(steps), False, True
-                case {"word": "measure"}:
+                case {"word": "measure"} as message:
+                    if self.progress is None:
+                        self._follow(message)
                     values = self._evaluate()
                     self._channel.send("measured", values=values, dataset_size=self._dataset_size)
                 case {"word": "done"} as message if not self._is_done:
@@ -332,6 +323,28 @@ class ArrayTraining(Participant, AbstractContextManager["ArrayTraining"]):
                 case {"word": "refused", "why": reason}:
                     raise Diverged(reason)
         return self.has_weights
+
+    def _require_open(self) -> None:
+        if self._is_closed:
+            raise ValueError(
+                f"this connection to the node in {self._directory} was closed, or replaced by a "
+                "later call of `join_training`"
+            )
+
+    def _next_message(self) -> dict[str, Any]:
+        """Wait for a message, and for the node if it has stopped."""
+        self._require_open()
+        while True:
+            if not self._channel.poll(WARN_IDLE_AFTER_S):
+                log.warning(
+                    "waiting for weights from the node; `shoal status %s` shows what it is doing",
+                    self._directory,
+                )
+            if (message := self._channel.receive()) is not None:
+                return message
+            log.warning("the node in %s has stopped; waiting for it to restart", self._directory)
+            self._channel.close()
+            self._channel = self._connect()
 
     def _follow(self, message: Mapping[str, Any]) -> None:
         """Take the progress and the state that belong to new weights."""

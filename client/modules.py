@@ -376,6 +376,8 @@ class ModuleTraining(Participant, AbstractContextManager["ModuleTraining"]):
         self, measure: Measure, weights: Mapping[str, NDArray[np.float32]]
     ) -> float | Mapping[str, float]:
         """Evaluate a checkpoint in the module. The training weights are restored afterwards."""
+        if self._client is not None and self._client.has_loaded_state:
+            self._local.load(self._client.site_state.local)
         modes = [(layer, layer.training) for layer in self._module.modules()]
         try:
             with torch.no_grad():

@@ -17,6 +17,7 @@ from shoal.jobs.core.records import Body, Record
 from shoal.jobs.core.scheduling import SMALL_PARAMETERS
 from shoal.node.common.atomic_files import write_durably
 from shoal.node.common.errors import PeerError, UserError
+from shoal.node.common.terminal import printable
 from shoal.node.identity.identity import id_text
 from shoal.node.settings.access import Access
 from shoal.node.storage.genesis import Genesis, document_bytes, parse_document
@@ -133,6 +134,14 @@ def job_genesis(job: Job, place: Path) -> Genesis:
         return _with_members(content | {"job": [each.to_json() for each in records]}, sizes)
     except PeerError as error:
         raise UserError(f"job {job.name} is invalid: {error}") from None
+
+
+def site_names(genesis: Genesis) -> dict[bytes, str]:
+    """Return the names under which the sites have accepted a job, sorted."""
+    records = (json.loads(each["text"]) for each in genesis.job)
+    names = {bytes.fromhex(each["author"]): printable(each["name"]) for each in records}
+    members = (each.node_id for each in genesis.initial_members if each.node_id in names)
+    return {each: names[each] for each in sorted(members, key=lambda it: (names[it], it))}
 
 
 def _with_members(content: Mapping[str, Any], sizes: Mapping[str, int]) -> Genesis:

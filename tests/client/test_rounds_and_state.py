@@ -1,6 +1,7 @@
 """A program knows its round, ends with the shared model, and keeps its state."""
 
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 
 import numpy as np
@@ -104,6 +105,22 @@ def test_a_change_after_send_belongs_to_its_round(tmp_path, caplog):
             mesh.send(mesh.receive())
             mesh.state["last"] = mesh.round
     assert seen == [None, 1, 1] and caplog.text.count("changed after `send`") == 1
+
+
+def test_a_program_learns_its_site_and_its_state_before_it_must_measure(tmp_path):
+    with node(tmp_path, 1):
+        train(tmp_path)
+    config = ProgramConfig(
+        directory=tmp_path, tensors=[("w", (1,))], shard_tokens=1, example_tokens=1, batch=1
+    )
+    with closing(ProgramSession(config, lambda _: None)) as session, ThreadPoolExecutor() as pool:
+        session.position = RunPosition(round=2, site="north")
+        session.rebase(np.zeros(1))
+        score = pool.submit(lambda: (session.measure(lambda: None), session.rest())[0])
+        with shoal.join_training(tmp_path, measure=lambda _: data + len(mesh.state)) as mesh:
+            data = len(mesh.site)
+            assert mesh.done
+    assert score.result().means == {"loss": 6}
 
 
 def test_only_states_that_a_restore_can_need_are_kept(tmp_path):

@@ -90,6 +90,8 @@ class ProgramSession:
         # The weights from which the next round starts.
         self._weights = np.zeros(self.parameters, np.float32)
         self.position = RunPosition()
+        # Until the first weights arrive, a program could not be told its site or its round.
+        self._has_begun = False
         self._states = ProgramStates(config.directory, *config.archive)
         # Whether the program currently holds the weights and cannot answer requests.
         self.is_training = False
@@ -118,6 +120,7 @@ class ProgramSession:
         for delta in newer:
             self._weights -= delta
         self._advance(len(newer))
+        self._has_begun = True
 
     def _advance(self, rounds: int) -> None:
         self.position = replace(self.position, round=self.position.round + rounds)
@@ -127,8 +130,11 @@ class ProgramSession:
         files = self._states.files_for(self.position)
         if files.has_gap:
             self.warn(LOST, is_fatal=False)
-        progress = {name: getattr(self.position, name) for name in Progress._fields}
-        return {"progress": progress | {"round": round}, "load": files.load, "save": files.save}
+        progress = self._progress() | {"round": round}
+        return {"progress": progress, "load": files.load, "save": files.save}
+
+    def _progress(self) -> dict[str, Any]:
+        return {name: getattr(self.position, name) for name in Progress._fields}
 
     def wake(self) -> None:
         """Make `run_round` call its `before_step`, from any thread."""
@@ -274,7 +280,7 @@ class ProgramSession:
         self.warn("the mesh has restored an earlier checkpoint, and trains again", is_fatal=False)
 
     def _measure(self, path: Path | None, step: Array) -> Score:
-        if (program := self._server.program()) is None:
+        if (program := self._server.program()) is None or not self._has_begun:
             return Score()
         if path is None:
             self._shared[:] = self._weights if self._unmeasured is None else self._unmeasured
@@ -282,7 +288,7 @@ class ProgramSession:
         else:
             read_checkpoint(path, self._shared)
         self._shared[: len(step)] += step
-        program.send("measure")
+        program.send("measure", progress=self._progress(), load=self._states.newest())
         reply = self._server.reply(program) or {}
         metrics, self._dataset_size = reply.get("values", {}), int(reply.get("dataset_size") or 0)
         defined = {name: float(value) for name, value in metrics.items() if value is not None}

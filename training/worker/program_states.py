@@ -58,22 +58,30 @@ class ProgramStates:
 
     def files_for(self, position: RunPosition) -> Files:
         """Prepare for a round. No program may be training."""
-        names = [each.name for each in self._folder.glob("*")]
-        found = sorted(
-            _Saved(*map(int, each.split("-")))
-            for each in names
-            if re.fullmatch(r"\d+(-\d+){3}", each)
-        )
+        found = self._found()
         valid = [each for each in found if each.precedes(position)]
         kept = {*valid[-NEWEST_KEPT:], *self._for_restores(valid, position.height)}
         for each in {*found} - kept:
             self.discard(each.name)
         number = valid[-1].number + 1 if valid else 1
-        load = valid[-1].name if valid else INITIAL if INITIAL in names else None
         save = _Saved(number, position.round, position.height, position.restores)
         skips_files = len(found) > len(valid) and found[len(valid)].number > number
         skips_rounds = position.round > (valid[-1].round if valid else 0) + 1
-        return Files(load, save.name, skips_files and skips_rounds)
+        return Files(self._last_of(valid), save.name, skips_files and skips_rounds)
+
+    def newest(self) -> str | None:
+        """Return the file of the last update, which suits a program that only evaluates."""
+        return self._last_of(self._found())
+
+    def _found(self) -> list[_Saved]:
+        names = (each.name for each in self._folder.glob("*"))
+        matching = (each for each in names if re.fullmatch(r"\d+(-\d+){3}", each))
+        return sorted(_Saved(*map(int, each.split("-"))) for each in matching)
+
+    def _last_of(self, saved: list[_Saved]) -> str | None:
+        if saved:
+            return saved[-1].name
+        return INITIAL if (self._folder / INITIAL).exists() else None
 
     def discard(self, name: str) -> None:
         """Delete a file, if it exists."""

@@ -1,7 +1,6 @@
 """What the node in a job's process does differently from a node that an operator runs."""
 
 import asyncio
-import json
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -12,7 +11,7 @@ from shoal.jobs.core.places import owner, trained_rows
 from shoal.jobs.core.site import keep_outcome
 from shoal.jobs.kinds.model.attendance import attendance, dropout_notes, record_attendance
 from shoal.jobs.kinds.model.opened_sums import OpenedSums
-from shoal.node.common.terminal import printable
+from shoal.jobs.models.draft import site_names
 from shoal.node.daemon.extension import Extension, RunObserver
 from shoal.node.daemon.node_state import NodeState
 from shoal.node.daemon.run_status import run_status
@@ -65,11 +64,7 @@ class JobObserver(RunObserver):
 
     def member_names(self) -> dict[bytes, str]:
         """Return the names under which the sites have accepted the job, sorted."""
-        genesis = self._state.genesis
-        records = (json.loads(each["text"]) for each in genesis.job)
-        names = {bytes.fromhex(each["author"]): printable(each["name"]) for each in records}
-        members = sorted((names[each.node_id], each.node_id) for each in genesis.initial_members)
-        return {member: name for name, member in members}
+        return site_names(self._state.genesis)
 
     def allows_sum(self, senders: Collection[bytes], group: Collection[bytes]) -> bool:
         """Check a sum against the site's other jobs, and record it."""

@@ -117,7 +117,7 @@ def _measured(
         from shoal.jobs.kinds.evaluation.scoring.programs import score_programs
 
         alone = site.place(sources[0]) if request.alone else None
-        fractions, weight = score_programs(folders, dataset, place, alone)
+        fractions, weight = score_programs(folders, dataset, place, alone, site.settings.node.name)
         totals = totals_of(fractions, 0)
         found = Findings(ONLY_EXACT, names, scores_of(totals), totals, weight=weight, records=whole)
         return found, NO_RECORDS

@@ -5,7 +5,7 @@ import shutil
 import subprocess
 import threading
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
 import numpy as np
@@ -14,26 +14,28 @@ from safetensors.numpy import save_file
 from shoal.client.genesis_files import GenesisFiles
 from shoal.jobs.core.datasets import Dataset
 from shoal.jobs.core.processes import exit_text
+from shoal.jobs.models.draft import site_names
 from shoal.node.common.errors import UserError
 from shoal.node.membership.identifier_choice import for_user_code
 from shoal.node.storage.checkpoints import read_integers
 from shoal.node.storage.genesis import Genesis, load_document, parse_document
 from shoal.tables.table import Floats
 from shoal.training.optim.schedule import Schedule
-from shoal.training.rounds import RoundOrder
+from shoal.training.rounds import RoundOrder, RunPosition
 from shoal.training.scores import Score
 from shoal.training.settings import TrainingOptions
-from shoal.training.worker.program_session import ProgramConfig, ProgramSession
+from shoal.training.worker.program_session import AsksToStop, ProgramConfig, ProgramSession
 
 _NEEDS_MEASURE = "the dataset needs a command with {node} whose program passes `measure`"
 
 
 def score_programs(
-    folders: Sequence[Path], dataset: Dataset, place: Path, alone: Path | None
+    folders: Sequence[Path], dataset: Dataset, place: Path, alone: Path | None, site: str
 ) -> tuple[dict[str, Floats], int]:
     """Return the fractions of the metrics, and the size of the program's data; raises UserError.
 
-    `alone` is the directory of a job whose recipe the program first trains by itself.
+    `alone` is the directory of a job whose recipe the program first trains by itself. `site` is
+    this site's name.
     """
     if "{node}" not in dataset.command:
         raise UserError(_NEEDS_MEASURE)
@@ -41,13 +43,14 @@ def score_programs(
     if alone is not None:
         shutil.rmtree(node, ignore_errors=True)
         shutil.copytree(alone / "genesis", node / "genesis")
-        with _program(node, dataset) as (session, genesis, alive):
-            _train(session, genesis, alive)
+        with _program(node, dataset, site) as (session, genesis, alive):
+            with suppress(AsksToStop):
+                _train(session, genesis, alive)
             save_file(session.named_weights(), place / "alone.safetensors")
             scores.append(_measured(session, alive))
     for folder in folders:
         _as_genesis(folder, node)
-        with _program(node, dataset) as (session, _, alive):
+        with _program(node, dataset, site) as (session, _, alive):
             scores.append(_measured(session, alive))
     shutil.rmtree(node)
     names = set.intersection(*(each.means.keys() & {*each} for each in scores))
@@ -69,7 +72,7 @@ def _as_genesis(checkpoint: Path, node: Path) -> None:
 
 @contextmanager
 def _program(
-    node: Path, dataset: Dataset
+    node: Path, dataset: Dataset, site: str
 ) -> Iterator[tuple[ProgramSession, Genesis, Callable[[], None]]]:
     """Yield a session with the initial weights, and a check that the program still runs."""
     genesis, _ = load_document(node / "genesis")
@@ -81,6 +84,7 @@ def _program(
         example_tokens=1,
         batch=genesis.recipe.batch or TrainingOptions().batch,
         averages_statistics=genesis.recipe.averages_statistics,
+        may_stop=genesis.parameters.rounds > 0,
     )
     values = {
         "{node}": str(node.absolute()),
@@ -105,6 +109,9 @@ def _program(
         threading.Thread(target=wait, daemon=True).start()
         try:
             initial = [each.ravel() for _, each in GenesisFiles(node).initial_weights()]
+            sites = sorted({*site_names(genesis).values(), site})
+            rounds = genesis.parameters.rounds or None
+            session.position = RunPosition(rounds=rounds, site=site, sites=sites)
             session.rebase(np.concatenate(initial, dtype=np.float32))
             yield session, genesis, alive
         finally:
