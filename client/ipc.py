@@ -15,7 +15,8 @@ file at a time:
 | | or `stop`: end the run before this round |
 | `warn`: `text` for the program's log | |
 | `refused`: `why` the weights were rejected | |
-| `measure`: `progress`, `load` | `measured`: `values` by name, or {} if it does not evaluate; `dataset_size` |
+| `measure`: `progress`, `load` | `measured`: `dataset_size`, and `values` by name, |
+| | or {} if it does not evaluate |
 | `done`: the run has reached its end for now; the mesh's weights are in the file; | |
 | `progress`, `load` | |
 
