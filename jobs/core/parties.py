@@ -17,7 +17,7 @@ from shoal.node.common.atomic_files import write_durably
 from shoal.node.storage.genesis import load_document
 
 # Copies for commands, which cannot open the daemon's ledger. The daemon writes them at each start.
-FILE_NAME, DEPARTED_FILE = "inviters.json", "departed.json"
+FILE_NAME, DEPARTED_FILE, VALIDATORS_FILE = "inviters.json", "departed.json", "validators.json"
 ALL = "*"
 UNKNOWN = "an unknown member"
 
@@ -89,6 +89,20 @@ def departed_members(site: Site) -> set[str]:
         return set(json.loads((site.directory / DEPARTED_FILE).read_bytes()))
     except FileNotFoundError, ValueError, TypeError:
         return set()
+
+
+def keep_validators(site: Site, validators: set[str]) -> None:
+    """Store the validators for commands, if they have changed."""
+    if validators != validators_of(site):
+        write_durably(site.directory / VALIDATORS_FILE, json.dumps(sorted(validators)).encode())
+
+
+def validators_of(site: Site) -> set[str]:
+    """Return the validators, as the daemon last knew them."""
+    try:
+        return set(json.loads((site.directory / VALIDATORS_FILE).read_bytes()))
+    except FileNotFoundError, ValueError, TypeError:
+        return initial_members(site)
 
 
 def _read_inviters(site: Site) -> Inviters:

@@ -216,7 +216,7 @@ class StepContent(_Strict):
     model: ReleasedModel
     followers: bool
     note: _Reason
-    # The records by which sites have given up their say. No quorum for this step counts them.
+    # The records by which sites have given up their say: `Resign`, `Withdraw` or `Entrust`.
     resigned: Annotated[list[dict[str, str]], _IF_GIVEN, Field(max_length=2 * SITES_MAX)] = []
 
 
@@ -251,7 +251,19 @@ class Share(_Strict):
     agrees: bool
 
 
-OfRelease = Sign | Refuse | Share
+class Entrust(_Strict):
+    """Gives up a site's say in the releases of a job's model, should the site be expelled.
+
+    A follower has no ledger, so the site names the members that may confirm this.
+    """
+
+    says: Literal["entrust"] = "entrust"
+    name: _Name
+    job: _Hex
+    witnesses: Annotated[dict[_Hex, _SiteName], Field(min_length=1, max_length=VALIDATORS_MAX)]
+
+
+OfRelease = Sign | Refuse | Share | Entrust
 Body = Propose | Accept | Allow | Resign | Withdraw | Decline | Start | Stop | End | OfRelease
 
 

@@ -16,7 +16,13 @@ from shoal.jobs.core.board import Board, logged
 from shoal.jobs.core.consent import is_current, renewed
 from shoal.jobs.core.job import NOT_ASKED, Job
 from shoal.jobs.core.kind import kind_of
-from shoal.jobs.core.parties import Inviters, initial_members, keep_departed, keep_inviters
+from shoal.jobs.core.parties import (
+    Inviters,
+    initial_members,
+    keep_departed,
+    keep_inviters,
+    keep_validators,
+)
 from shoal.jobs.core.places import claim
 from shoal.jobs.core.processes import first_of
 from shoal.jobs.core.records import REASON_MAX, End, Start, Stop
@@ -62,6 +68,7 @@ class Supervisor:
             group.create_task(self.watcher.run())
             group.create_task(self._keep_inviters())
             group.create_task(self._keep_departed())
+            group.create_task(self._keep_validators())
             group.create_task(self.runners.serve())
             while True:
                 had_jobs = bool(tasks)
@@ -99,6 +106,15 @@ class Supervisor:
                     await aside(partial(keep_departed, board.site.directory, departed), None)
                     board.kept_departed = departed
                     board.changed.notify()
+            await watch.wait()
+
+    async def _keep_validators(self) -> None:
+        site, watch, kept = self.board.site, Watch(self._ledger_changed), None
+        while True:
+            if (validators := {it.hex() for it in self.board.ledger().epoch.keys}) != kept:
+                with logged():
+                    await aside(partial(keep_validators, site, validators), None)
+                    kept = validators
             await watch.wait()
 
     async def _tend(self, job: Job) -> None:

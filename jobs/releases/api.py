@@ -7,13 +7,15 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from shoal.jobs.core.asking import await_delivery, wake_daemon
+from shoal.jobs.core.asking import await_delivery, members_of, wake_daemon
 from shoal.jobs.core.kind import form_of
+from shoal.jobs.core.parties import validators_of
 from shoal.jobs.core.protection import has_one_operator
 from shoal.jobs.core.records import (
     NAME_PATTERN,
     NAME_RULE,
     REASON_MAX,
+    Entrust,
     Refuse,
     Resign,
     Share,
@@ -333,11 +335,27 @@ class Releases:
         name = release.name
         _require_signable(release, step)
         self._review(name, step.model)
+        entrustment = self._entrustment(release, step)
         # The test may take minutes, in which the records must stay open to the daemon.
         with self.site.store(writes=True) as store:
             _require_signable(release_in(store, self.site, name), step)
+            if entrustment:
+                self.site.say(store, None, entrustment)
             self.site.say(store, None, Sign(step=StepContent(**step.content)))
         return self._changed(name)
+
+    def _entrustment(self, release: Release, step: Step) -> Entrust | None:
+        """Name the validators as this site's witnesses for a step's model, unless it already has.
+
+        The loss of this site then cannot freeze the name.
+        """
+        me, job, validators = self.site.id, step.model["job"], validators_of(self.site)
+        earlier = release.entrustment(me, job)
+        if me not in step.sites or (earlier and earlier.body.witnesses.keys() == validators):
+            return None
+        names = members_of(self.site) if wake_daemon(self.site) else {}
+        witnesses = {each: names.get(each) or each[:8] for each in sorted(validators)}
+        return Entrust(name=release.name, job=job, witnesses=witnesses)
 
     def _changed(self, name: str) -> Facts:
         if not wake_daemon(self.site):

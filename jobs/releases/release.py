@@ -7,9 +7,9 @@ used, so one that fails blocks no other, and only leaves a gap in the versions.
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import Any
+from typing import Any, cast
 
-from shoal.jobs.core.records import Body, Record, Refuse, Sign
+from shoal.jobs.core.records import Body, Entrust, Record, Refuse, Sign
 from shoal.jobs.models.lineage import JobsById, lineage, withdrawn_sites
 from shoal.node.common.terminal import printable
 from shoal.node.verify.release import (
@@ -25,7 +25,7 @@ from shoal.node.verify.release import (
 from shoal.node.verify.verify import quorum
 
 OPEN, DECLINED, WITHDRAWN, SUPERSEDED = "proposed", "declined", "withdrawn", "superseded"
-# Too few of the sites that must sign it are still members.
+# Too few of the sites that must sign it are still members, or it leaves out one that is.
 BLOCKED = "blocked"
 
 
@@ -70,7 +70,7 @@ class Release:
         arrival = {each.id: number for number, each in enumerate(self.records)}
 
         def precedence(step: Step) -> tuple[bool, int]:
-            seats = step.seats(step)
+            seats = step.groups(step)[0]
             times = sorted(arrival[it["id"]] for by, it in step.signatures.items() if by in seats)
             return self.me not in step.signatures, times[quorum(len(seats)) - 1]
 
@@ -128,17 +128,20 @@ class Release:
         return BLOCKED if self.blockage(step) else OPEN
 
     def blockage(self, step: Step) -> str:
-        """Return whose departure keeps a step from its quorum, and what to do about it, or ""."""
+        """Return why the membership keeps a step from its quorum, and what to do, or ""."""
+        for each in (step, *self.history[-1:]):
+            if members := sorted(step.expelled(each).keys() - {*self.departed}):
+                return f"it leaves out {each.sites[members[0]]}, which has not been expelled"
         if not (gone := self._missed(step)):
             return ""
         left = f"{', '.join(sorted(gone.values()))} has left the mesh"
-        renewed = {**step.content, "resigned": self._resignations(step.model)}
+        renewed = {**step.content, "resigned": self._departures(step.content)}
         if not self._missed(Step("", step.mesh, renewed, {})):
-            return f"{left}; propose the version again, which then needs only the other sites"
+            return f"{left}; propose the version again, which then no longer needs that site"
         if any(each.keys() <= {*self.departed} for each in electorates(self.history, step)):
             why = "a name does not pass to other members when all of its sites are gone"
         else:
-            why = "only `shoal leave` gives up a site's say, so that no expulsion can gain a name"
+            why = "too few sites and witnesses remain to decide without it"
         own = step.seats(step)
         if len(own.keys() - gone.keys()) < quorum(len(own)):
             remedy = "Train a model with the present members, and release it under a new name"
@@ -189,21 +192,33 @@ class Release:
         """Return the place in the history for a proposal of a model."""
         same = [it for it in self.history if _identity(it.model) == _identity(model)]
         version = 1 + max((each.version for each in self.steps), default=0)
-        resigned = self._resignations(model)
-        return {
-            **({"resigned": resigned} if resigned else {}),
+        content = {
             "name": self.name,
             "number": 1 + max((each.number for each in self.steps), default=0),
             "parent": self.history[-1].id if self.history else None,
             "version": same[-1].version if same else version,
             "model": same[-1].model if same else model,
         }
+        resigned = self._departures(content)
+        return content | ({"resigned": resigned} if resigned else {})
 
-    def _resignations(self, model: Mapping[str, Any]) -> list[dict[str, str]]:
-        """Return the records by which sites of a model, or of the current one, left their seats."""
-        ids = {model["job"], *(each.model["job"] for each in self.history[-1:])}
-        jobs = (self.jobs[each] for each in sorted(ids & self.jobs.keys()))
-        return [it.to_json() for job in jobs for _, it in sorted(job.resignations.items())]
+    def _departures(self, content: Mapping[str, Any]) -> list[dict[str, str]]:
+        """Return the records by which sites of a step's model, or the current one, gave up seats.
+
+        Witnesses are called on only if the step could not get its quorums otherwise.
+        """
+        ids = sorted({content["model"]["job"], *(it.model["job"] for it in self.history[-1:])})
+        jobs = (self.jobs[each] for each in ids if each in self.jobs)
+        resigned = [it.to_json() for job in jobs for _, it in sorted(job.resignations.items())]
+        gone = self._missed(Step("", "", {**content, "resigned": resigned}, {}))
+        entrusted = (self.entrustment(site, job) for job in ids for site in sorted(gone))
+        return [*resigned, *(each.to_json() for each in entrusted if each)]
+
+    def entrustment(self, site: str, job: str) -> Record[Entrust] | None:
+        """Return the newest record in which a site names its witnesses for a job's model."""
+        own = (cast(Record[Entrust], it) for it in self.records if isinstance(it.body, Entrust))
+        found = (it for it in own if (it.author, it.body.job) == (site, job))
+        return max(found, key=lambda each: each.order, default=None)
 
     def previous(self) -> Step | None:
         """Return the version before the current one. Repeated rollbacks go further back."""

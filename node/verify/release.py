@@ -5,8 +5,9 @@ quorums have signed it: one of that model's sites, and one of the sites of the m
 name. Steps have rising numbers and a site signs one step for each, so no two take effect with one
 number, and a reader that remembers its number cannot be taken back.
 
-Only a site's own signature gives up its place in these quorums, or takes its data back. The latter
-*withdraws* each version whose job, or an ancestor of that, had the site as a participant.
+Only a site's own signature gives up its place in these quorums. It either resigns, or names in
+advance the *witnesses* that may confirm its expulsion. Its signature can also take its data back,
+which *withdraws* each version whose job, or an ancestor of that, had the site as a participant.
 """
 
 import json
@@ -15,7 +16,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from shoal.node.common.errors import one_line
 from shoal.node.verify.agreement import (
@@ -100,13 +101,31 @@ class Step:
         return sorted(str(proof[-1]["name"]) for proof in self.withdrawals.values())
 
     def seats(self, other: Step) -> Mapping[str, str]:
-        """Return the sites of another step's model, or its own, that have a say in this step."""
-        entries = self.content.get("resigned", ())
-        resigned = {_resignation(it.get("text", ""), it.get("signature", "")) for it in entries}
-        job = other.model["job"]
-        seats = {site: name for site, name in other.sites.items() if (job, site) not in resigned}
+        """Return the sites of another step's model, or its own, that have not resigned."""
+        resigned = {it.site for it in self._departures(other) if it.witnesses is None}
+        seats = {site: name for site, name in other.sites.items() if site not in resigned}
         # A name that all of its sites have left must not fall to whoever remains in the mesh.
         return seats or other.sites
+
+    def expelled(self, other: Step) -> dict[str, Mapping[str, str]]:
+        """Return the sites of a model that this step says are expelled, with their witnesses."""
+        seats, found = self.seats(other), self._departures(other)
+        return {it.site: it.witnesses for it in found if it.witnesses and it.site in seats}
+
+    def groups(self, other: Step) -> list[Mapping[str, str]]:
+        """Return the groups whose quorums decide on this step for the sites of a model."""
+        seats, expelled = self.seats(other), self.expelled(other)
+        others = {site: name for site, name in seats.items() if site not in expelled}
+        # Unless their quorum overlaps each one of all sites, a minority could gain the name.
+        if not others or quorum(len(others)) + quorum(len(seats)) <= len(seats):
+            return [seats]
+        # The sites count among the witnesses, so that a sole validator cannot decide alone.
+        return [others, *({**witnesses, **seats} for witnesses in expelled.values())]
+
+    def _departures(self, other: Step) -> list[_Departure]:
+        entries = self.content.get("resigned", ())
+        found = (_departure(it.get("text", ""), it.get("signature", "")) for it in entries)
+        return [each for each in found if each and each.job == other.model["job"]]
 
     def lacks(self, sites: Collection[str]) -> int:
         """Return how many more of these sites must sign for their quorum."""
@@ -116,13 +135,24 @@ class Step:
 History = Sequence[Step]
 
 
+class _Departure(NamedTuple):
+    """A site gives up its say on a job's model: at once, or if its witnesses confirm that."""
+
+    job: str
+    site: str
+    witnesses: Mapping[str, str] | None = None
+
+
 @lru_cache(maxsize=1024)
-def _resignation(text: str, signature: str) -> tuple[str, str] | None:
-    """Return the job and the site of a record that gives up that site's say, if it is one."""
+def _departure(text: str, signature: str) -> _Departure | None:
     try:
         record = checked_record({"text": text, "signature": signature})
-        if record["body"]["says"] in ("resign", "withdraw"):
-            return str(record["job"]), record["author"]
+        body = record["body"]
+        if body["says"] in ("resign", "withdraw"):
+            return _Departure(str(record["job"]), record["author"])
+        if body["says"] == "entrust":
+            names = {site: str(name) for site, name in body["witnesses"].items()}
+            return _Departure(str(body["job"]), record["author"], names)
     except (Refused, *MALFORMED):
         pass
     return None
@@ -189,8 +219,8 @@ def misfit(history: History, step: Step) -> str:
 
 def electorates(history: History, step: Step) -> list[Mapping[str, str]]:
     """Return the groups of sites of which a quorum must sign a step after a history."""
-    own, keepers = step.seats(step), map(step.seats, history[-1:])
-    return [own, *(each for each in keepers if each.keys() != own.keys())]
+    groups = (group for each in (step, *history[-1:]) for group in step.groups(each))
+    return [*{frozenset(each): each for each in groups}.values()]
 
 
 def shortfall(history: History, step: Step) -> int:
@@ -283,7 +313,7 @@ def is_later(history: History, held: Step) -> bool:
     later = next((each for each in history if each.number > held.number), None)
     if later is not None:
         is_same = (later.mesh, later.content["name"]) == (held.mesh, held.content["name"])
-        if not is_same or later.lacks(later.seats(held)):
+        if not is_same or any(map(later.lacks, later.groups(held))):
             raise Refused(
                 "release-quorum", f"the sites of version {held.version} did not sign what follows"
             )

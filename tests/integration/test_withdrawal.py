@@ -130,6 +130,32 @@ def test_operators_retrain_a_history_and_keep_its_name_through_departures(tmp_pa
         assert weights(sites, 1, "r") == pytest.approx([1, 0.5, 0, 0.5], abs=1e-3)
 
 
+def test_a_name_of_two_sites_outlives_the_loss_of_one(tmp_path):
+    with Sites.create(tmp_path, 3) as sites:
+        nodes, weights_at_start = sites.directories, {"w": np.zeros(2, np.float32)}
+        for index, each in enumerate(sites.jobs[:2]):
+            command = (sys.executable, "-c", PROGRAM, "{node}", str(index))
+            each.add_dataset("own", tmp_path / f"site{index}.csv", command=command)
+        terms = {"dataset": "own", "rounds": 1}
+        sites.jobs[0].propose_program("both", weights_at_start, sites=["node1"], **terms)
+        sites.accept("both", 1)
+        sites.reach("both", "finished", 0, 1)
+        sites.releases(0).propose("r", job="both")
+        sites.sign("r", 1)
+        reach(sites, "r", 1, 0, 2)
+        sites.kill(1)
+        for index in (0, 2):
+            say("expel", nodes[index], sites.jobs[1].site.id)
+        sites.jobs[0].propose_program("one", weights_at_start, sites=["node0"], **terms)
+        sites.reach("one", "finished", 0)
+        for index in (0, 2):
+            sites.until(lambda index=index: shown(sites, index, "r")["history"][0]["departed"])
+        assert "needs 1 more of node2" in say("release", "propose", nodes[0], "r", "--job", "one")
+        sites.sign("r", 2)
+        reach(sites, "r", 2, 0)
+        assert sites.json("verify", nodes[0], "--release", "r")["version"] == 2
+
+
 def test_a_fit_is_repeated_by_policy_and_analyses_get_different_names(tmp_path):
     with Sites.create(tmp_path, 4, "--set", "policy.accept_jobs=analysis") as sites:
 

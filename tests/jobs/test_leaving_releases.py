@@ -5,7 +5,7 @@ import os
 
 import pytest
 
-from shoal.jobs.core.records import Resign, Share, Withdraw
+from shoal.jobs.core.records import Entrust, Resign, Share, Withdraw
 from shoal.jobs.releases.damage import REREAD_S, Inspector
 from shoal.jobs.releases.host import _news
 from shoal.jobs.releases.release import BLOCKED, Release
@@ -50,6 +50,12 @@ class Mesh(Name):
     def share(self, author, site, of, agrees=True):
         body = Share(name="triage", root=of["root"], site=IDS[site], agrees=agrees)
         self.records.append(record(author, body, None, len(self.records) + 1))
+
+    def entrust(self, site, of, *witnesses):
+        named = {IDS[each]: NAMES[each] for each in witnesses}
+        body = Entrust(name="triage", job=of["job"], witnesses=named)
+        self.records.append(record(site, body, None, len(self.records) + 1))
+        return self.records[-1].to_json()
 
     def readers(self, at=-1):
         release = self.at()
@@ -139,6 +145,58 @@ def test_only_a_sites_own_record_frees_a_name_from_it(mesh):
     mesh.sign(mesh.step(second), 0, 2)
     history = parse_history(history_bytes(mesh.at().history))
     assert len(history) == 2 and is_later(history, held)
+
+
+@pytest.mark.parametrize("rolls_back", [False, True])
+def test_a_name_outlives_an_expelled_site_if_its_witnesses_agree(mesh, rolls_back):
+    following, current = mesh.train(0, 1) if rolls_back else mesh.train(0), mesh.train(0, 1)
+    for each in (following, current) if rolls_back else (current,):
+        mesh.entrust(1, each, 0, 1, 2)
+        held = mesh.sign(mesh.step(each), 0, 1)
+    mesh.departed.add(IDS[1])
+    attempt = mesh.sign(mesh.step(following), 0, 3, 4)
+    assert mesh.at().history[-1] == held and mesh.at(2).awaiting() == [attempt]
+    with pytest.raises(Refused):
+        is_later([held, attempt], held)
+    mesh.sign(attempt, 2)
+    history = parse_history(history_bytes(mesh.at().history))
+    assert history[-1].id == attempt.id and is_later(history, held)
+
+
+def test_a_witness_does_not_confirm_an_expulsion_that_has_not_happened(mesh):
+    mesh.sign(mesh.step(first := mesh.train(0, 1)), 0, 1)
+    attempt = mesh.sign(mesh.step(mesh.train(0), resigned=[mesh.entrust(1, first, 0, 1, 2)]), 0)
+    assert "site1, which has not been expelled" in mesh.at(2).obstacle(attempt)
+    assert mesh.at(2).state(attempt) == BLOCKED and not mesh.at(2).awaiting()
+
+
+@pytest.mark.parametrize(
+    ("sites", "witnesses", "signers"),
+    [
+        pytest.param((0, 1), (0,), (0, 2, 3), id="a sole validator"),
+        pytest.param((0, 1), (2, 3, 4), (2, 3, 4), id="the validators without a site"),
+        pytest.param((0, 1, 2), (0, 3, 4), (0, 3, 4), id="a minority of the sites"),
+    ],
+)
+def test_expulsions_do_not_give_a_name_to(mesh, sites, witnesses, signers):
+    held = mesh.sign(mesh.step(first := mesh.train(*sites)), *sites)
+    expelled = [each for each in sites if each not in signers]
+    quoted = [mesh.entrust(each, first, *witnesses) for each in expelled]
+    # Nobody can name the witnesses of another site.
+    quoted.append(mesh.entrust(3, first, 3))
+    mesh.departed.update(IDS[each] for each in expelled)
+    attempt = mesh.sign(mesh.step(mesh.train(signers[0]), resigned=quoted), *signers)
+    assert mesh.versions() == [1] and "under a new name" in mesh.at().blockage(attempt)
+    with pytest.raises(Refused):
+        is_later([held, attempt], held)
+
+
+def test_witnesses_are_not_asked_while_the_other_sites_have_a_quorum(mesh):
+    mesh.sign(mesh.step(first := mesh.train(0, 1, 2)), 0, 1, 2)
+    mesh.entrust(2, first, 2, 3, 4)
+    mesh.departed.add(IDS[2])
+    mesh.sign(mesh.step(mesh.train(0, 1)), 0, 1)
+    assert mesh.versions() == [1, 2]
 
 
 def test_a_name_does_not_fall_to_a_member_that_outlives_its_sites(mesh):
