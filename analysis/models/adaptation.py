@@ -186,7 +186,7 @@ class _Search:
         others = max(0.0, rows_used / max(1, int(is_seen.sum())) - 1)
         # A column that hardly varies here must not look as if nothing determined its coefficient.
         self._of_others = others * self._hessian + (1 + ridge) * np.eye(len(shared))
-        self._points = cache(self._fitted)
+        self._points, self._losses = cache(self._fitted), cache(self._cross_validated)
 
     def rows_without(self, folds: Folds) -> Mask:
         return ~np.isin(self._folds, [*folds])
@@ -213,7 +213,7 @@ class _Search:
         weights = np.exp((losses.min() - losses) / _TEMPERATURE)
         return np.asarray(weights @ self._points(folds)[which] / weights.sum())
 
-    def _losses(self, folds: Folds) -> Floats:
+    def _cross_validated(self, folds: Folds) -> Floats:
         """Return each candidate's loss in a cross-validation over the other folds."""
         rest, losses = self._likelihood.take(self.rows_without(folds)), []
         for fold in {*range(FOLDS)} - folds:

@@ -112,11 +112,13 @@ class _Adapting:
         session = TrainingSession(config, (self._workload, self._data))
         weights = read_weights(self._order.model / self._file, session.model)
         shared = Candidate("", weights.clone)
-        columns[SHARED] = self._scored(session, [shared] * len(self._held_out.folds))
+        choice = Choice(session, self._held_out.contents)
+        load(session, weights)
+        # This comes first because it fills the activation cache in batches, and not row by row.
+        choice.offer(shared)
+        columns[SHARED] = self._scored(session, choice.by_fold)
         if self._held_out.records < RECORDS_MIN:
             return None
-        choice = Choice(session, self._held_out.contents)
-        choice.offer(shared)
         for number, candidate in enumerate(adaptations(session, shared, self._run_here())):
             # Few rows often favour a bolder adaptation by chance.
             choice.offer(candidate, margin=1.0 if number else 0.0)
