@@ -10,7 +10,7 @@ import typer
 
 from shoal.cli.consent import Consent, consent_in, with_consent
 from shoal.cli.options import AsJson, answer
-from shoal.cli.retraining import Consents, Unmasked, agree_to_retrain
+from shoal.cli.retraining import RetrainingConsent, Unmasked, agree_to_retrain
 from shoal.node.common.errors import UserError
 from shoal.node.common.terminal import printable
 
@@ -213,7 +213,7 @@ def retrain(
         str, typer.Option(metavar="MEMBER", help="The member to leave out, by name or id.")
     ],
     unmasked: Unmasked = False,
-    settings: Consents = [],  # noqa: B006 - typer reads the default, nobody changes it
+    settings: RetrainingConsent = [],  # noqa: B006 - typer reads the default, nobody changes it
     as_json: AsJson = False,
 ) -> None:
     """Train again without a member, also after training has ended.

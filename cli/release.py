@@ -10,7 +10,7 @@ import typer
 from shoal.cli.consent import with_consent
 from shoal.cli.jobs import Reason
 from shoal.cli.options import AsJson, Directory, answer
-from shoal.cli.retraining import Consents, Unmasked, agree_to_retrain
+from shoal.cli.retraining import RetrainingConsent, Unmasked, agree_to_retrain
 from shoal.node.common.terminal import printable
 
 if TYPE_CHECKING:
@@ -218,7 +218,7 @@ def retrain(
     directory: Directory,
     name: Name,
     unmasked: Unmasked = False,
-    settings: Consents = [],  # noqa: B006 - typer reads the default, nobody changes it
+    settings: RetrainingConsent = [],  # noqa: B006 - typer reads the default, nobody changes it
     as_json: AsJson = False,
 ) -> None:
     """Agree to replace a version that was withdrawn.

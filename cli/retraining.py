@@ -21,7 +21,7 @@ Unmasked = Annotated[
         help="If too few sites remain for secure aggregation, let them read this site's updates.",
     ),
 ]
-Consents = Annotated[
+RetrainingConsent = Annotated[
     list[str],
     typer.Option(
         "--set",

@@ -39,9 +39,9 @@ def job_page(job: Facts, unit: str) -> Snapshot:
     steps = (each["text"] for each in job["statements"] if each["label"] == "next")
     names, own = site_names(job), job["outcome"].get("own_version")
     summary = [*job["outcome"].get("summary", ())]
-    if own and own["summary"][0] in summary:
+    if own and own["headline"] in summary:
         # These lines are at the top of the page.
-        start = summary.index(own["summary"][0])
+        start = summary.index(own["headline"])
         shown = takewhile(own["summary"].__contains__, summary[start:])
         del summary[start : start + len([*shown])]
     return job_row(job) | {

@@ -1,7 +1,7 @@
 """What a site gains from a model: alone, shared and its own version, on its own rows. Pure."""
 
 from shoal.analysis.scoring.result import Estimate, Scores
-from shoal.analysis.scoring.text import estimate_text
+from shoal.analysis.scoring.text import estimate_text, numbers_of
 from shoal.jobs.view import Facts
 from shoal.node.common.terminal import printable
 from shoal.node.telemetry.mesh_view import Snapshot
@@ -14,7 +14,7 @@ def own_answer(found: Facts | None, of: str = "") -> Snapshot | None:
     """Lay out the `own_version` of a job or of a release's step. `of` names the model."""
     if found is None:
         return None
-    sentences = [found["summary"][0], *(printable(f"Note: {each}.") for each in found["notes"])]
+    sentences = [found["headline"], *(printable(f"Note: {each}.") for each in found["notes"])]
     answer = {"about": of, "sentences": sentences, "tiles": [], "rows": []}
     if not found["scores"] or not (scores := Scores.from_json(found["scores"])).metrics:
         return answer
@@ -30,8 +30,8 @@ def own_answer(found: Facts | None, of: str = "") -> Snapshot | None:
 
 
 def _tile(title: str, estimate: Estimate, verdict: str, first: str) -> tuple[str, str, str, str]:
-    value, _, interval = estimate_text(estimate).partition(" ")
-    parts = [f"95% interval {interval.strip('()')}"] if interval else []
+    value, low, high = numbers_of(estimate)
+    parts = [f"95% interval {low} to {high}"] if low else []
     if verdict:
         parts.append(f"{verdict} {'than' if verdict in ('better', 'worse') else 'from'} {first}")
-    return title, value, "; ".join(parts), {"better": "good", "worse": "warn"}.get(verdict, "")
+    return title, f"{value}", "; ".join(parts), {"better": "good", "worse": "warn"}.get(verdict, "")

@@ -21,8 +21,8 @@ _OF_FITS = ("log_loss", "deviance", "auroc", "concordance", CALIBRATION)
 class OwnVersion(JsonForm):
     """A site's own version of a model. This is `outcome["own_version"]` in the facts of a job.
 
-    The facts of a release have it as `own_version` in each step. Both add the key `summary`, which
-    is the result of `lines`, and lack all of it if Shoal does not adapt such a model.
+    The facts of a release have it as `own_version` in each step. Both add the keys `headline` and
+    `summary`, which has the `lines`. They lack all of it if Shoal does not adapt such a model.
 
     Attributes:
         state: "adapted"; "kept" if nothing was better than the shared model; "skipped" if the site
@@ -37,7 +37,7 @@ class OwnVersion(JsonForm):
             their `verdicts`. It is None without any figures.
         over_shared: The same for only "shared" and "own".
         notes: What else a reader of the figures should know.
-        cpu_s: The CPU time of the process that adapted the model, with its start.
+        cpu_s: The CPU time for adapting the model. For a node, that includes starting a process.
     """
 
     state: str

@@ -5,12 +5,17 @@ from collections.abc import Iterator, Sequence
 from shoal.analysis.scoring.result import WORSE, Estimate, Evaluation, Scores
 
 
-def estimate_text(estimate: Estimate, sign: str = "") -> str:
-    """Return a value with its interval. `sign` is "+" for a difference."""
-    value, low, high = (
+def numbers_of(estimate: Estimate, sign: str = "") -> list[str | None]:
+    """Return a value and the ends of its interval as text. `sign` is "+" for a difference."""
+    return [
         each if each is None else format(each, f"{sign}.3f" if abs(each) < 1000 else f"{sign}.4g")
         for each in (estimate.value, estimate.low, estimate.high)
-    )
+    ]
+
+
+def estimate_text(estimate: Estimate, sign: str = "") -> str:
+    """Return a value with its interval."""
+    value, low, high = numbers_of(estimate, sign)
     return f"{value}" + (f" ({low} to {high})" if low is not None else "")
 
 

@@ -1,6 +1,7 @@
 """`shoal.adapt`, which is what `shoal own` runs."""
 
 import shutil
+import time
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -49,6 +50,7 @@ def adapt(
     Raises:
         UserError, TrainingError, AnalysisError: With a message that says what to do.
     """
+    since_cpu_s = time.process_time()
     configure_grpc()
     if target:
         from shoal.serving.export.average import require_new
@@ -62,7 +64,8 @@ def adapt(
         if found and found.dataset and not (dataset or data):
             dataset, data = (found.dataset, "") if found.is_registered else ("", found.dataset)
         order = order_for(model, dataset=dataset, data=str(data), base=Path(base) if base else None)
-        found = own_version(replace(order, alone=order.alone or alone), again=again)
+        order = replace(order, alone=order.alone or alone)
+        found = own_version(order, again=again, since_cpu_s=since_cpu_s)
     own = version_of(model, OWN)[0]
     if target:
         _copy(own, Path(target))

@@ -75,7 +75,7 @@ def with_own_version(site: Site, job: Job, outcome: Facts) -> Facts:
     facts = facts_of(found)
     # The evaluation that `--alone` adds to a job shows the same table.
     is_repeated = job.proposal.alone and ALONE in found.models
-    lines = facts["summary"][:1] if is_repeated else facts["summary"]
+    lines = [facts["headline"]] if is_repeated else facts["summary"]
     return outcome | {KEY: facts, "summary": [*outcome.get("summary", ()), *lines]}
 
 
@@ -89,8 +89,9 @@ def of_release(site: Site, name: str, step: Step) -> Facts | None:
 
 
 def facts_of(found: OwnVersion) -> Facts:
-    """Return a result as JSON, with its text as `summary`."""
-    return found.to_json() | {"summary": [*map(printable, found.lines())]}
+    """Return a result as JSON, with its text as `headline` and `summary`."""
+    text = {"headline": printable(found.headline()), "summary": [*map(printable, found.lines())]}
+    return found.to_json() | text
 
 
 def _untried(command: str) -> OwnVersion:

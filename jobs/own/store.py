@@ -15,9 +15,10 @@ from shoal.node.common.atomic_files import locked, settle, sync, write_durably
 from shoal.node.storage.own_versions import COMPARISON, VERSIONS, read_comparison
 
 
-def own_version(order: Order, *, again: bool = False) -> OwnVersion:
+def own_version(order: Order, *, again: bool = False, since_cpu_s: float = 0.0) -> OwnVersion:
     """Return the stored result if it answers the order, and otherwise adapt the model.
 
+    `since_cpu_s` is the CPU time that this process has spent on other work.
     Raises UserError, TrainingError or AnalysisError, and then leaves any earlier result as it is.
     """
     _create(order.entry)
@@ -25,7 +26,7 @@ def own_version(order: Order, *, again: bool = False) -> OwnVersion:
         found = read_comparison(order.entry)
         is_usable = found and found.dataset == order.data_name and answers(found, alone=order.alone)
         if again or found is None or not is_usable:
-            found = _made(order)
+            found = _made(order, since_cpu_s)
     return found
 
 
@@ -48,7 +49,7 @@ def _create(entry: Path) -> None:
     entry.mkdir(mode=0o700, exist_ok=True)
 
 
-def _made(order: Order) -> OwnVersion:
+def _made(order: Order, since_cpu_s: float) -> OwnVersion:
     draft = order.entry / "draft"
     shutil.rmtree(draft, ignore_errors=True)
     draft.mkdir()
@@ -59,7 +60,8 @@ def _made(order: Order) -> OwnVersion:
             from shoal.jobs.own.checkpoints import adapt
 
         found = replace(adapt(order, draft), dataset=order.data_name)
-        found = replace(found, is_registered=bool(order.dataset), cpu_s=time.process_time())
+        cpu_s = time.process_time() - since_cpu_s
+        found = replace(found, is_registered=bool(order.dataset), cpu_s=cpu_s)
         for model in draft.iterdir():
             write_card(model, found)
         for file in filter(Path.is_file, draft.rglob("*")):

@@ -119,6 +119,7 @@ def test_the_answer_for_this_site_is_shown_once_with_its_intervals() -> None:
         "models": ["alone", "shared", "own"],
         "scores": Scores(80, (main, replace(main, name="loss"))).to_json(),
         "notes": [],
+        "headline": "It was adapted.",
         "summary": ["It was adapted.", "At this site, on 80 records:"],
     }
     job = example_job("first", progress=1.0, **UNDESCRIBED)

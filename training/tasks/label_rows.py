@@ -5,6 +5,12 @@ from collections.abc import Sequence
 import torch
 
 
+def as_long_as(rows: torch.Tensor, directions: torch.Tensor) -> torch.Tensor:
+    """Give each direction the mean length of the rows, so that no new label dominates."""
+    length = rows.flatten(1).norm(dim=1).mean()
+    return length * torch.nn.functional.normalize(directions.flatten(1)).view_as(directions)
+
+
 def with_rows_for(labels: Sequence[str], known: Sequence[str], rows: torch.Tensor) -> torch.Tensor:
     """Return a weight or a bias for `labels`, given its `rows` for the `known` ones.
 
@@ -14,9 +20,7 @@ def with_rows_for(labels: Sequence[str], known: Sequence[str], rows: torch.Tenso
     if rows.dim() == 1:
         result = rows.mean().repeat(shape)
     else:
-        drawn = torch.randn(shape, generator=torch.Generator().manual_seed(0)).flatten(1)
-        length = rows.flatten(1).norm(dim=1).mean()
-        result = (length * torch.nn.functional.normalize(drawn, dim=1)).reshape(shape)
+        result = as_long_as(rows, torch.randn(shape, generator=torch.Generator().manual_seed(0)))
     numbers = {label: number for number, label in enumerate(known)}
     for at, label in enumerate(labels):
         if label in numbers:

@@ -9,6 +9,7 @@ import torch
 from shoal.training.data.spellings import Spellings
 from shoal.training.models.config import labels_of
 from shoal.training.tasks.base import BuiltinTask
+from shoal.training.tasks.label_rows import as_long_as
 from shoal.training.tasks.modules import module_of
 from shoal.training.tasks.registry import task_of
 from shoal.training.tasks.trained_adapters import trained_tensors
@@ -22,9 +23,8 @@ class KeptRows(NamedTuple):
     bias: torch.Tensor | None
 
     def copy_to(self, layer: torch.nn.Linear) -> None:
-        """Copy the rows, and give those of new labels the same length so that none dominates."""
-        directions = torch.nn.functional.normalize(layer.weight)
-        layer.weight.copy_(self.weight.norm(dim=1).mean() * directions)
+        """Copy the rows, and give those of new labels the same length."""
+        layer.weight.copy_(as_long_as(self.weight, layer.weight))
         layer.weight[self.positions] = self.weight
         if self.bias is not None:
             layer.bias[self.positions] = self.bias
