@@ -7,7 +7,7 @@ import torch
 
 def as_long_as(rows: torch.Tensor, directions: torch.Tensor) -> torch.Tensor:
     """Give each direction the mean length of the rows, so that no new label dominates."""
-    length = rows.flatten(1).norm(dim=1).mean()
+    length: torch.Tensor = rows.flatten(1).norm(dim=1).mean()
     return length * torch.nn.functional.normalize(directions.flatten(1)).view_as(directions)
 
 
