@@ -15,7 +15,6 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import reduce
-from importlib.util import find_spec
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -30,16 +29,14 @@ from shoal.client.flower.legacy import adapt_legacy_api
 
 # Flower reserves the smallest ids for its own services.
 RUN_ID, SERVER_ID, FIRST_NODE_ID = 1, 1, 100
-# An app may draw its initial weights while it is imported, so PyTorch must be seeded before.
-_torch: Any = importlib.import_module("torch") if find_spec("torch") else None
 _default_rng = np.random.default_rng
 
 
 def seed_arrays(seed: int) -> None:
     """Seed the generators from which apps draw weights and noise."""
     np.random.seed(np.random.SeedSequence(seed).generate_state(4))
-    if _torch:
-        _torch.manual_seed(seed % 2**64)
+    if torch := sys.modules.get("torch"):
+        torch.manual_seed(seed % 2**64)
 
 
 def _seeded_rng(seed: Any = None) -> np.random.Generator:
@@ -60,9 +57,7 @@ class App:
         sys.path.insert(0, directory)
         TaskIdentity.task_id, TaskIdentity.run_id, TaskIdentity.node_id = 1, RUN_ID, SERVER_ID
         adapt_legacy_api()
-
-    def check(self) -> None:
-        """Raise an error unless both of its parts can be imported."""
+        # An app may draw its weights while it is imported, so its libraries must be there to seed.
         self._import("serverapp")
         self._import("clientapp")
 
@@ -97,7 +92,8 @@ class App:
     @contextmanager
     def _as_client(self) -> Iterator[None]:
         modules = self._forget_modules()
-        states = random.getstate(), np.random.get_state(), _torch and _torch.get_rng_state()
+        torch: Any = sys.modules.get("torch")
+        states = random.getstate(), np.random.get_state(), torch and torch.get_rng_state()
         np.random.default_rng = _default_rng
         random.seed()
         seed_arrays(secrets.randbits(128))
@@ -109,8 +105,8 @@ class App:
             np.random.default_rng = _seeded_rng
             random.setstate(states[0])
             np.random.set_state(states[1])
-            if _torch:
-                _torch.set_rng_state(states[2])
+            if torch:
+                torch.set_rng_state(states[2])
 
     def _import(self, component: str) -> Any:
         name, _, attributes = self._components[component].partition(":")

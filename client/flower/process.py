@@ -31,7 +31,7 @@ def _carry_out(order: Mapping[str, Any], node: Parent) -> object:
         return run_site(app, node, **order["job"])
     if order["do"] == "try":
         return try_app(app, **order["job"])
-    app.check()
+    # The order "check" only imports the app.
     return None
 
 
