@@ -82,4 +82,5 @@ def server_fn(context: Context) -> ServerAppComponents:
     return ServerAppComponents(strategy=strategy, config=rounds)
 
 
-client, server = ClientApp(client_fn, mods=[message_size_mod]), ServerApp(server_fn=server_fn)
+client = ClientApp(client_fn, mods=[message_size_mod])
+server = ServerApp(server_fn=server_fn)

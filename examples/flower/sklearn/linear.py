@@ -10,7 +10,8 @@ from flwr.serverapp.strategy import FedAvgM
 from sklearn.linear_model import LogisticRegression
 from sklearn.metrics import log_loss
 
-client, server = ClientApp(), ServerApp()
+client = ClientApp()
+server = ServerApp()
 
 
 @client.train()
