@@ -35,7 +35,7 @@ class SiteState:
         self._digest = b""
 
     def load(self, name: str | None) -> bool:
-        """Continue from a file, or from nothing; returns whether that has replaced the state."""
+        """Continue from a file, or start empty; returns whether that has replaced the state."""
         if name == self._name:
             return False
         values, self.local = {}, {}
