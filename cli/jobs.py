@@ -278,7 +278,9 @@ def _dataset_table(datasets: Sequence[Mapping[str, Any]]) -> Iterator[str]:
         )
         for each in datasets
     ]
-    return _table([("dataset", "source", "a record is", "epsilon used"), *rows])
+    yield from _table([("dataset", "source", "a record is", "epsilon used"), *rows])
+    for each in datasets:
+        yield from (f"Note on {each['name']}: {caveat}." for caveat in each["caveats"])
 
 
 @dataset_commands.command("list")

@@ -251,6 +251,8 @@ def _privacy_facts(reply: StatusReply) -> str:
     """Return the privacy budget that is spent, and how many rounds remain."""
     privacy = reply.privacy
     left = f"enough for {privacy.rounds_left} more rounds"
+    if reply.training.by_program:
+        left = "as your program has reported it"
     if not privacy.rounds_left:
         left = "the budget is used up, so this node no longer trains"
     return (

@@ -33,6 +33,7 @@ from shoal.client.dataset_size import checked_size
 from shoal.client.genesis_files import GenesisFiles
 from shoal.client.ipc import PROTOCOL, Channel, socket_path
 from shoal.client.local import Local, is_local, patterns_of, require_unshared
+from shoal.client.opacus import recorder
 from shoal.client.progress import Participant, Progress, T
 from shoal.client.site_state import SiteState
 from shoal.client.together import Together
@@ -132,6 +133,9 @@ class ArrayTraining(Participant, AbstractContextManager["ArrayTraining"]):
         try:
             require_unshared(own, self.shared)
             self._genesis = GenesisFiles(directory)
+            if self.has_budget:
+                # It must see the calls of `make_private` that follow.
+                recorder()
         except BaseException:
             self.close()
             raise
@@ -163,6 +167,9 @@ class ArrayTraining(Participant, AbstractContextManager["ArrayTraining"]):
         """
         self._progress()
         return self.site_state.values
+
+    def _is_private(self) -> bool:
+        return self.has_budget
 
     def _progress(self) -> Progress:
         while self.progress is None:
@@ -285,6 +292,8 @@ class ArrayTraining(Participant, AbstractContextManager["ArrayTraining"]):
         the sites has asked, or returns False once another site has trained on. Raises ValueError
         unless the mesh has `rounds`, its rounds are exact, and one of them is complete.
         """
+        if self.has_budget:
+            raise ValueError("the run cannot stop early, since epsilon does not cover that choice")
         if not self._may_stop:
             raise ValueError(
                 "programs can stop only a run with exact rounds and a limit on them; create the "
@@ -382,6 +391,7 @@ class ArrayTraining(Participant, AbstractContextManager["ArrayTraining"]):
             dataset_size=self._dataset_size,
             loss=_finite_scalars({"loss": loss}).get("loss"),
             metrics=_finite_scalars(metrics),
+            private_steps=recorder().report() if self.has_budget else None,
         )
 
     def close(self) -> None:
@@ -459,6 +469,7 @@ class ArrayTraining(Participant, AbstractContextManager["ArrayTraining"]):
             values, vector = np.split(vector, [math.prod(shape)])
             self.shared[name] = values.reshape(shape)
         self.frozen = [*self.shared][len(self.shared) - hello.get("frozen", 0) :]
+        self.has_budget: bool = hello.get("is_private", False)
         self._may_stop: bool = hello.get("may_stop", False)
         self.averages_statistics = hello.get("averages_statistics", False)
         self.settings["proximal_mu"] = hello.get("proximal_mu", 0.0)

@@ -8,10 +8,10 @@ file at a time:
 | the node sends | the program replies |
 |---|---|
 | `hello`: `tensors` (names and shapes in file order), `frozen` (how many at the end), | |
-| `proximal_mu`, `averages_statistics`, `may_stop`, `protocol` | |
+| `proximal_mu`, `averages_statistics`, `may_stop`, `is_private`, `protocol` | |
 | `train`: `steps`, `learning_rate`, `progress`, and the | `trained`: `steps`, `examples`, `loss`, |
 | files of the program's state to `load` and to `save` | `dataset_size`, `metrics`, the ID of the |
-| | `program`; weights in the file |
+| | `program`, `private_steps` (opacus.py); weights in the file |
 | | or `stop`: end the run before this round |
 | `warn`: `text` for the program's log | |
 | `refused`: `why` the weights were rejected | |

@@ -29,6 +29,7 @@ from shoal.client.jumps import JumpDetector
 from shoal.client.local import Local, patterns_of, require_matches
 from shoal.client.local_tensors import LocalTensors
 from shoal.client.model_keys import is_statistic
+from shoal.client.opacus import recorder
 from shoal.client.progress import Participant, Progress, T
 from shoal.client.proximal import ProximalTerm
 from shoal.client.ranks import Ranks, gathered
@@ -52,6 +53,7 @@ class _Contract(NamedTuple):
     local: list[str]
     averages_statistics: bool
     proximal_mu: float
+    is_private: bool
 
 
 class _News(NamedTuple):
@@ -122,6 +124,9 @@ class ModuleTraining(Participant, AbstractContextManager["ModuleTraining"]):
             require_matches(own, [saved_name(module, name) for name, _ in named_tensors(module)])
             on_first = self._ranks.on_first
             self._contract = on_first(partial(self._connect, measure, processor, own, dataset_size))
+            if self._contract.is_private:
+                # Every process must draw secret batches.
+                recorder()
             self._attach(shared_tensors(module, self._contract.shapes, self._contract.local))
             constants = on_first(lambda: GenesisFiles(directory).constants())
             self._constants = ModuleConstants(module, constants, self._contract.local, self._ranks)
@@ -219,6 +224,9 @@ class ModuleTraining(Participant, AbstractContextManager["ModuleTraining"]):
             self._client.close()
         self._ranks.close()
 
+    def _is_private(self) -> bool:
+        return self._contract.is_private
+
     def _progress(self) -> Progress:
         return self._newest
 
@@ -251,7 +259,12 @@ class ModuleTraining(Participant, AbstractContextManager["ModuleTraining"]):
         client.site_state.values = self.state
         shapes = {name: each.shape for name, each in client.shared.items()}
         return _Contract(
-            shapes, client.frozen, local, client.averages_statistics, client.proximal_mu
+            shapes,
+            client.frozen,
+            local,
+            client.averages_statistics,
+            client.proximal_mu,
+            client.has_budget,
         )
 
     def _attach(self, tensors: dict[str, torch.Tensor]) -> None:

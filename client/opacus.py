@@ -67,7 +67,10 @@ def recorder() -> Recorder:
 
     Raises ImportError if Opacus is not installed.
     """
-    from opacus import PrivacyEngine
+    try:
+        from opacus import PrivacyEngine
+    except ModuleNotFoundError as error:
+        raise ImportError(f"a run with a privacy budget must train with Opacus: {error}") from None
 
     found, make_private = Recorder(), PrivacyEngine.make_private
 

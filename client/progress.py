@@ -9,6 +9,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from numpy.typing import ArrayLike, NDArray
 
+from shoal.client.opacus import recorder
 from shoal.client.together import Together
 
 T = TypeVar("T")
@@ -60,6 +61,20 @@ class Participant(ABC):
         The other sites can read it, so the job must have no secure aggregation. See also `sum`.
         """
         return self._together(lambda together: together.gather(data))
+
+    @abstractmethod
+    def _is_private(self) -> bool:
+        """Return whether the mesh has a privacy budget."""
+
+    def account(self, optimizer: Any, loader: Any) -> None:
+        """Charge the steps of the optimizer and loader from Opacus's `make_private` to the budget.
+
+        Call it before their first step. Calls of `make_private` after joining need no such line.
+        Their noise and batches then no longer depend on any seed. Without a privacy budget, this
+        does nothing. Raises ValueError unless the loader has Poisson sampling.
+        """
+        if self._is_private():
+            recorder().watch(optimizer, loader)
 
     @property
     def round(self) -> int:

@@ -20,6 +20,7 @@ from shoal.jobs.core.datasets import (
     with_flower_app,
 )
 from shoal.jobs.core.description import described, listing
+from shoal.jobs.core.full_description import caveat_of
 from shoal.jobs.core.identifiers import choose, finding_lines
 from shoal.jobs.core.job import Job
 from shoal.jobs.core.kind import JobResult, kind_named, kind_of
@@ -129,6 +130,7 @@ class Jobs:
         """Return the registered datasets, with the epsilon that jobs have spent or reserved.
 
         `spent` is the sum that a budget limits, and `total` the epsilon that holds for all jobs.
+        `caveats` says what these guarantees rest on, besides Shoal.
         """
         site = self.site
         datasets = read_datasets(site.directory)
@@ -141,6 +143,11 @@ class Jobs:
                 "spent": budgets.spent_on(site, jobs[name]),
                 "unit": dataset.unit,
                 "total": budgets.total_of(site, jobs[name]),
+                "caveats": [
+                    f"for epsilon {epsilon:g} of job {job.name}, {caveat}"
+                    for job in jobs[name]
+                    if (epsilon := job.epsilon_at(site.id)) and (caveat := caveat_of(job))
+                ],
             }
             for name, dataset in datasets.items()
         ]
@@ -272,7 +279,8 @@ class Jobs:
         if three or more sites are asked. `examples` is for all of them, and needs it turned off.
         With `every_site=True`, each round waits for all sites that take part.
         `from_job` continues a job's model instead, by default with its settings. The programs read
-        `hyperparameters` as `mesh.hyperparameters`.
+        `hyperparameters` as `mesh.hyperparameters`. `epsilon=E` reserves E of each dataset's
+        privacy budget, for programs that train with Opacus and call `mesh.account`.
         """
         return self.propose(
             job,

@@ -62,7 +62,15 @@ def budget_lines(site: Site, job: Job) -> Iterator[Line]:
             return
     with site.store() as store:
         others = jobs_on(store, site, job.proposal.dataset, job.id)
-    yield "budget", _cost(site, job, others, policy_for(site.settings.policy, dataset).max_epsilon)
+    cost = _cost(site, job, others, policy_for(site.settings.policy, dataset).max_epsilon)
+    yield "budget", "; ".join(filter(None, [cost, caveat_of(job)]))
+
+
+def caveat_of(job: Job) -> str:
+    """Return what a job's epsilon rests on, besides Shoal, or ""."""
+    with suppress(UserError):
+        return kind_of(job).safeguards.caveat
+    return ""
 
 
 def namesake_lines(site: Site, job: Job) -> list[Line]:

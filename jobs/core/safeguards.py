@@ -44,6 +44,9 @@ class Risks(NamedTuple):
 class Safeguards:
     """The defaults suit a kind without protection, for which other operators need consent."""
 
+    # What the epsilon of such a job rests on, besides Shoal.
+    caveat = ""
+
     def permit(self, site: Site, job: Job) -> Dataset:
         """Return the dataset of a job that is valid, and that the site's policy allows.
 

@@ -23,14 +23,14 @@ from shoal.node.creation.create import require_new, with_strategy_class, write_m
 from shoal.node.creation.measure import anchor_of, own_keys
 from shoal.node.creation.plan import Measurements, plan_mesh
 from shoal.node.creation.request import PORT, MeshRequest
-from shoal.node.creation.user_tensors import UserWeights
+from shoal.node.creation.user_tensors import UserWeights, for_programs
 from shoal.node.creation.user_weights import Model, Saves, user_weights
 from shoal.node.settings.presets import Preset
 from shoal.recipe.choose import Choices
 from shoal.recipe.recipe import DELTA_LOG, FEDAVG, Recipe
 from shoal.training.errors import TrainingError
 from shoal.training.models.config import POSITIVE
-from shoal.training.privacy.settings import SHARD_TOKENS
+from shoal.training.privacy.settings import NONE, PROGRAMS, RANGES, SHARD_TOKENS
 from shoal.training.settings import Defaults
 
 # With delta-log, a model with up to SMALL parameters is sent in full (about a megabyte), so that
@@ -68,6 +68,8 @@ def create_mesh(
     local: Local | None = None,
     statistics: Literal["averaged", "frozen", "local"] | None = None,
     secure_aggregation: bool = False,
+    epsilon: float | None = None,
+    delta: float | None = None,
     every_site: bool = False,
     public_model: bool = False,
     require_approval: bool = False,
@@ -95,6 +97,8 @@ def create_mesh(
     - `statistics`: BatchNorm's running statistics are "averaged" like weights (the default in exact
       rounds), "frozen" at their current values, or "local" to each member.
     - `secure_aggregation`: if true, members see only sums of the updates.
+    - `epsilon`, `delta`: each member's privacy budget, for programs that train with Opacus and call
+      `mesh.account`. It needs `rounds`, and `delta` is 1e-5 by default.
     - `every_site`: if true, each round waits for all members with data, however long that takes,
       so that no update is ever left out.
     - `public_model`, `require_approval`: the `[access]` table of a preset; a new mesh is closed.
@@ -104,7 +108,9 @@ def create_mesh(
         raise ValueError(_SECURE_HAS_NO_END)
     if examples is not None:
         parameters |= {"ends": True, "epochs": examples / (nodes * SHARD_TOKENS)}
-    privacy = {"mode": "none", "secure_aggregation": True} if secure_aggregation else {}
+    privacy = _budget_table(epsilon, delta, parameters.get("rounds"))
+    if secure_aggregation:
+        privacy = {"mode": NONE, **privacy, "secure_aggregation": True}
     access = {"public_model": public_model, "require_approval": require_approval}
     given = {"strategy": strategy, "strategy_options": strategy_options, "update_bits": update_bits}
     recipe = {name: value for name, value in given.items() if value is not None}
@@ -112,6 +118,17 @@ def create_mesh(
     preset = Preset(mesh=parameters, recipe=recipe, privacy=privacy, access=access)
     request = MeshRequest(Path(directory), nodes, host, port, preset=preset, origin="create_mesh")
     return _create(request, model, processor, local, statistics)
+
+
+def _budget_table(epsilon: float | None, delta: float | None, rounds: object) -> dict[str, Any]:
+    """Return the settings for differential privacy by programs, if any; raises ValueError."""
+    if epsilon is None and delta is None:
+        return {}
+    if epsilon is None or not rounds:
+        raise ValueError("differential privacy for programs needs both epsilon=E and rounds=N")
+    # Only the ledger limits the steps of a program.
+    table = {"mode": PROGRAMS, "epsilon": epsilon, "steps": RANGES["steps"][1]}
+    return table if delta is None else table | {"delta": delta}
 
 
 def _create(
@@ -144,7 +161,8 @@ def _measure(
     shapes = [(name, tuple(each.shape)) for name, each in tensors.items()]
     anchor = anchor_of(shapes, flat, is_exact=is_exact).with_constants(encoded(constants))
     positive = _positive(tensors) if choices.recipe.strategy not in WITHOUT_OUTER_STEP else []
-    config = {**weights.config, **({POSITIVE: positive} if positive else {})}
+    config = for_programs(weights.config) if request.dp else {**weights.config}
+    config |= {POSITIVE: positive} if positive else {}
     measured = Measurements(
         config=config,
         schema=anchor.schema,

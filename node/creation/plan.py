@@ -103,7 +103,7 @@ def plan_mesh(request: MeshRequest, measured: Measurements) -> MeshPlan:
             parameters, request.budget, request.nodes, trainable, measured.step_seconds
         )
     privacy, spending = request.privacy, tuple[str, ...]()
-    if request.dp is not None:
+    if request.dp is not None and not request.dp.by_programs:
         before = asdict(parameters)
         privacy, parameters, spending = _with_dp(request, request.dp, parameters, measured)
         if is_exact:

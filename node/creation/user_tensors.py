@@ -45,14 +45,19 @@ def without_local(weights: UserWeights, patterns: list[str]) -> UserWeights:
     if weights.tensors and not tensors:
         raise UserError("`local` matches every weight of the model, so there is nothing to share")
     # Shoal's own loop has no local tensors, so only programs can train the model.
-    config = {key: value for key, value in weights.config.items() if key != BUILTIN_TASK}
-    config |= {BY_PROGRAMS: True, LOCAL: [*dict.fromkeys([*config.get(LOCAL, ()), *patterns])]}
+    config = for_programs(weights.config)
+    config[LOCAL] = [*dict.fromkeys([*config.get(LOCAL, ()), *patterns])]
     return weights._replace(
         tensors=tensors,
         constants={name: each for name, each in weights.constants.items() if id(each) not in local},
         untrained=weights.untrained.intersection(tensors),
         config=config,
     )
+
+
+def for_programs(config: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the configuration of a model that only programs may train."""
+    return {key: each for key, each in config.items() if key != BUILTIN_TASK} | {BY_PROGRAMS: True}
 
 
 def of_arrays(arrays: Mapping[str, Any], untrained: Collection[str] = ()) -> UserWeights:

@@ -279,7 +279,7 @@ async def _configuration(
     found = dict(await aside(partial(worker_configuration, settings, genesis, steps, mu), None))
     if not settings.train.program:
         found |= node.extension.observer.training_options()
-    if genesis.budget is not None:
+    if genesis.budget is not None and not settings.train.program:
         found["account"] = _account(node, trainer)
     return found
 
@@ -358,11 +358,11 @@ def _account(node: Node, trainer: TrainerProcess) -> list[object]:
 
 def _program(settings: Settings, genesis: Genesis) -> Mapping[str, Any]:
     """Return the configuration for a user program (training/worker/program_session.py)."""
-    if genesis.budget is not None:
+    budget = genesis.budget
+    if budget is not None and not budget.by_programs:
         raise UserError(
-            "this mesh uses differential privacy, which a user program cannot provide: "
-            "only Shoal's own training clips each record's gradient and tracks the "
-            "budget. Set program = false under [train]"
+            "this mesh uses differential privacy, which a user program cannot provide: its "
+            "guarantee is that of Shoal's own training. Set program = false under [train]"
         )
     train = settings.train
     defaults = suggest_for_program(genesis.model_config, genesis.recipe, train).settings
@@ -378,7 +378,8 @@ def _program(settings: Settings, genesis: Genesis) -> Mapping[str, Any]:
         "batch": defaults.get("batch", train.batch),
         "averages_statistics": genesis.recipe.averages_statistics,
         "archive": [settings.retention.keep_every, settings.retention.archived_max],
-        "may_stop": genesis.recipe.is_exact and genesis.parameters.rounds > 0,
+        "may_stop": genesis.recipe.is_exact and genesis.parameters.rounds > 0 and not budget,
+        "budget": budget and [budget.epsilon, budget.delta],
         "hides_size": genesis.privacy is not None,
     }
 

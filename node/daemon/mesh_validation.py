@@ -35,7 +35,7 @@ from shoal.node.network.transfers import FetchFailed
 from shoal.node.storage.checkpoints import model_file
 from shoal.node.telemetry.mesh_view import clean
 from shoal.node.telemetry.run_events import Row
-from shoal.node.telemetry.status_client import StatusReply, ask_status
+from shoal.node.telemetry.status_client import StatusReply, ask_status, newest_height
 from shoal.node.telemetry.validation_text import (
     COLLECTED,
     COLLECTING,
@@ -449,7 +449,10 @@ class MeshValidation:
         if state.model.rule.is_exact:
             self._replies[peer] = reply, now
         state.names[peer] = clean(reply.node)
-        state.has_stopped[peer], state.is_done[peer] = has_stopped(reply), is_done(reply)
+        # A program with a budget ends when the others have, and must have their weights by then.
+        is_ahead = newest_height(reply) > state.model.height
+        if not (is_ahead and state.genesis.budget and state.genesis.budget.by_programs):
+            state.has_stopped[peer], state.is_done[peer] = has_stopped(reply), is_done(reply)
         if not self._shares:
             return reply
         self._peers[peer] = PeerProgress.of(reply)

@@ -36,6 +36,7 @@ from shoal.node.telemetry.validation_text import (
     validation_scope,
 )
 from shoal.node.verify.origin import origin_lines
+from shoal.training.privacy.settings import RESTS_ON_PROGRAMS
 
 log = structlog.get_logger()
 
@@ -240,6 +241,8 @@ def _privacy(genesis: Genesis) -> Iterator[str]:
         )
         if genesis.origin:
             yield "These figures are the sums over this run and the runs that it started from."
+    if genesis.budget is not None and genesis.budget.by_programs:
+        yield f"The members' programs reported their steps, so {RESTS_ON_PROGRAMS}."
     if genesis.privacy is not None and genesis.privacy.secure_aggregation:
         yield "With secure aggregation, members saw only sums of each other's updates."
 

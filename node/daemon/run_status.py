@@ -169,11 +169,15 @@ def _privacy(state: NodeState) -> inspect_pb2.Privacy | None:
     privacy, facts = state.genesis.budget, state.facts
     if privacy is None:
         return None
+    steps_left, mesh = facts.steps_left, state.model.mesh_now
+    if privacy.by_programs and steps_left:
+        # A program chooses its own steps, so this assumes that the budget lasts.
+        steps_left = max(1, mesh.rounds - (state.model.conditions.rounds or 0)) * mesh.local_steps
     return inspect_pb2.Privacy(
         epsilon=facts.epsilon,
         epsilon_limit=privacy.epsilon,
         delta=privacy.delta,
-        steps_left=facts.steps_left,
-        rounds_left=facts.steps_left // max(1, state.model.mesh_now.local_steps),
+        steps_left=steps_left,
+        rounds_left=steps_left // max(1, mesh.local_steps),
         done=state.budgets_are_spent,
     )

@@ -31,6 +31,7 @@ from shoal.node.telemetry.validation_text import (
     of_best,
     validation_state,
 )
+from shoal.training.privacy.settings import RESTS_ON_PROGRAMS
 
 CHECK_S = 0.25
 # Until the run is done, only a checkpoint or a change of its length can end it.
@@ -110,9 +111,11 @@ def has_ended(reply: StatusReply) -> bool:
 
 def is_settled(reply: StatusReply, height: int) -> bool:
     """Whether this node has no work left, and its neighbours have the last checkpoint."""
+    # Updates are left over if too few programs had the privacy budget for their round.
+    are_left_over = reply.privacy.done and reply.training.by_program
     if (
         not has_ended(reply)
-        or reply.gossip.pending_deltas
+        or (reply.gossip.pending_deltas and not are_left_over)
         or reply.validation.stage in ("", SCORING)
         # The wait for a secure sum has its own limits.
         or reply.validation.secure_sum == PENDING
@@ -164,7 +167,8 @@ def run_summary(
     if names := reply.training.continued_without:
         yield printable(f"Note: {skipped_text(names)}.")
     if reply.HasField("privacy"):
-        yield _privacy_text(reply, directory)
+        by_program = reply.training.by_program
+        yield _program_privacy_text(reply) if by_program else _privacy_text(reply, directory)
     if validation := validation_state(reply):
         yield printable(f"{VALIDATION}{validation}.")
     rows = member_rows(reply)
@@ -209,3 +213,14 @@ def _privacy_text(reply: StatusReply, directory: Path) -> str:
         f"{spent} It keeps the rest for training with members that join. To spend it alone, run "
         f"`shoal run {directory} --set train.reserved_share=0`."
     )
+
+
+def _program_privacy_text(reply: StatusReply) -> str:
+    privacy, done, planned = reply.privacy, reply.training.mesh_rounds, reply.mesh_parameters.rounds
+    text = (
+        f"This node has spent epsilon {privacy.epsilon:g} of {privacy.epsilon_limit:g} (delta "
+        f"{privacy.delta:g}); {RESTS_ON_PROGRAMS}."
+    )
+    if done < planned:
+        return f"{text} The run ended after round {done} of {planned}, for lack of privacy budget."
+    return text if privacy.rounds_left else f"{text} The rest would not cover another round."

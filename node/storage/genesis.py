@@ -450,6 +450,14 @@ def _check_genesis(genesis: Genesis) -> None:
             "evict_harmful cannot be combined with [privacy], because the votes to expel a member "
             "would reveal information about private data",
         )
+    if genesis.budget and genesis.budget.by_programs:
+        has_rounds = genesis.recipe.is_exact and genesis.parameters.rounds
+        if not (has_rounds and genesis.workload.needs_program):
+            raise PeerError(
+                "genesis-privacy",
+                "differential privacy by programs needs a model that only programs train, and a "
+                "number of exact rounds",
+            )
     keeps_sizes = genesis.budget is not None or not genesis.recipe.fine_tunes
     if genesis.privacy is not None and genesis.parameters.ends and keeps_sizes:
         raise PeerError(

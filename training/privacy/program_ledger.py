@@ -31,8 +31,11 @@ class ProgramLedger:
         """`epsilon` and `delta` are the run's limit. Raises TrainingError for a damaged file."""
         self._path, self._limit, self._delta = directory / FILE_NAME, epsilon, delta
         self._by_process: dict[str, list[Steps]] = {}
+        # The steps of the last charge.
+        self._last: list[Steps] = []
         try:
-            stored, _ = read_arrays(self._path)
+            (stored, last), _ = read_arrays(self._path)
+            self._last = [Steps(*each) for each in last]
             self._by_process = {name: [Steps(*it) for it in each] for name, each in stored.items()}
         except FileNotFoundError:
             pass
@@ -49,6 +52,10 @@ class ProgramLedger:
     def epsilon(self) -> float:
         """Return the epsilon of all steps that were charged."""
         return epsilon_of(self.steps, self._delta)
+
+    def covers_another(self) -> bool:
+        """Whether the limit allows the steps of the last charge once more."""
+        return epsilon_of(_steps(_counts(self.steps + self._last)), self._delta) <= self._limit
 
     def charge(self, report: object) -> float:
         """Store the new steps of a `Recorder.report`, and return the epsilon of all steps.
@@ -76,8 +83,8 @@ class ProgramLedger:
                 f"the update was not sent, because its steps would bring epsilon to {epsilon:.3g}, "
                 f"above the limit of {self._limit:g}"
             )
-        write_arrays(self._path, by_process, {})
-        self._by_process = by_process
+        write_arrays(self._path, [by_process, _steps(new)], {})
+        self._by_process, self._last = by_process, _steps(new)
         return epsilon
 
 

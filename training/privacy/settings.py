@@ -12,7 +12,12 @@ from shoal.recipe.checked import checked
 from shoal.training.errors import TrainingError
 
 EXAMPLES, NONE = "examples", "none"
+# Like EXAMPLES, but user programs take the steps and choose the noise. Only `create_mesh` sets it.
+PROGRAMS = "programs"
 CHOICES = {"mode": (EXAMPLES, NONE)}
+RESTS_ON_PROGRAMS = (
+    "the guarantee rests on each site's own program, whose clipping and noise Shoal cannot check"
+)
 # The data size that every member announces, because the real size depends on its records.
 SHARD_TOKENS = 1 << 20
 SHARED_DATA_CONFLICT = (
@@ -65,7 +70,8 @@ class Privacy:
     @classmethod
     def from_json(cls, content: Any) -> Self:
         """Parse untrusted JSON, in which each setting is optional; raises TrainingError."""
-        checked("privacy", content, cls(), TrainingError, RANGES, CHOICES)
+        is_of_programs = isinstance(content, dict) and content.get("mode") == PROGRAMS
+        checked("privacy", content, cls(), TrainingError, RANGES, {} if is_of_programs else CHOICES)
         # An epsilon of 8 must not become 8.0, because the hash of the genesis covers its spelling.
         privacy = cls(**content)
         if privacy.mode == NONE and not privacy.secure_aggregation:
@@ -86,7 +92,12 @@ class Privacy:
     @property
     def has_budget(self) -> bool:
         """Whether members train with differential privacy."""
-        return self.mode == EXAMPLES
+        return self.mode != NONE
+
+    @property
+    def by_programs(self) -> bool:
+        """Whether user programs take the steps of DP-SGD (program_ledger.py)."""
+        return self.mode == PROGRAMS
 
     @property
     def guarantee(self) -> str:
@@ -98,10 +109,11 @@ class Privacy:
                 further.append("validation metrics")
             return f"{sums}, and of their {' and '.join(further)}" if further else sums
         batch = "on all records" if self.full_batch else f"of {self.lot} records each"
+        steps = f"the budget covers {self.steps:,} steps {batch}"
         budget = (
             f"each record has differential privacy with epsilon {self.epsilon:g} (delta "
-            f"{self.delta:g}) for adding or removing one record; the budget covers "
-            f"{self.steps:,} steps {batch}"
+            f"{self.delta:g}) for adding or removing one record; "
+            f"{RESTS_ON_PROGRAMS if self.by_programs else steps}"
         )
         return f"{budget}; {sums}" if sums else budget
 

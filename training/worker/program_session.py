@@ -5,6 +5,7 @@ This needs only NumPy and computes little, so it runs on a thread of the node.
 
 import math
 import os
+import sys
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -21,6 +22,8 @@ from shoal.client.model_keys import is_statistic
 from shoal.client.progress import Progress
 from shoal.compression.vectors import Array
 from shoal.training.models.checkpoint_values import read_checkpoint
+from shoal.training.privacy.budget import Spent
+from shoal.training.privacy.program_ledger import OverBudget, ProgramLedger, Uncovered
 from shoal.training.rounds import RoundOrder, RoundReport, RunPosition
 from shoal.training.scores import MEMBERS, Score, ScreeningLoss
 from shoal.training.worker.command_loop import CommandLoop, Inbox, Outbox, queue_commands
@@ -50,6 +53,8 @@ class ProgramConfig:
     proximal_mu: float = 0.0
     # Whether BatchNorm's running statistics are aggregated like weights, instead of being frozen.
     averages_statistics: bool = False
+    # With differential privacy, the mesh's epsilon and delta.
+    budget: tuple[float, float] | None = None
     # Whether programs may end the run early.
     may_stop: bool = False
     # `keep_every` and `archived_max` of the node's retention settings.
@@ -82,9 +87,12 @@ class ProgramSession:
             "tensors": config.tensors,
             "frozen": config.frozen,
             "may_stop": config.may_stop,
+            "is_private": config.budget is not None,
             "proximal_mu": config.proximal_mu,
             "averages_statistics": config.averages_statistics,
         }
+        self._ledger = config.budget and ProgramLedger(config.directory, *config.budget)
+        self._spent = self._state_of_budget()
         self._server = ProgramServer(config.directory, hello, self.parameters)
         self._shared = np.frombuffer(self._server.weights, np.float32)
         # The weights from which the next round starts.
@@ -108,8 +116,26 @@ class ProgramSession:
         return self._config.batch * self._config.example_tokens
 
     def allows(self, steps: int) -> bool:
-        """A user program has no privacy budget, so any steps are allowed."""
-        return steps > 0
+        """Whether the privacy budget, if any, covers a round like the program's last one."""
+        return steps > 0 and (self._spent is None or self._spent.steps_left > 0)
+
+    def _state_of_budget(self) -> Spent | None:
+        if (ledger := self._ledger) is None:
+            return None
+        # The program chooses its steps, so all that is known is whether another round fits.
+        return Spent(ledger.epsilon(), ledger.steps, sys.maxsize if ledger.covers_another() else 0)
+
+    def _charge(self, trained: Mapping[str, Any]) -> str | None:
+        """Charge the steps of an update to the privacy budget, or return why it is rejected."""
+        if self._ledger is not None:
+            try:
+                self._ledger.charge(trained.get("private_steps"))
+            except Uncovered as error:
+                return f"{error}; call mesh.account(optimizer, loader) after make_private"
+            except OverBudget as error:
+                return f"{error}; add more noise, or take fewer steps"
+            self._spent = self._state_of_budget()
+        return None
 
     def share_data(self, members: Sequence[str]) -> None:
         """Do nothing, because the program has its own data."""
@@ -181,7 +207,7 @@ class ProgramSession:
             if trained is not None:
                 if trained["word"] == "stop":
                     raise AsksToStop(round - 1)
-                if (reason := self._accept_update(delta)) is None:
+                if (reason := self._charge(trained) or self._accept_update(delta)) is None:
                     break
                 program.send("refused", why=reason)
             self._states.discard(briefing["save"])
@@ -197,6 +223,9 @@ class ProgramSession:
             weight = Weight(int(size), Basis.DATASET)
         if trained["examples"] == 0:
             weight = weight._replace(size=0)
+        if self._ledger is not None:
+            # Even a weight of 0 would say something about the data.
+            weight = Weight(1, Basis.DATASET)
         if self._config.hides_size:
             # Other members see these numbers, and a round may be one pass over the data.
             steps, examples = order.steps, order.steps * self._config.batch
@@ -206,6 +235,7 @@ class ProgramSession:
             steps=steps,
             tokens=max(1, examples * self._config.example_tokens),
             seconds=seconds,
+            spent=self._spent,
             metrics=trained["metrics"],
             weight=weight,
         )

@@ -49,6 +49,8 @@ def _model(genesis: Genesis) -> str:
 
 def _length(genesis: Genesis) -> str:
     mesh = genesis.parameters
+    if genesis.budget and genesis.budget.by_programs:
+        return f"for {counted(mesh.rounds, 'round')}, or until its privacy budget is spent"
     if genesis.budget:
         return "until its privacy budget is spent"
     if mesh.rounds:

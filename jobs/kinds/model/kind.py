@@ -12,7 +12,7 @@ from shoal.jobs.core.site import DataCheck, Site
 from shoal.jobs.core.standing import FRESH_S, Standing
 from shoal.jobs.kinds.model.continuing import is_following_up
 from shoal.jobs.kinds.model.outcome import model_outcome
-from shoal.jobs.kinds.model.safeguards import ModelSafeguards
+from shoal.jobs.kinds.model.safeguards import ModelSafeguards, ProgramSafeguards
 from shoal.jobs.own.facts import await_own_version
 
 if TYPE_CHECKING:
@@ -91,6 +91,8 @@ class Training(ModelKind):
 
 class Program(ModelKind):
     """Each site's user program trains the model: `Jobs.propose_program`."""
+
+    safeguards = ProgramSafeguards()
 
     @override
     def propose(self, frame: Frame, options: Mapping[str, Any]) -> Job:

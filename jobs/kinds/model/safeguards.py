@@ -19,6 +19,7 @@ from shoal.node.membership.identifier_choice import choice_of, for_user_code
 from shoal.node.settings.disclosures import Disclosed
 from shoal.node.storage.genesis import Genesis
 from shoal.tables.source import REPLACE
+from shoal.training.privacy.settings import RESTS_ON_PROGRAMS
 
 
 class UpdateSafeguards(Safeguards):
@@ -72,6 +73,12 @@ class ModelSafeguards(UpdateSafeguards):
         return super().renew(site, job, checked, dataset)
 
 
+class ProgramSafeguards(ModelSafeguards):
+    """The sites' programs add the noise, and the node charges the steps that they report."""
+
+    caveat = RESTS_ON_PROGRAMS
+
+
 def kind_for(genesis: Genesis) -> str:
     """Return the kind of the job that trains a draft."""
     return "program" if genesis.workload.needs_program else "training"
@@ -89,7 +96,10 @@ def checked_draft(site: Site, job: Job) -> Genesis:
 
 def permitted_model(site: Site, proposal: Propose, genesis: Genesis) -> Dataset:
     """Return the dataset on which the site may train a model; raises Unacceptable."""
-    dataset = permitted(site, proposal, genesis.privacy, "pass --set privacy.epsilon=E")
+    remedy = "pass --set privacy.epsilon=E"
+    if genesis.workload.needs_program:
+        remedy = "pass epsilon=E, and have each program train with Opacus and call mesh.account"
+    dataset = permitted(site, proposal, genesis.privacy, remedy)
     if dataset.epsilon and genesis.origin:
         _require_covered(proposal.dataset, dataset.epsilon, genesis)
     return dataset

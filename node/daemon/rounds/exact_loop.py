@@ -1,5 +1,6 @@
 """The round loop of the strategies with exact rounds, with or without secure aggregation."""
 
+from shoal.aggregation.rules.exact import trainers
 from shoal.aggregation.rules.rule import Change, Closed
 from shoal.gossip.errors import DeltaError
 from shoal.node.daemon.node_state import NodeState
@@ -7,8 +8,12 @@ from shoal.node.daemon.publisher import Publisher
 from shoal.node.daemon.rounds.exact_rounds import ExactRounds
 from shoal.node.daemon.rounds.loop import Hooks, RoundLoop
 from shoal.node.daemon.trainer import RoundResult, TrainerProcess
+from shoal.node.member.closing import roll_call
 from shoal.node.telemetry.run_events import Stages
 from shoal.recipe.next_round import RoundPlan
+
+# Only their replies to requests for their status show that other members have finished.
+OTHERS_CHECK_S = 1.0
 
 
 class ExactLoop(RoundLoop):
@@ -18,6 +23,7 @@ class ExactLoop(RoundLoop):
         self, state: NodeState, publisher: Publisher, trainer: TrainerProcess, hooks: Hooks
     ) -> None:
         super().__init__(state, publisher, trainer, hooks)
+        self._has_program_budget = self._is_program and state.genesis.budget is not None
         initial = frozenset(each.node_id for each in state.genesis.initial_members)
         always_in = initial if state.genesis.recipe.every_site else frozenset()
         self._own = ExactRounds(
@@ -46,7 +52,10 @@ class ExactLoop(RoundLoop):
         return 0.0
 
     async def _wait_for_news(self, limit_s: float) -> None:
-        await self._publisher.wait_for_commit()
+        if self._has_program_budget:
+            await self._publisher.wait_for_change(OTHERS_CHECK_S)
+        else:
+            await self._publisher.wait_for_commit()
 
     async def _next_result(self) -> RoundResult | None:
         self.facts.awaited = ()
@@ -67,17 +76,33 @@ class ExactLoop(RoundLoop):
         super()._on_change(change)
 
     def _is_closed(self) -> bool:
-        return self._orders.next().is_over
+        return self._orders.next().is_over or self._lacks_budgets()
+
+    def _lacks_budgets(self) -> bool:
+        """Whether so many programs have spent their privacy budgets that no round can close."""
+        if not (self._has_program_budget and self._model.tally.is_applied()):
+            return False
+        left = trainers(self._model.conditions) - self._state.presence().done
+        return len(left) < roll_call(self._model).minimum
 
     def _is_over(self) -> bool:
-        return super()._is_over() and self._model.tally.is_applied()
+        return (super()._is_over() and self._model.tally.is_applied()) or self._lacks_budgets()
 
     async def _idle(self) -> None:
         await self._weights.send()
         await super()._idle()
 
     async def _end(self) -> None:
-        if self._is_program:
+        if self._has_program_budget and not self.facts.steps_left:
+            await self._wait_for_others()
+        elif self._is_program:
             # The program ends with the result of its last round.
             await self._wait_for_turn()
         await super()._end()
+
+    async def _wait_for_others(self) -> None:
+        """Get the final model for a program whose privacy budget is spent before the others'."""
+        self.facts.state = "finished"
+        while not (self._is_over() or self._state.budgets_are_spent):
+            await self._publisher.wait_for_change(OTHERS_CHECK_S)
+        await self._weights.send()

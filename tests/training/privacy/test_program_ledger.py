@@ -1,5 +1,7 @@
 """The steps of a program that trains with Opacus: how they are recorded, and what they cost."""
 
+from contextlib import nullcontext
+
 import pytest
 import torch
 from opacus import PrivacyEngine
@@ -7,9 +9,12 @@ from opacus.accountants import PRVAccountant
 from opacus.utils.batch_memory_manager import BatchMemoryManager
 from torch.utils.data import DataLoader, TensorDataset
 
+import shoal
+from shoal.client.arrays import Diverged
 from shoal.client.opacus import recorder
 from shoal.training.errors import TrainingError
 from shoal.training.privacy.program_ledger import FILE_NAME, OverBudget, ProgramLedger, Uncovered
+from tests.client.fake_node import fake_node
 
 pytestmark = pytest.mark.filterwarnings(
     "ignore:Secure RNG turned off", "ignore:Full backward hook", "ignore:Optimal order is"
@@ -123,3 +128,34 @@ def test_a_damaged_ledger_does_not_count_as_empty(tmp_path):
     (tmp_path / FILE_NAME).write_text("[{")
     with pytest.raises(TrainingError, match="budget spent is unknown"):
         ProgramLedger(tmp_path, 1, 1e-5)
+
+
+def test_a_restarted_node_knows_whether_another_round_fits(tmp_path):
+    for made, fits in ((10, True), (20, False)):
+        ProgramLedger(tmp_path, 1.2, 1e-5).charge(report("a", [2, 0.1, made]))
+        assert ProgramLedger(tmp_path, 1.2, 1e-5).covers_another() == fits
+
+
+@pytest.mark.usefixtures("fresh_recorder")
+@pytest.mark.parametrize(
+    ("is_accounted", "noise", "cause"),
+    [(False, 2.0, "call mesh.account"), (True, 0.5, "above the limit of 3"), (True, 2.0, "")],
+)
+def test_only_an_update_within_the_budget_leaves(tmp_path, is_accounted, noise, cause):
+    _, model, optimizer, loader = private(noise)
+    with (
+        fake_node(tmp_path, model._module.state_dict(), budget=(3, 1e-5)) as deltas,
+        shoal.join_training(tmp_path, model, dataset_size=80) as mesh,
+    ):
+        if is_accounted:
+            mesh.account(optimizer, loader)
+        train(model, optimizer, loader)
+        mesh.step(examples=77)
+        with pytest.raises(Diverged, match=cause) if cause else nullcontext():
+            mesh.flush()
+        with pytest.raises(ValueError, match="epsilon does not cover that choice"):
+            mesh.stop()
+    assert len(deltas) == (not cause)
+    for each in deltas.reports:
+        assert each.spent.epsilon == pytest.approx(independent((2.0, 0.25, 4)), rel=0.01)
+        assert each.weight.size == 1
