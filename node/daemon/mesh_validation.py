@@ -168,6 +168,7 @@ class MeshValidation:
         self.secure = SecureValidation(state, self, identity, remember)
         # Whether members exchange scores in the clear. A site's policy may still withhold its own.
         self._shares = state.genesis.privacy is None
+        self._has_program_budget = bool(state.genesis.budget and state.genesis.budget.by_programs)
         self._peers: dict[bytes, PeerProgress] = {}
         self._asked_at = self._news_at = self._ended_at = 0.0
         self._has_ended = False
@@ -314,7 +315,9 @@ class MeshValidation:
     def _peers_that_may_train(self) -> list[bytes]:
         """Return the peers whose training this node is waiting for."""
         state = self._state
-        peers = state.neighbours if state.has_stopped_training else state.facts.awaited
+        # A secure round does not await a program whose budget is spent, but may be short of it.
+        asks_all = state.has_stopped_training or self._has_program_budget
+        peers = state.neighbours if asks_all else state.facts.awaited
         return [
             each for each in peers if each in state.links.connected and not state.is_done.get(each)
         ]
@@ -451,7 +454,7 @@ class MeshValidation:
         state.names[peer] = clean(reply.node)
         # A program with a budget ends when the others have, and must have their weights by then.
         is_ahead = newest_height(reply) > state.model.height
-        if not (is_ahead and state.genesis.budget and state.genesis.budget.by_programs):
+        if not (is_ahead and self._has_program_budget):
             state.has_stopped[peer], state.is_done[peer] = has_stopped(reply), is_done(reply)
         if not self._shares:
             return reply
