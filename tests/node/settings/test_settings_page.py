@@ -44,6 +44,7 @@ def test_it_lists_the_recipe_settings_that_a_user_can_override() -> None:
     )
     names = {name for each in chosen for name in each.recipe.reasons if name.startswith("recipe.")}
     names |= {"recipe.name", "recipe.strategy", "recipe.update_bits", "recipe.damps_one_label"}
+    names |= {"recipe.every_site"}
     assert {f"recipe.{name}" for name in RECIPE_SETTINGS} == names
 
 
