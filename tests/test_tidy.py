@@ -495,8 +495,9 @@ def unsafe(tree: ast.AST) -> Iterator[str]:
 
 @for_each(EVERYTHING)
 def test_nothing_runs_code_that_came_from_outside(path: Path) -> None:
-    # That one is the Python of the tests, and runs their scripts.
-    allowed = ["runpy.run_path"] if relative(path) == "tests/support/forks/server.py" else []
+    # These run the tests' scripts, and the script that a site names in its own command.
+    runs_scripts = relative(path) in ("tests/support/forks/server.py", "client/nvflare.py")
+    allowed = ["runpy.run_path"] if runs_scripts else []
     assert list(unsafe(ast.parse(path.read_text()))) == allowed
 
 

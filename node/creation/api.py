@@ -104,13 +104,8 @@ def create_mesh(
     - `public_model`, `require_approval`: the `[access]` table of a preset; a new mesh is closed.
     - `parameters`: the `[mesh]` table of a preset. For example, `rounds=N` ends the run.
     """
-    if examples is not None and secure_aggregation:
-        raise ValueError(_SECURE_HAS_NO_END)
-    if examples is not None:
-        parameters |= {"ends": True, "epochs": examples / (nodes * SHARD_TOKENS)}
-    privacy = _budget_table(epsilon, delta, parameters.get("rounds"))
-    if secure_aggregation:
-        privacy = {"mode": NONE, **privacy, "secure_aggregation": True}
+    parameters |= _length(examples, nodes, is_secure=secure_aggregation)
+    privacy = _privacy(epsilon, delta, parameters.get("rounds"), is_secure=secure_aggregation)
     access = {"public_model": public_model, "require_approval": require_approval}
     given = {"strategy": strategy, "strategy_options": strategy_options, "update_bits": update_bits}
     recipe = {name: value for name, value in given.items() if value is not None}
@@ -120,14 +115,26 @@ def create_mesh(
     return _create(request, model, processor, local, statistics)
 
 
-def _budget_table(epsilon: float | None, delta: float | None, rounds: object) -> dict[str, Any]:
-    """Return the settings for differential privacy by programs, if any; raises ValueError."""
-    if epsilon is None and delta is None:
+def _length(examples: int | None, nodes: int, *, is_secure: bool) -> dict[str, Any]:
+    """Return the mesh parameters that end a run after this many examples; raises ValueError."""
+    if examples is None:
         return {}
+    if is_secure:
+        raise ValueError(_SECURE_HAS_NO_END)
+    return {"ends": True, "epochs": examples / (nodes * SHARD_TOKENS)}
+
+
+def _privacy(
+    epsilon: float | None, delta: float | None, rounds: object, *, is_secure: bool
+) -> dict[str, Any]:
+    """Return the [privacy] table, in which programs spend any budget; raises ValueError."""
+    table: dict[str, Any] = {"mode": NONE, "secure_aggregation": True} if is_secure else {}
+    if epsilon is None and delta is None:
+        return table
     if epsilon is None or not rounds:
         raise ValueError("differential privacy for programs needs both epsilon=E and rounds=N")
     # Only the ledger limits the steps of a program.
-    table = {"mode": PROGRAMS, "epsilon": epsilon, "steps": RANGES["steps"][1]}
+    table |= {"mode": PROGRAMS, "epsilon": epsilon, "steps": RANGES["steps"][1]}
     return table if delta is None else table | {"delta": delta}
 
 
