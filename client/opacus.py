@@ -3,7 +3,7 @@
 A report has the totals of the process, under a random name. The node can therefore get a report
 twice, or miss one, and still counts each step once.
 
-Recording also makes the noise and the batches unpredictable. Opacus draws both from PyTorch's
+The recorder also makes the noise and the batches unpredictable. Opacus draws both from PyTorch's
 global generator, which most programs seed. Whoever knew the seed could subtract the noise, and a
 restarted program would add the same noise again, which cancels in the difference of two updates.
 """

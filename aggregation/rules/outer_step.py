@@ -3,6 +3,7 @@
 from collections.abc import Callable, Container
 
 import numpy as np
+from numpy.typing import NDArray
 
 from shoal.aggregation.strategies.strategy import Strategy, Values
 from shoal.compression.dense import Piece, pieces, whole
@@ -51,8 +52,7 @@ def take_step(
                 needs_update = plain.any() or guarded.any()
                 change = strategy.step(update.copy() if needs_update else update, state, round)
                 if guarded.any():
-                    safe = _without_overshoot(words[place], update, change)
-                    change = np.where(np.repeat(guarded, piece.sizes), safe, change)
+                    change = _without_overshoot(words[place], update, change, guarded, piece)
                 if plain.any():
                     change = np.where(np.repeat(plain, piece.sizes), update, change)
                 # Adding 0 turns -0.0 into 0.0. Sorting may put them in either order.
@@ -73,7 +73,14 @@ def take_step(
     return tuple(problems)
 
 
-def _without_overshoot(start: Values, update: Values, change: Values) -> Values:
-    """Use the combined update wherever only the strategy's change would leave no positive value."""
-    overshoots = (start + change <= 0) & (start + update >= -ROUNDING * np.abs(start))
+def _without_overshoot(
+    start: Values, update: Values, change: Values, guarded: NDArray[np.bool_], piece: Piece
+) -> Values:
+    """Use the combined update wherever only the strategy's change would leave no positive value.
+
+    A chunk with a negative value, before the round or in the mean, holds ordinary weights.
+    """
+    is_signed = (start < 0) | (start + update < -ROUNDING * np.abs(start))
+    has_signs = np.logical_or.reduceat(is_signed, np.cumsum(piece.sizes) - piece.sizes)
+    overshoots = (start + change <= 0) & np.repeat(guarded & ~has_signs, piece.sizes)
     return np.where(overshoots, np.maximum(update, -start), change)

@@ -21,7 +21,7 @@ from shoal.aggregation.sums.wide import FULL_VALUES
 Arrays = Mapping[str, NDArray[Any]]
 # The words of 32 and of 64 bits.
 Lanes = tuple[NDArray[Any], NDArray[Any]]
-# The range of a digit of fixed_point.py, with room for the sum.
+# The range of a digit of fixed_point.py, less what the sum of all sites needs.
 BOUND_MIN, BOUND_MAX = 2.0**-140, 2.0**170
 
 

@@ -82,6 +82,8 @@ def add(mesh, amount):
 @pytest.mark.feature("Strategies")
 def test_diloco_equals_its_formula_at_any_scale_and_can_be_audited(lab, secure):
     model = {name: np.full(size, scale) for name, (size, scale) in SCALES.items()}
+    # A few values that are all positive, and whose mean stays so, would count as a variance.
+    model["tiny"][0] *= -1
     lab.create(3, model | CONSTANTS, strategy="diloco", rounds=4, secure_aggregation=secure)
     lab.start()
     with ThreadPoolExecutor(3) as pool:

@@ -83,7 +83,7 @@ def check_epsilon(sites, name, index):
     independent = accountant.get_epsilon(1e-5, eps_error=0.002)
     print(f"{name}, site {index}: epsilon {spent}, and {independent:.4f} by Opacus. {summary}")
     assert spent == pytest.approx(independent, rel=0.01)
-    assert "rests on each site's own program" in summary
+    assert "rests on each site's own training program" in summary
     return rounds.total(), summary
 
 
@@ -109,7 +109,7 @@ def test_epsilon_is_right_after_a_crash_and_limits_the_next_job(sites):
     assert "(3, 1e-05)-differentially private" in card and "secret" not in card
     node = sites.directories[0]
     for text in (card, say("job", "show", node, "private"), say("dataset", "list", node)):
-        assert "rests on each site's own program" in " ".join(text.split())
+        assert "rests on each site's own training program" in " ".join(text.split())
     with pytest.raises(shoal.UserError, match="would exceed its budget of 8"):
         propose(sites, "second", epsilon=5.5)
 

@@ -1,4 +1,4 @@
-"""The durable record of the DP-SGD steps that a site's own programs have taken in one run.
+"""The durable record of the DP-SGD steps that a site's user programs have taken in one run.
 
 The steps are a program's claim (client/opacus.py). Those of a program that dies before it reports
 them cost nothing, because nothing that depends on them has left the site.

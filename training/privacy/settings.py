@@ -16,7 +16,8 @@ EXAMPLES, NONE = "examples", "none"
 PROGRAMS = "programs"
 CHOICES = {"mode": (EXAMPLES, NONE)}
 RESTS_ON_PROGRAMS = (
-    "the guarantee rests on each site's own program, whose clipping and noise Shoal cannot check"
+    "the guarantee rests on each site's own training program, whose clipping and noise Shoal "
+    "cannot check"
 )
 # The data size that every member announces, because the real size depends on its records.
 SHARD_TOKENS = 1 << 20

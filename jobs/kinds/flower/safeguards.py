@@ -15,12 +15,15 @@ from shoal.jobs.kinds.model.safeguards import UpdateSafeguards
 from shoal.node.common.errors import UserError
 from shoal.node.membership.identifier_choice import choice_of
 from shoal.tables.source import REPLACE
+from shoal.training.privacy.settings import RESTS_ON_PROGRAMS
 
 FOR_BUDGET = "if the app trains with Opacus, pass --epsilon E"
 
 
 class FlowerSafeguards(UpdateSafeguards):
     """A site runs only the code that its operator has installed and allowed."""
+
+    caveat = RESTS_ON_PROGRAMS
 
     def permit(self, site: Site, job: Job) -> Dataset:
         """Compare the job's protection with the site's policy."""

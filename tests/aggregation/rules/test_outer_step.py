@@ -71,8 +71,9 @@ def test_statistics_get_the_update_as_it_is(strategy, gain):
 
 
 @pytest.mark.parametrize("strategy", [FedAdam(), DiLoCo()])
-def test_a_positive_tensor_crosses_zero_only_with_the_mean(strategy):
-    guarded, free, sent = anchor_for(strategy), anchor_for(strategy), np.array([0.01, 0.0, -0.5])
+@pytest.mark.parametrize("last", [0.3, -0.5])
+def test_a_positive_tensor_crosses_zero_only_with_the_mean(strategy, last):
+    guarded, free, sent = anchor_for(strategy), anchor_for(strategy), np.array([0.01, 0.0, last])
     lowest = []
     for anchor, positive in ((guarded, {"bias"}), (free, ())):
         weights(anchor)[-3:], seen = 1, []
@@ -81,8 +82,12 @@ def test_a_positive_tensor_crosses_zero_only_with_the_mean(strategy):
             step(anchor, strategy, update, round, positive=positive)
             seen.append(weights(anchor)[-3:].copy())
         lowest.append(np.min(seen, axis=0))
-    assert lowest[0][0] > 0 and lowest[0][1] == 0 and (lowest[1] < 0).all()
-    assert weights(guarded)[-1] == weights(free)[-1] < 0
+    assert (lowest[1][:2] < 0).all()
+    if last > 0:
+        assert lowest[0][0] > 0 and lowest[0][1] == 0
+    else:
+        # A negative mean shows that these are ordinary weights.
+        assert np.array_equal(weights(guarded), weights(free)) and weights(free)[-1] < 0
     assert np.array_equal(weights(guarded)[:-3], weights(free)[:-3])
 
 
