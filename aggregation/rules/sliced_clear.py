@@ -86,7 +86,7 @@ class ClearSlicedRule(ExactRule):
 
     @cached_property
     def summing(self) -> SlicedRule:
-        """The rule for slices."""
+        """The rule for slices. It needs no `every_site`, which `_updates_of_round` enforces."""
         given = self.schema, self.verify, self.strategy, self.bits, self.statistics
         return _Summing(*given, positive=self.positive, has_full=False)
 

@@ -75,7 +75,7 @@ def kill_at_exchange(sites: Consortium, job: str, index: int, number: int) -> No
 
 def saved_arrays(path: Path) -> list[NDArray[Any]]:
     """Return the arrays that an app has saved. This reader refuses pickles."""
-    with NpzFile(path) as arrays:
+    with NpzFile(path.open("rb"), own_fid=True) as arrays:
         return [*arrays.values()]
 
 
