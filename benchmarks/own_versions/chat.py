@@ -10,7 +10,6 @@ import torch
 import shoal
 from benchmarks.federated.datasets import Data, Example
 from benchmarks.own_versions.nodes import JOB, nodes_in, train
-from shoal.node.settings.hub import local_model
 from shoal.node.storage.base_model import own_base
 from shoal.node.storage.own_versions import chosen_version, shared_model
 from shoal.serving.open_model import open_checkpoint
@@ -45,7 +44,7 @@ def measure(data: Data, place: Path) -> Iterator[dict[str, Any]]:
         for index, source in enumerate(sources):
             _write(place / f"site{index}.jsonl", [it for it in data.owned if it.group == source])
             _write(place / f"test{index}.jsonl", [it for it in data.test if it.group == source])
-        allowed = f"policy.allowed_models={local_model(Path(MODEL))}"
+        allowed = f"policy.allowed_models={MODEL}"
         options = {"model": MODEL, "lora": True, "epochs": 1}
         train(place, "site{index}.jsonl", SITES, "--set", allowed, **options)
     for index, (source, node) in enumerate(zip(sources, nodes_in(place), strict=True)):
