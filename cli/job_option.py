@@ -131,6 +131,15 @@ def _resolve(given: str | Path, name: str | None, command: str) -> str | Path:
     found = chosen_job(Path(given), name, only_if_sole=command == "status")
     if found is None:
         return given
+    if found.runs_app and command != "verify":
+        if name is None and command == "status":
+            return given
+        from shoal.node.verify.app_result import ONLY_THE_APP
+
+        raise UserError(
+            f"job {found.name} runs an app, whose state `shoal job show {given} {found.name}` "
+            f"gives; {ONLY_THE_APP}"
+        )
     if command not in _OFFLINE and (state := found.why_not_running()):
         if name is None and command == "status":
             return given

@@ -280,6 +280,8 @@ def _dataset_table(datasets: Sequence[Mapping[str, Any]]) -> Iterator[str]:
     ]
     yield from _table([("dataset", "source", "a record is", "epsilon used"), *rows])
     for each in datasets:
+        if app := each["flower"].get("app"):
+            yield printable(f"Jobs on {each['name']} may run the Flower app {app}.")
         yield from (f"Note on {each['name']}: {caveat}." for caveat in each["caveats"])
 
 
@@ -423,7 +425,7 @@ def propose(
     avoid_spinning()
     if dry_run:
         if kind:
-            raise UserError("--dry-run plans a model that Shoal trains; remove --kind or --flower")
+            raise UserError("--dry-run plans a model that Shoal trains, and no other kind of job")
         with progress_bar("loading"):
             plan = jobs_of(directory).plan(job, **options)
         answer(plan, plan["description"], as_json=as_json)

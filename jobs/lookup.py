@@ -23,6 +23,8 @@ class Chosen(NamedTuple):
     name: str
     # Returns why the job has no process here, or "". It may ask the daemon.
     why_not_running: Callable[[], str]
+    # Whether an app trains it, so that its directory is not that of a node.
+    runs_app: bool
 
 
 def chosen_job(directory: Path, name: str | None, *, only_if_sole: bool = False) -> Chosen | None:
@@ -54,7 +56,8 @@ def _chosen(site: Site, job: Job) -> Chosen:
     if site.id not in job.participants:
         why = "this site takes no part in it" if job.start else "it has not started"
         raise UserError(f"job {job.name} has no result here, because {why}")
-    return Chosen(job.name, partial(_why_not_running, site, job))
+    runs_app = job.proposal.trains and not job.proposal.is_mesh
+    return Chosen(job.name, partial(_why_not_running, site, job), runs_app)
 
 
 def _why_not_running(site: Site, job: Job) -> str:

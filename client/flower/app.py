@@ -52,6 +52,9 @@ class App:
         project = get_project_config(directory)
         self._components = project["tool"]["flwr"]["app"]["components"]
         self.overrides = _parsed(run_config) if isinstance(run_config, str) else run_config
+        known = get_fused_config_from_dir(self._directory, {})
+        if unknown := sorted(self.overrides.keys() - known.keys()):
+            raise ValueError(f"its run config has no {unknown[0]}, but only {', '.join(known)}")
         self.run_config = get_fused_config_from_dir(self._directory, self.overrides)
         self._node_config = _parsed(node_config)
         sys.path.insert(0, directory)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -135,10 +135,11 @@ def weight_in(arrays: Arrays, keys: Iterable[str]) -> tuple[str, float]:
     return next((metrics[each] for each in keys if each in metrics), ("", 1.0))
 
 
-def metrics_in(arrays: Mapping[str, Any], weight: str) -> dict[str, float]:
+def metrics_in(arrays: Arrays, weight: str) -> dict[str, NDArray[Any]]:
     """Return the metrics of a reply by their keys, except the one with this name."""
+    entries = (Entry.named(each) for each in arrays if each != weight)
     return {
-        str(entry.key): value
-        for entry, value in scalars_in(arrays)
-        if entry.name != weight and not entry.record.endswith(".status")
+        str(each.key): arrays[each.name]
+        for each in entries
+        if each.form == NUMBER and not each.record.endswith(".status")
     }

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from itertools import count
@@ -158,17 +159,22 @@ class ServerRun:
             found = {}
         return dict(found)
 
-    def client_metrics(self) -> dict[str, Any]:
-        """Return all that the strategy has made of the sites' metrics, by any distinct names."""
-        found: dict[str, Any] = {}
-        for result in self._made[Result]:
-            for name in ("train_metrics_clientapp", "evaluate_metrics_clientapp"):
-                for number, metrics in getattr(result, name).items():
-                    found |= {f"{name} {number} {key}": each for key, each in metrics.items()}
-        for history in self._made[History]:
-            for name in ("metrics_distributed_fit", "metrics_distributed"):
-                found |= {f"{name} {key}": each for key, each in getattr(history, name).items()}
-            found["losses_distributed"] = history.losses_distributed
+    def client_metrics(self) -> dict[tuple[str, int], dict[str, Any]]:
+        """Return what the strategy has made of the sites' metrics, by their type and round."""
+        found: defaultdict[tuple[str, int], dict[str, Any]] = defaultdict(dict)
+        for result in self._made[Result][-1:]:
+            for category in (MessageType.TRAIN, MessageType.EVALUATE):
+                for number, metrics in getattr(result, f"{category}_metrics_clientapp").items():
+                    found[category, number] |= metrics
+        for history in self._made[History][-1:]:
+            evaluated = {"loss": history.losses_distributed, **history.metrics_distributed}
+            for category, series in (
+                (MessageType.TRAIN, history.metrics_distributed_fit),
+                (MessageType.EVALUATE, evaluated),
+            ):
+                for key, values in series.items():
+                    for number, each in values:
+                        found[category, number][key] = each
         return found
 
     def server_metrics(self) -> dict[str, float]:

@@ -60,7 +60,7 @@ class _Site:
         self._weighted_by, self._exchanges = weighted_by, Exchanges(directory)
         self._context = app.client_context(place, len(sites))
         self._step = self.rounds = 0
-        self.metrics: list[dict[str, Any]] = []
+        self._means: dict[tuple[str, int], dict[str, Any]] = {}
         self.notes: dict[str, None] = {}
 
     def answer(self, messages: Sequence[Message]) -> Replies:
@@ -83,9 +83,8 @@ class _Site:
             replies, pooled = self._averaged(messages, self._weighted_by)
         if None in replies:
             self.notes[f"a ClientApp has failed to answer a message of type {category}"] = None
-        if pooled and self._recorder is None:
-            defined = {key: it if math.isfinite(it) else None for key, it in pooled.items()}
-            self.metrics.append({"round": self.rounds, "type": category, "metrics": defined})
+        if pooled:
+            self._means[category, self.rounds] = pooled
         self._node.tell(rounds=self.rounds)
         return replies
 
@@ -114,7 +113,7 @@ class _Site:
 
     def _averaged(
         self, messages: Sequence[Message], weighted_by: Sequence[str]
-    ) -> tuple[Replies, dict[str, float]]:
+    ) -> tuple[Replies, dict[str, Any]]:
         """Return the mean of all sites' replies in place of each, and its metrics.
 
         A sum over a sample of the sites would reveal a site by its difference from another sum.
@@ -198,12 +197,43 @@ class _Site:
                 raise self._diverged()
             model.update(theirs)
 
+    def metrics(self, aggregated: Mapping[tuple[str, int], Mapping[str, Any]]) -> Any:
+        """Return the strategy's metrics as JSON, or weighted means for the types that it has none.
+
+        They may depend on the time, so all sites sign those of the proposer's copy.
+        """
+        if self._recorder is not None:
+            return []
+        types = {category for category, _ in aggregated}
+        means = {key: each for key, each in self._means.items() if key[0] not in types}
+        rows = [
+            {"round": number, "type": category, "by": by, "metrics": _as_json(each)}
+            for by, found in (("strategy", aggregated), ("weighted mean", means))
+            for (category, number), each in found.items()
+        ]
+        rows.sort(key=lambda each: (each["round"], each["type"] != MessageType.TRAIN))
+        own = json.dumps(rows).encode() if self._place == self._proposer else b""
+        return json.loads(self._exchanges.gather("metrics", own)[self._sites[self._proposer]])
+
     def _diverged(self) -> Unsupported:
         return Unsupported(
             f"after round {self.rounds}, the sites' copies of the ServerApp disagree. It must "
             "depend only on the replies and the run config, not on a site's files or the time, "
             "and all sites need the same versions of the app's libraries"
         )
+
+
+def _as_json(value: Any) -> Any:
+    """Return metrics with plain numbers, and None for one that is undefined."""
+    if isinstance(value, np.ndarray | np.generic):
+        return _as_json(value.tolist())
+    if isinstance(value, Mapping):
+        return {str(key): _as_json(each) for key, each in value.items()}
+    if isinstance(value, list | tuple):
+        return [*map(_as_json, value)]
+    if isinstance(value, int | float):
+        return value if math.isfinite(value) else None
+    return str(value)
 
 
 def _is_close(first: Array, second: Array) -> bool:
@@ -228,9 +258,9 @@ def _split(data: bytes) -> Replies:
     return replies
 
 
-def _pooled(replies: Sequence[Arrays]) -> dict[str, float]:
+def _pooled(replies: Sequence[Arrays]) -> dict[str, Any]:
     """Return the weighted mean of each metric, over the readable replies that have it."""
-    pairs: dict[str, list[tuple[float, float]]] = {}
+    pairs: dict[str, list[tuple[float, Any]]] = {}
     for each in replies:
         name, weight = records.weight_in(each, USUAL_WEIGHTS)
         for key, value in records.metrics_in(each, name).items() if weight > 0 else ():
@@ -238,6 +268,7 @@ def _pooled(replies: Sequence[Arrays]) -> dict[str, float]:
     return {
         key: sum(weight * value for weight, value in own) / sum(weight for weight, _ in own)
         for key, own in pairs.items()
+        if len({value.shape for _, value in own}) == 1
     }
 
 
@@ -260,6 +291,7 @@ def run_site(
     arrays = {key: records.values_of(each) for key, each in model.items()}
     if any(np.isnan(each).any() for each in arrays.values()):
         raise Unsupported("the app's model contains NaN; training has diverged")
-    result = {"rounds": site.rounds, "metrics": site.metrics, "notes": [*site.notes]}
+    metrics = site.metrics(run.client_metrics())
+    result = {"rounds": site.rounds, "metrics": metrics, "notes": [*site.notes]}
     write_arrays(Path(directory) / FINAL, result, arrays)
     return run.server_metrics()

@@ -5,6 +5,7 @@ times, with one real reply of its own ClientApp standing in for all sites, and s
 
 - If its model changes with its random numbers, it adds noise that every site could subtract.
 - If it does the same with different replies as with their weighted mean, the mean is all it needs.
+  They differ first moderately, and then so far that any threshold lies between two of them.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 import numpy as np
@@ -35,6 +36,8 @@ STEPS_MAX = 10
 # The mean gives the same result if it explains all but this share of what different replies change.
 UNEXPLAINED_MAX, ROUNDING = 0.01, 1e-5
 MODEL = "model"
+# How much smaller and larger than the real ones the extreme replies are.
+EXTREME = 10_000
 # Turns the number of a step, its messages, and one real reply for each into the replies to give.
 Vary = Callable[[int, Sequence[Message], list[RecordDict]], list[RecordDict]]
 
@@ -77,7 +80,9 @@ class _Trial:
             run.serve()
         model = {f"{MODEL} {key}": records.values_of(it) for key, it in run.model().items()}
         self.parameters = sum(each.size for each in model.values())
-        return seen | model | {name: _numbers(it) for name, it in run.client_metrics().items()}
+        for (category, number), metrics in run.client_metrics().items():
+            seen |= {f"{category} {number} {key}": _numbers(it) for key, it in metrics.items()}
+        return seen | model
 
     def _reply(self, message: Message) -> RecordDict | None:
         kind = f"{message.metadata.message_type} {sorted(message.content)}"
@@ -126,31 +131,67 @@ def _with_other_seed(step: int, messages: object, replies: list[RecordDict]) -> 
     return replies
 
 
+def _changed(reply: RecordDict, change: Callable[[Entry, NDArray[Any]], Any]) -> None:
+    """Change each number of a reply. Bytes stay, since they may be a file."""
+    for name, values in records.flatten(reply).items():
+        if values.size and values.itemsize > 1:
+            entry = Entry.named(name)
+            rebuilt = records.rebuild({name: np.asarray(change(entry, values), values.dtype)})
+            reply[entry.record][entry.key] = rebuilt[entry.record][entry.key]
+
+
+def _is_count(entry: Entry, values: NDArray[Any]) -> bool:
+    return values.dtype.kind != "f" or (entry.kind != "array" and bool(np.all(values % 1 == 0)))
+
+
 def _different(step: int, messages: object, replies: list[RecordDict]) -> list[RecordDict]:
-    """Give each site other numbers of the same sign. Bytes stay, since they may be a file."""
+    """Give each site other numbers of the same sign."""
+
+    def change(at: int, rng: np.random.Generator, entry: Entry, values: NDArray[Any]) -> Any:
+        if _is_count(entry, values):
+            return values * (1 + at * rng.integers(1, 5))
+        size, typical = (at + 1) * rng.random(values.shape), float(np.abs(values).mean()) or 1.0
+        return values * (1 + size) + np.copysign(0.1 * typical * size, values)
+
     for at, reply in enumerate(replies):
-        rng = np.random.default_rng([step, at])
-        for name, values in records.flatten(reply).items():
-            entry, size = Entry.named(name), (at + 1) * rng.random(values.shape)
-            if not values.size or values.itemsize == 1:
-                continue
-            if values.dtype.kind != "f" or (entry.kind != "array" and np.all(values % 1 == 0)):
-                changed = values * (1 + at * rng.integers(1, 5))
-            else:
-                typical = float(np.abs(values).mean()) or 1.0
-                changed = values * (1 + size) + np.copysign(0.1 * typical * size, values)
-            changed = np.asarray(changed, values.dtype)
-            reply[entry.record][entry.key] = records.rebuild({name: changed})[entry.record][
-                entry.key
-            ]
+        _changed(reply, partial(change, at, np.random.default_rng([step, at])))
+    return replies
+
+
+def _extreme(
+    weighted_by: Sequence[str], step: int, messages: object, replies: list[RecordDict]
+) -> list[RecordDict]:
+    """Make the first site's metrics tiny and the others' huge, so that a filter tells them apart.
+
+    The first site's arrays grow as its weight shrinks, so that the mean still shows their absence.
+    """
+
+    def huge(entry: Entry, values: NDArray[Any]) -> Any:
+        return values if entry.kind == "array" else values * EXTREME
+
+    first, *others = _different(step, messages, replies)
+    for each in others:
+        _changed(each, huge)
+    total = sum(records.weight_in(records.flatten(each), weighted_by)[1] for each in others)
+
+    def tiny(entry: Entry, values: NDArray[Any]) -> Any:
+        if entry.kind != "array":
+            return np.sign(values) if _is_count(entry, values) else values / EXTREME
+        return values * total if values.dtype.kind == "f" and values.itemsize > 2 else values
+
+    _changed(first, tiny)
     return replies
 
 
 def _mean(
-    weighted_by: Sequence[str], step: int, messages: Sequence[Message], replies: list[RecordDict]
+    vary: Vary,
+    weighted_by: Sequence[str],
+    step: int,
+    messages: Sequence[Message],
+    replies: list[RecordDict],
 ) -> list[RecordDict]:
     mean = Mean(messages, weighted_by)
-    first, *others = map(mean.summand, _different(step, messages, replies))
+    first, *others = map(mean.summand, vary(step, messages, replies))
     total = {
         name: np.asarray(it + sum(each[name] for each in others)) for name, it in first.items()
     }
@@ -180,13 +221,17 @@ def _is_explained(by_mean: Arrays, different: Arrays, equal: Arrays, ignored: se
 
 def _weights_of_mean(trial: _Trial, equal: Arrays, ignored: set[str]) -> Sequence[str] | None:
     """Return the metrics that weight the mean, or None if the ServerApp needs more than that."""
-    # A strategy that fails on changed numbers, or on their mean, reads more than the mean.
-    with suppress(Exception):
-        different = trial.observe(_different)
-        for keys in trial.weights():
-            with suppress(Exception, Unsupported):
-                if _is_explained(trial.observe(partial(_mean, keys)), different, equal, ignored):
-                    return keys
+    observe = cache(trial.observe)
+
+    def is_enough(keys: Sequence[str], vary: Vary) -> bool:
+        different = observe(vary)
+        return _is_explained(trial.observe(partial(_mean, vary, keys)), different, equal, ignored)
+
+    for keys in trial.weights():
+        # A strategy that fails on changed numbers, or on their mean, reads more than the mean.
+        with suppress(Exception, Unsupported):
+            if is_enough(keys, _different) and is_enough(keys, partial(_extreme, keys)):
+                return keys
     return None
 
 

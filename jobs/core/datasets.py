@@ -258,6 +258,8 @@ def add_dataset(
             record=not (drops_record or dataset.record),
         )
         _write(directory, known, name, dataset)
+    if name in known and known[name].flower and not dataset.flower:
+        notes.append("it no longer allows a Flower app; pass --flower APP to allow one")
     return notes + [
         f"dataset {other} has the same files with other limits; register it again, or remove it"
         for other, it in known.items()

@@ -37,6 +37,7 @@ from shoal.node.storage.releases import (
 )
 from shoal.node.storage.results import open_fit
 from shoal.node.verify.agreement import CERTIFICATE, RESULT, verify_result
+from shoal.node.verify.app_result import APP_RESULT, ONLY_THE_APP
 from shoal.node.verify.formats import Refused
 from shoal.node.verify.release import (
     EVALUATIONS,
@@ -105,6 +106,8 @@ def model_of(site: Site, job: Job, height: int | None) -> dict[str, Any]:
         open_fit(place)
         size, root = file_facts(place / RESULT)
         facts = {"task": FIT, "height": 0, "root": root, "size": size + len(_certificate(job))}
+    elif (place / APP_RESULT).is_file():
+        raise UserError(f"job {job.name} ran an app; {ONLY_THE_APP}")
     elif not (place / "checkpoints").is_dir():
         raise UserError(f"this site has no model of job {job.name}; propose it at another site")
     else:

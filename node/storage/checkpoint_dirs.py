@@ -97,8 +97,11 @@ def newest_checkpoint(directory: Path) -> Path:
     if not found:
         # The settings are slow to import, and only this message needs them.
         from shoal.node.settings.node_settings import require_one_node
+        from shoal.node.verify.app_result import APP_RESULT, ONLY_THE_APP
 
         require_one_node(directory)
+        if (directory / APP_RESULT).is_file():
+            raise UserError(f"{directory} is the job of an app; {ONLY_THE_APP}")
         raise UserError(
             f"{directory} contains no checkpoint; pass a node directory that has at least one "
             "checkpoint, or one of its checkpoints/HEIGHT directories"

@@ -10,6 +10,10 @@ from shoal.node.verify.agreement import verify_result
 from shoal.node.verify.formats import Refused
 
 APP_RESULT, APP_MODEL = "app.json", "model.safetensors"
+ONLY_THE_APP = (
+    "only the app can run its model, so that has no checkpoints for Shoal to evaluate, export or "
+    f"release; read the arrays with `shoal.load`, or from {APP_MODEL} in the job's directory"
+)
 NOT_PROVED = "that the sites ran the app unchanged: a site that lies can move any mean"
 
 

@@ -8,7 +8,6 @@ from functools import cache
 import numpy as np
 import pytest
 from opacus.accountants import PRVAccountant
-from safetensors.numpy import load_file
 
 import shoal
 from tests.support.consortium import Consortium, say
@@ -53,12 +52,15 @@ def test_a_secure_job_ends_with_the_apps_own_model_although_a_site_is_killed(sit
 
     expected = plain_run(sites, "pytorch", config)
     assert difference(place / "output/final.npz", expected) < 1e-5
-    model = load_file(outcome["model"])
+    model = shoal.load(place)
     for name, values in zip(outcome["arrays"], saved_arrays(expected), strict=True):
         np.testing.assert_allclose(model[name], values, atol=1e-5)
     assert outcome["rounds"] == 3 and len(outcome["metrics"]) == 6
     assert any("started again" in line for line in outcome["summary"])
     assert len({*sites.roots(1, "a")}) == 1
+    assert "only the app can run its model" in say(
+        "evaluate", node, "--job", "a", "--data", expected, code=2
+    )
     sites.until(lambda: not (place / "exchanges").exists())
     assert sites.json("verify", place)["proved"]
     (place / "model.safetensors").write_bytes(b"another")

@@ -76,8 +76,9 @@ def outcome_of(job: Job, place: Path) -> dict[str, Any]:
 
 def _summary(job: Job, place: Path, result: Mapping[str, Any]) -> Iterator[str]:
     how = "with" if job.proposal.is_secure else "without"
+    rounds = f" {counted(result['rounds'], 'round')} of training" if result["rounds"] else ""
     yield (
-        f"The Flower app {result['app']} finished {counted(result['rounds'], 'round')} at "
+        f"The Flower app {result['app']} finished{rounds} at "
         f"{counted(len(result['sites']), 'site')}, {how} secure aggregation."
     )
     yield from (f"Note: {each}." for each in result["notes"])
@@ -89,7 +90,9 @@ def _summary(job: Job, place: Path, result: Mapping[str, Any]) -> Iterator[str]:
             f"{request_of(job).delta:g}. {RESTS_ON_APP}, and no metric has left a site."
         )
     for last in {each["type"]: each for each in result["metrics"]}.values():
-        yield f"Pooled {last['type']} metrics of round {last['round']}: {_listed(last['metrics'])}."
+        whose = "The strategy's" if last["by"] == "strategy" else "Weighted means of the"
+        when = f" of round {last['round']}" if last["round"] else ""
+        yield f"{whose} {last['type']} metrics{when}: {_listed(last['metrics'])}."
     if result["server_metrics"]:
         yield f"The ServerApp's own evaluation at this site: {_listed(result['server_metrics'])}."
     if result["model"]:
@@ -99,10 +102,15 @@ def _summary(job: Job, place: Path, result: Mapping[str, Any]) -> Iterator[str]:
     yield f"The app's own files are in {place / OUTPUT}, and its log is {place / LOG}."
 
 
-def _listed(metrics: Mapping[str, float | None]) -> str:
-    parts = [
-        f"{name} is undefined at one or more sites" if each is None else f"{name} {each:.4g}"
-        for name, each in metrics.items()
-    ]
+def _listed(metrics: Mapping[str, object]) -> str:
+    parts = [f"{name} {_shown(each)}" for name, each in metrics.items()]
     more = [f"and {len(parts) - METRICS_SHOWN} more"] if len(parts) > METRICS_SHOWN else []
     return ", ".join([*parts[:METRICS_SHOWN], *more])
+
+
+def _shown(value: object) -> str:
+    if value is None:
+        return "is undefined at one or more sites"
+    if isinstance(value, list | dict):
+        return f"({counted(len(value), 'value')} in {APP_RESULT})"
+    return f"{value:.4g}" if isinstance(value, float) else f"{value!s:.40}"

@@ -13,11 +13,20 @@ pytestmark = pytest.mark.slow
 HERE, USUAL = Path(__file__).parent, ["num-examples", "num_examples"]
 MEANS = {
     **dict.fromkeys(("FedAvg", "FedAvgM", "FedProx", "FedAdam", "FedYogi", "FedAdagrad"), USUAL),
-    **dict.fromkeys(("sampling", "old FedAvg", "old SecAgg+"), USUAL),
+    **dict.fromkeys(("sampling", "old FedAvg", "old pooled", "old SecAgg+"), USUAL),
     "tokens": ["tokens"],
     "own mean": [],
 }
-READERS = ("FedMedian", "Krum", "QFedAvg", "late median", "old median", "old worst")
+READERS = (
+    "FedMedian",
+    "Krum",
+    "QFedAvg",
+    "late median",
+    "low losses",
+    "large sites",
+    "old median",
+    "old worst",
+)
 REFUSED = {
     "noise": "adds random numbers to the model",
     "entropy": "another initial model in each run",

@@ -75,6 +75,21 @@ class LateMedian(new.FedMedian):
         return kind.aggregate_train(self, server_round, replies)
 
 
+class Filtering(new.FedAvg):
+    def __init__(self, passes):
+        super().__init__()
+        self.passes = passes
+
+    def aggregate_train(self, server_round, replies):
+        kept = [each for each in replies if self.passes(each.content["metrics"])]
+        return super().aggregate_train(server_round, kept or replies)
+
+
+def pooled(results):
+    total = sum(count for count, _ in results)
+    return {"accuracy": sum(count * each["accuracy"] for count, each in results) / total}
+
+
 def worst(results):
     return {"accuracy": min(each["accuracy"] for _, each in results)}
 
@@ -83,6 +98,9 @@ CASES = {
     "tokens": lambda: new.FedAvg(weighted_by_key="tokens"),
     "own mean": OwnMean,
     "late median": LateMedian,
+    "low losses": lambda: Filtering(lambda it: float(it["train_loss"]) < 0.05),
+    "large sites": lambda: Filtering(lambda it: it["num-examples"] >= 5000),
+    "old pooled": lambda: old.FedAvg(evaluate_metrics_aggregation_fn=pooled),
     "sampling": lambda: new.FedAvg(fraction_train=0.5),
     "many nodes": lambda: new.FedAvg(min_available_nodes=9),
     "QFedAvg": lambda: new.QFedAvg(0.1),
