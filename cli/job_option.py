@@ -140,6 +140,11 @@ def _resolve(given: str | Path, name: str | None, command: str) -> str | Path:
             f"job {found.name} runs an app, whose state `shoal job show {given} {found.name}` "
             f"gives; {ONLY_THE_APP}"
         )
+    if found.withdrawal and command in (*_OF_RELEASE, "average"):
+        why = f"the model of job {found.name} can no longer be used: {found.withdrawal}"
+        if command != "verify":
+            raise UserError(why)
+        print(f"note: {why}", file=sys.stderr)
     if command not in _OFFLINE and (state := found.why_not_running()):
         if name is None and command == "status":
             return given

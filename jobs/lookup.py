@@ -10,6 +10,7 @@ from shoal.jobs.core.kind import kind_of
 from shoal.jobs.core.places import owner
 from shoal.jobs.core.site import Site
 from shoal.jobs.core.standing import Standing
+from shoal.jobs.models.lineage import withdrawal_text
 from shoal.jobs.view import has_ended
 from shoal.node.common.errors import UserError
 from shoal.node.storage.genesis import load_document
@@ -25,6 +26,8 @@ class Chosen(NamedTuple):
     why_not_running: Callable[[], str]
     # Whether an app trains it, so that its directory is not that of a node.
     runs_app: bool
+    # Why its model may no longer be used, or "".
+    withdrawal: str
 
 
 def chosen_job(directory: Path, name: str | None, *, only_if_sole: bool = False) -> Chosen | None:
@@ -57,7 +60,8 @@ def _chosen(site: Site, job: Job) -> Chosen:
         why = "this site takes no part in it" if job.start else "it has not started"
         raise UserError(f"job {job.name} has no result here, because {why}")
     runs_app = job.proposal.trains and not job.proposal.is_mesh
-    return Chosen(job.name, partial(_why_not_running, site, job), runs_app)
+    withdrawal = withdrawal_text(site.jobs_by_id(), job.id)
+    return Chosen(job.name, partial(_why_not_running, site, job), runs_app, withdrawal)
 
 
 def _why_not_running(site: Site, job: Job) -> str:

@@ -8,7 +8,7 @@ from shoal.jobs.core.datasets import new_dataset, read_datasets
 from shoal.jobs.core.identifiers import source_to_train
 from shoal.jobs.core.job import Job
 from shoal.jobs.core.site import Site
-from shoal.jobs.models.lineage import base_for
+from shoal.jobs.models.lineage import base_for, withdrawal_text
 from shoal.node.common.errors import UserError
 from shoal.node.membership.identifier_choice import choice_of, with_choice
 from shoal.node.settings.hub import base_setting
@@ -77,6 +77,8 @@ def order_for(model: Path, *, dataset: str = "", data: str = "", base: Path | No
     # A follower's directory is that of its release.
     site = None if is_release(home) else Site.load(home)
     job = site.jobs_by_id().get(_job_id(model, site)) if site else None
+    if site and job and (why := withdrawal_text(site.jobs_by_id(), job.id)):
+        raise UserError(f"the model of job {job.name} can no longer be adapted: {why}")
     if site and job and not data:
         if not dataset and job.proposal.dataset not in read_datasets(site.directory):
             raise UserError(

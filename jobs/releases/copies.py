@@ -18,6 +18,7 @@ from shoal.jobs.models.draft import restore_draft
 from shoal.jobs.models.lineage import base_for, lineage
 from shoal.jobs.releases.release import Release
 from shoal.jobs.releases.sharing import readers
+from shoal.jobs.sums.certificate import await_signatures, keep_certificate
 from shoal.node.common.atomic_files import locked, settle, write_durably
 from shoal.node.common.errors import UserError
 from shoal.node.settings.hub import PREFIX, is_downloaded, local_model
@@ -103,6 +104,8 @@ def model_of(site: Site, job: Job, height: int | None) -> dict[str, Any]:
     if (place / RESULT).is_file() and form_of(job) in (ModelForm.FIT, None):
         if height is not None:
             raise UserError(f"job {job.name} is an analysis, so --checkpoint does not apply")
+        # The node stores the certificate only once all sites have ended the job.
+        keep_certificate(job := await_signatures(site, job), place, unless_kept=True)
         open_fit(place)
         size, root = file_facts(place / RESULT)
         facts = {"task": FIT, "height": 0, "root": root, "size": size + len(_certificate(job))}

@@ -179,6 +179,10 @@ def test_a_fit_is_repeated_by_policy_and_analyses_get_different_names(tmp_path):
         sites.releases(3).withdraw("risk", agree=True)
         reach(sites, "risk", 2, 0, 1, 2)
         assert not own.exists()
+        first = shown(sites, 0, "risk")["history"][0]["job"]
+        assert "has taken its data back" in say("own", sites.directories[0], "--job", first, code=2)
+        with pytest.raises(shoal.UserError, match="can no longer be adapted"):
+            shoal.adapt(sites.jobs[0].directory(first))
         assert shown(sites, 0, "risk")["history"][-1]["sites"] == ["node0", "node1", "node2"]
 
 
