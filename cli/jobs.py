@@ -425,7 +425,7 @@ def propose(
     avoid_spinning()
     if dry_run:
         if kind:
-            raise UserError("--dry-run plans a model that Shoal trains, and no other kind of job")
+            raise UserError("--dry-run plans a model that Shoal trains; remove --kind or --flower")
         with progress_bar("loading"):
             plan = jobs_of(directory).plan(job, **options)
         answer(plan, plan["description"], as_json=as_json)

@@ -53,7 +53,8 @@ def test_a_secure_job_ends_with_the_apps_own_model_although_a_site_is_killed(sit
     expected = plain_run(sites, "pytorch", config)
     assert difference(place / "output/final.npz", expected) < 1e-5
     model = shoal.load(place)
-    for name, values in zip(outcome["arrays"], saved_arrays(expected), strict=True):
+    assert model.pop("1.num_batches_tracked") == 15
+    for name, values in zip(model, saved_arrays(expected), strict=True):
         np.testing.assert_allclose(model[name], values, atol=1e-5)
     assert outcome["rounds"] == 3 and len(outcome["metrics"]) == 6
     assert any("started again" in line for line in outcome["summary"])

@@ -16,4 +16,6 @@ def main(grid: Grid, context: Context) -> None:
     result = getattr(strategy, context.run_config["strategy"])().start(
         grid, ArrayRecord(new_network().state_dict()), context.run_config["num-server-rounds"]
     )
-    np.savez(context.run_config["output"], *result.arrays.to_numpy_ndarrays())
+    # In Flower, the mean of BatchNorm's counter may round to 4.999..., and so load as 4.
+    kept = (each for name, each in result.arrays.items() if "num_batches_tracked" not in name)
+    np.savez(context.run_config["output"], *(each.numpy() for each in kept))
