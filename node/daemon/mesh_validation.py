@@ -453,8 +453,7 @@ class MeshValidation:
             self._replies[peer] = reply, now
         state.names[peer] = clean(reply.node)
         # A program with a budget ends when the others have, and must have their weights by then.
-        is_ahead = newest_height(reply) > state.model.height
-        if not (is_ahead and self._has_program_budget):
+        if not (self._has_program_budget and newest_height(reply) > state.model.height):
             state.has_stopped[peer], state.is_done[peer] = has_stopped(reply), is_done(reply)
         if not self._shares:
             return reply

@@ -84,7 +84,7 @@ class OwnSteps(MadeUpTraining):
         self._done.append(result.round)
         return result
 
-    def rebase(self, number: int, *, keep: bool = False) -> None:
+    def rebase(self, number: int, *, keep: bool = False, position=None) -> None:
         newer = [self.delta_tensor(done) for done in self._done if done > number]
         self.session.rebase(self._start_in, newer)
 

@@ -197,7 +197,8 @@ def test_a_peer_that_does_not_evaluate_is_asked_ever_more_rarely(monkeypatch):
     monkeypatch.setattr(mesh_validation, "ask_status", ask_status)
     monkeypatch.setattr(mesh_validation, "asyncio", SimpleNamespace(get_running_loop=lambda: clock))
     state = mock(NodeState, neighbours=[A, B], scaled=lambda seconds: seconds)
-    state.genesis, state.best = mock(Genesis, privacy=None), mock(BestCheckpoint, losses={})
+    state.genesis = mock(Genesis, privacy=None, budget=None)
+    state.best = mock(BestCheckpoint, losses={})
     state.links = mock(Links, channel=lambda peer, address="", is_bulk=False: peer)
     validation = mesh_validation.MeshValidation(state, *[MagicMock()] * 4)
     for now in range(5, 200, 5):
