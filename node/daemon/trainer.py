@@ -431,6 +431,8 @@ class TrainerProcess:
                 self.rounds_owed, self._stop_after = self.rounds_owed - 1, event["rounds"]
                 self._rounds.put_nowait(None)
             elif kind == "spent":
+                # The round was refused, so a program that exits now leaves nothing undone.
+                self.rounds_owed -= 1
                 self._rounds.put_nowait(None)
             elif kind == "rebased":
                 self._rebased.set()
