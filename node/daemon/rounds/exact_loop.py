@@ -1,6 +1,7 @@
 """The round loop of the strategies with exact rounds, with or without secure aggregation."""
 
 from shoal.aggregation.rules.exact import trainers
+from shoal.aggregation.rules.exact_senders import ExactSender
 from shoal.aggregation.rules.rule import Change, Closed
 from shoal.gossip.errors import DeltaError
 from shoal.node.daemon.node_state import NodeState
@@ -24,11 +25,20 @@ class ExactLoop(RoundLoop):
     ) -> None:
         super().__init__(state, publisher, trainer, hooks)
         self._has_program_budget = self._is_program and state.genesis.budget is not None
-        initial = frozenset(each.node_id for each in state.genesis.initial_members)
-        always_in = initial if state.genesis.recipe.every_site else frozenset()
-        self._own = ExactRounds(
-            publisher, trainer, state.settings.node.directory, state.presence, always_in
-        )
+        self._own = ExactRounds(publisher, trainer, state.settings.node.directory, state.presence)
+        self._choose_variation()
+
+    def _choose_variation(self) -> None:
+        """Decide whether a secure update that repeats a round gets a secret factor."""
+        sender, genesis = self._publisher.sender, self._state.genesis
+        assert isinstance(sender, ExactSender), "the mesh has exact rounds"
+        if self._model.rule.is_masked:
+            # The result of a single round must be the mean itself.
+            is_single = self._model.mesh().rounds == 1
+            # Sums that all have the same members cannot differ by one of them.
+            initial = {each.node_id for each in genesis.initial_members}
+            is_complete = genesis.recipe.every_site and initial == self._model.conditions.members
+            sender.varies_repeats = not (is_single or is_complete)
 
     async def run(self) -> None:
         self.facts.state = "waiting for membership"
@@ -43,9 +53,10 @@ class ExactLoop(RoundLoop):
             await super()._begin()
 
     def _is_due(self, plan: RoundPlan) -> bool:
-        return not (self._orders.in_flight or plan.is_over) and self._own.may_train(
-            is_last=plan.is_last
-        )
+        if self._orders.in_flight or plan.is_over:
+            return False
+        self._choose_variation()
+        return self._own.may_train(is_last=plan.is_last)
 
     def _note_wait(self, plan: RoundPlan) -> float:
         self._own.note_awaited()

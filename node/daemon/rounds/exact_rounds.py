@@ -47,14 +47,10 @@ class ExactRounds:
         trainer: TrainerProcess,
         directory: Path,
         presence: Callable[[], Presence],
-        always_in: frozenset[bytes] = frozenset(),
     ) -> None:
         assert isinstance(publisher.sender, ExactSender), "the mesh has exact rounds"
         self._sender, self._model, self._facts = publisher.sender, publisher.model, publisher.facts
         self._me, self._trainer, self._presence = publisher.identity.node_id, trainer, presence
-        # The members that every sum has, so that two sums cannot differ by one of them.
-        self._always_in = always_in
-        self._choose_variation()
         self._path = directory / UNSENT
         self._stalled_at: float | None = None
         self._is_alone = self._has_file = False
@@ -64,17 +60,9 @@ class ExactRounds:
         """What the weight of this node's last round counts."""
         return self._sender.basis
 
-    def _choose_variation(self) -> None:
-        if self._model.rule.is_masked:
-            # The result of a single round must be the mean itself.
-            is_single = self._model.mesh().rounds == 1
-            is_complete = self._always_in == self._model.conditions.members
-            self._sender.varies_repeats = not (is_single or is_complete)
-
     def may_train(self, *, is_last: bool = False) -> bool:
         """Whether the next round may begin. is_last: whether the run ends with it."""
         self._sender.is_last_round = is_last
-        self._choose_variation()
         if self._sender.can_send(self._model.conditions) and not self._sender.has_unsent:
             self._stalled_at, self._is_alone = None, False
             if self._has_file:

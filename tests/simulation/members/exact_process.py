@@ -81,8 +81,6 @@ class ExactProcess(Process):
     async def _rounds(self):
         mesh, machine = self.mesh, self.machine
         exact = ExactRounds(self.publisher, self, self.disk, self._presence)
-        # The auditor follows whole trainings.
-        self.publisher.sender.varies_repeats = False
         # The training process takes some time to start.
         await asyncio.sleep(mesh.takes(self.round_s))
         await exact.resume()
