@@ -40,7 +40,7 @@ FIXED_FACTOR, ALIGNED_FACTOR, NARROW_WIDTH, WIDE_UNITS = 7 / 3, 5 / 3, 384, 2 * 
 # A step of that layer has the norm HEAD_STEP, divided by the norm of the features.
 SEPARATE_WIDTH, HEAD_STEP = 768, 10.0
 # The rate of a continuation's new rows, divided by the squared norm of the features.
-NEW_ROWS_RATE = 80.0
+NEW_ROWS_RATE = 40.0
 # The weight of the squared relative change of features that a continuation should keep.
 TASK_RETENTION, LANGUAGE_RETENTION = 40.0, 16.0
 # The rates of a language model and of its adapters. They fall with the square root of its size

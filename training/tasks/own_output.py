@@ -46,7 +46,7 @@ def output_changes(
     model: BuiltinModel, examples: Sequence[Example], first: int, *, is_new_data: bool
 ) -> Iterator[tuple[str, Change]]:
     """Yield the changes of `Workload.output_changes`, if the model has such an output layer."""
-    if not has_linear_output(model, examples[0]):
+    if not _applies(model, examples[0]):
         return
     order = np.random.default_rng(0).permutation(len(examples))[:EXAMPLES_MAX].tolist()
     shuffled, layer = [examples[each] for each in order], model.output_layer
@@ -62,7 +62,7 @@ def output_changes(
         yield "with its output layer fitted to this site", change
 
 
-def has_linear_output(model: BuiltinModel, example: Example) -> bool:
+def _applies(model: BuiltinModel, example: Example) -> bool:
     """Whether a model chooses one label for an example, with a linear layer that has a bias."""
     task, layer = model.task, model.output_layer
     if not (isinstance(task, Classifier) and task.function == "softmax"):

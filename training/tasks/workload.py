@@ -2,7 +2,6 @@
 
 import math
 from collections.abc import Iterator, Sequence
-from functools import partial
 from itertools import chain
 from pathlib import Path
 from statistics import fmean
@@ -48,7 +47,6 @@ from shoal.training.tasks.dataset import (
 )
 from shoal.training.tasks.model import BuiltinModel
 from shoal.training.tasks.modules import UNTIED, head_of, is_tied, module_of
-from shoal.training.tasks.prototypes import prototypes_of
 from shoal.training.tasks.records import ExampleGradients
 from shoal.training.tasks.registry import task_of
 from shoal.training.tasks.regression import TextRegressor
@@ -282,9 +280,7 @@ class BuiltinWorkload(Workload):
             layer = module.get_submodule(output)
             optimiser.output = NormalisedSteps(module, layer, recipe.head_step)
         elif output and recipe.new_outputs:
-            count = recipe.new_outputs
-            prototypes = partial(prototypes_of, model, count)
-            optimiser.new_rows = NewRows(model.output_layer, count, recipe.head_step, prototypes)
+            optimiser.new_rows = NewRows(model.output_layer, recipe.new_outputs, recipe.head_step)
 
     def validation_batches(self, data: Dataset, *, full: bool = False) -> Iterator[list[Example]]:
         """The examples that get predictions come first."""

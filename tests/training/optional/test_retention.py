@@ -15,7 +15,6 @@ from shoal.node.storage.history import write_history
 from shoal.node.verify.origin import Ancestor
 from shoal.recipe.recipe import Recipe
 from shoal.training.errors import TrainingError
-from shoal.training.optim import new_rows
 from shoal.training.optim.schedule import Schedule
 from shoal.training.privacy.full_batch import clipped_sum
 from shoal.training.rounds import RoundOrder
@@ -140,19 +139,6 @@ def test_only_the_rows_of_new_labels_are_trained(tmp_path, colours):
     torch.testing.assert_close(weight[:3], before[:3], rtol=5e-3, atol=0)
     assert not torch.allclose(weight[3], before[3], atol=1e-2)
     assert [share(session, *it) for it in (("green", "lime"), ("blue", "blue"))] == [1, 1]
-
-
-def test_a_new_label_is_kept_from_the_inputs_of_an_absent_one(tmp_path, colours, monkeypatch):
-    data = table(
-        tmp_path / "rows.csv", lambda colour, _: {"red": "red", "green": "lime"}.get(colour)
-    )
-    continued(colours, data, tmp_path / "mesh", "--labels", "red,green,blue,lime")
-    chances = []
-    for weight in (0.0, new_rows.REHEARSAL):
-        monkeypatch.setattr(new_rows, "REHEARSAL", weight)
-        train(session := session_of(tmp_path / "mesh"), 40, 5e-4)
-        chances.append(float(logits_of(session, "blue").softmax(1)[:, 3].mean()))
-    assert chances[1] < chances[0] / 2
 
 
 def test_adapters_with_a_new_label_are_continued_in_the_same_way(tmp_path):
