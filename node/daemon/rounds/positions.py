@@ -54,6 +54,6 @@ class Positions:
             names = {each: known.get(each) or short(each) for each in order}
         counts = Counter(names.values())
         return {
-            member: name if counts[name] == 1 else f"{name}-{short(member)}"
+            member: name if counts[name] == 1 else f"{name} ({short(member)})"
             for member, name in names.items()
         }
