@@ -87,16 +87,23 @@ class Supervisor:
             if self.board.last:
                 self.board.changed.notify()
 
+    async def _keep_copy[T](self, read: Callable[[], T], store: Callable[[T], None]) -> None:
+        """Store a part of the ledger for commands, whenever it changes."""
+        watch, kept = Watch(self._ledger_changed), None
+        while True:
+            if (current := read()) != kept:
+                with logged():
+                    await aside(partial(store, current), None)
+                    kept = current
+            await watch.wait()
+
     async def _keep_inviters(self) -> None:
-        site, watch, kept = self.board.site, Watch(self._ledger_changed), None
+        site, ledger = self.board.site, self.board.ledger
         with logged():
             initial = await aside(partial(initial_members, site), None)
-            while True:
-                if (inviters := Inviters.of(self.board.ledger(), initial)) != kept:
-                    with logged():
-                        await aside(partial(keep_inviters, site.directory, inviters), None)
-                        kept = inviters
-                await watch.wait()
+            await self._keep_copy(
+                lambda: Inviters.of(ledger(), initial), partial(keep_inviters, site.directory)
+            )
 
     async def _keep_departed(self) -> None:
         board, watch = self.board, Watch(self._ledger_changed)
@@ -109,13 +116,10 @@ class Supervisor:
             await watch.wait()
 
     async def _keep_validators(self) -> None:
-        site, watch, kept = self.board.site, Watch(self._ledger_changed), None
-        while True:
-            if (validators := {it.hex() for it in self.board.ledger().epoch.keys}) != kept:
-                with logged():
-                    await aside(partial(keep_validators, site, validators), None)
-                    kept = validators
-            await watch.wait()
+        site, ledger = self.board.site, self.board.ledger
+        await self._keep_copy(
+            lambda: {each.hex() for each in ledger().epoch.keys}, partial(keep_validators, site)
+        )
 
     async def _tend(self, job: Job) -> None:
         board = self.board

@@ -21,9 +21,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from shoal.aggregation.sums.sum import Sum, Words
+from shoal.client.array_files import Arrays
 from shoal.client.exchanges import BYTES_MAX, SUM
 from shoal.jobs.exchanges import words
-from shoal.jobs.exchanges.words import Arrays, Form, Lanes
+from shoal.jobs.exchanges.words import Form, Lanes
 from shoal.node.common.errors import UserError
 
 DIGEST_BYTES = 32

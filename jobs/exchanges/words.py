@@ -9,7 +9,7 @@ A large float32 array has 32 bits, and any other has 64. Integers have the unit 
 """
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -17,8 +17,8 @@ from numpy.typing import NDArray
 
 from shoal.aggregation.sums import fixed_point
 from shoal.aggregation.sums.wide import FULL_VALUES
+from shoal.client.array_files import Arrays
 
-Arrays = Mapping[str, NDArray[Any]]
 # The words of 32 and of 64 bits.
 Lanes = tuple[NDArray[Any], NDArray[Any]]
 # The range of a digit of fixed_point.py, less what the sum of all sites needs.

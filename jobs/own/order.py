@@ -76,8 +76,9 @@ def order_for(model: Path, *, dataset: str = "", data: str = "", base: Path | No
     home = home_of(model)
     # A follower's directory is that of its release.
     site = None if is_release(home) else Site.load(home)
-    job = site.jobs_by_id().get(_job_id(model, site)) if site else None
-    if site and job and (why := withdrawal_text(site.jobs_by_id(), job.id)):
+    jobs = site.jobs_by_id() if site else {}
+    job = jobs.get(_job_id(model, site)) if site else None
+    if job and (why := withdrawal_text(jobs, job.id)):
         raise UserError(f"the model of job {job.name} can no longer be adapted: {why}")
     if site and job and not data:
         if not dataset and job.proposal.dataset not in read_datasets(site.directory):

@@ -154,9 +154,10 @@ class ScoreSum:
             names = set.intersection(*({*totals_of(each)} for each in scores))
             # Only the last score has these. They are summed only if the whole group offers them,
             # since the sum over one member with answers in JSON would be that member's own.
-            names |= {each for each in totals_of(final) if each.partition("/")[2] in OF_ANSWERS}
+            totals = totals_of(final)
+            names |= {each for each in totals if each.partition("/")[2] in OF_ANSWERS}
             if self._by_programs:
-                names |= {DEFINED + each for each in final if f"sum/{each}" in totals_of(final)}
+                names |= {DEFINED + each for each in final if f"sum/{each}" in totals}
                 names |= {UNDEFINED + each for each in final.partial}
             if all(each.count for each in scores):
                 names.add(BY_COUNT)

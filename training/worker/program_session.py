@@ -74,6 +74,11 @@ class AsksToStop(Exception):
         self.rounds = rounds
 
 
+def _spent(ledger: ProgramLedger, epsilon: float) -> Spent:
+    # The program chooses its steps, so all that is known is whether another round fits.
+    return Spent(epsilon, ledger.steps, sys.maxsize if ledger.covers_another() else 0)
+
+
 class ProgramSession:
     """Hands the mesh's weights to a program and turns the trained weights into a round."""
 
@@ -92,7 +97,7 @@ class ProgramSession:
             "averages_statistics": config.averages_statistics,
         }
         self._ledger = config.budget and ProgramLedger(config.directory, *config.budget)
-        self._spent = self._state_of_budget()
+        self._spent = _spent(self._ledger, self._ledger.epsilon()) if self._ledger else None
         self._server = ProgramServer(config.directory, hello, self.parameters)
         self._shared = np.frombuffer(self._server.weights, np.float32)
         # The weights from which the next round starts.
@@ -119,22 +124,16 @@ class ProgramSession:
         """Whether the privacy budget, if any, covers a round like the program's last one."""
         return steps > 0 and (self._spent is None or self._spent.steps_left > 0)
 
-    def _state_of_budget(self) -> Spent | None:
-        if (ledger := self._ledger) is None:
-            return None
-        # The program chooses its steps, so all that is known is whether another round fits.
-        return Spent(ledger.epsilon(), ledger.steps, sys.maxsize if ledger.covers_another() else 0)
-
     def _charge(self, trained: Mapping[str, Any]) -> str | None:
         """Charge the steps of an update to the privacy budget, or return why it is rejected."""
         if self._ledger is not None:
             try:
-                self._ledger.charge(trained.get("private_steps"))
+                epsilon = self._ledger.charge(trained.get("private_steps"))
             except Uncovered as error:
                 return f"{error}; call mesh.account(optimizer, loader) after make_private"
             except OverBudget as error:
                 return f"{error}; add more noise, or take fewer steps"
-            self._spent = self._state_of_budget()
+            self._spent = _spent(self._ledger, epsilon)
         return None
 
     def share_data(self, members: Sequence[str]) -> None:
