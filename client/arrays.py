@@ -35,8 +35,8 @@ from shoal.client.ipc import PROTOCOL, Channel, socket_path
 from shoal.client.local import Local, is_local, patterns_of, require_unshared
 from shoal.client.opacus import recorder
 from shoal.client.progress import Participant, Progress, T
+from shoal.client.round_exchanges import RoundExchanges
 from shoal.client.site_state import SiteState
-from shoal.client.together import Together
 
 log = logging.getLogger("shoal")
 
@@ -103,7 +103,7 @@ class ArrayTraining(Participant, AbstractContextManager["ArrayTraining"]):
         self._is_done = False
         # What came with the newest weights.
         self.progress: Progress | None = None
-        self._exchanges = Together(self._directory)
+        self._exchanges = RoundExchanges(self._directory)
         self._unread: list[dict[str, Any]] = []
         self.site_state = SiteState(self._directory)
         # The file for the state after this round, and whether the program may still change that.
@@ -179,7 +179,7 @@ class ArrayTraining(Participant, AbstractContextManager["ArrayTraining"]):
                 self._follow(message)
         return self.progress
 
-    def _together(self, call: Callable[[Together], T]) -> T:
+    def _with_exchanges(self, call: Callable[[RoundExchanges], T]) -> T:
         if self.progress is None or self._unread:
             self.await_weights()
         if not (self.has_weights or self._is_done):

@@ -33,8 +33,8 @@ from shoal.client.opacus import recorder
 from shoal.client.progress import Participant, Progress, T
 from shoal.client.proximal import ProximalTerm
 from shoal.client.ranks import Ranks, gathered
+from shoal.client.round_exchanges import RoundExchanges
 from shoal.client.tensor_names import named_tensors, saved_name, shared_tensors
-from shoal.client.together import Together
 
 # The number of exchanges that are timed, the fraction of a round above which they are too costly,
 # and the fraction to aim for.
@@ -230,8 +230,8 @@ class ModuleTraining(Participant, AbstractContextManager["ModuleTraining"]):
     def _progress(self) -> Progress:
         return self._newest
 
-    def _together(self, call: Callable[[Together], T]) -> T:
-        return self._ranks.on_first(lambda: cast(ArrayTraining, self._client)._together(call))
+    def _with_exchanges(self, call: Callable[[RoundExchanges], T]) -> T:
+        return self._ranks.on_first(lambda: cast(ArrayTraining, self._client)._with_exchanges(call))
 
     def _offer_local_tensors(self) -> None:
         """Have them saved with the state. Every process must take part."""

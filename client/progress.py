@@ -10,7 +10,7 @@ from typing import Any, NamedTuple, TypeVar
 from numpy.typing import ArrayLike, NDArray
 
 from shoal.client.opacus import recorder
-from shoal.client.together import Together
+from shoal.client.round_exchanges import RoundExchanges
 
 T = TypeVar("T")
 
@@ -33,7 +33,7 @@ class Participant(ABC):
         """Return what came with the newest weights, after waiting for the first ones."""
 
     @abstractmethod
-    def _together(self, call: Callable[[Together], T]) -> T:
+    def _with_exchanges(self, call: Callable[[RoundExchanges], T]) -> T:
         """Make an exchange of the current round."""
 
     def sum(self, values: Mapping[str, ArrayLike]) -> dict[str, NDArray[Any]]:
@@ -43,7 +43,7 @@ class Participant(ABC):
         with `every_site=True`, whose sites all make the same calls in a round before they send its
         update. A round that is trained again gets the earlier results. Raises ValueError.
         """
-        return self._together(lambda together: together.sum(values))
+        return self._with_exchanges(lambda exchanges: exchanges.sum(values))
 
     def pool(self, metrics: Mapping[str, float], examples: float = 1) -> dict[str, float]:
         """Return the mean of each metric over all sites, weighted by `examples`, as by `sum`.
@@ -60,7 +60,7 @@ class Participant(ABC):
 
         The other sites can read it, so the job must have no secure aggregation. See also `sum`.
         """
-        return self._together(lambda together: together.gather(data))
+        return self._with_exchanges(lambda exchanges: exchanges.gather(data))
 
     @abstractmethod
     def _is_private(self) -> bool:

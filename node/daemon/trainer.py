@@ -241,8 +241,9 @@ class TrainerProcess:
         )
 
     async def next_result(self) -> RoundResult | None:
-        """Wait for the next finished round; None if there is no privacy budget, or see `take_stop`.
+        """Wait for the next finished round.
 
+        Returns None if the privacy budget is spent, or a program asks to stop (`take_stop`).
         Raises TrainingFailed.
         """
         result = await self._rounds.get()

@@ -11,7 +11,7 @@ from shoal.node.verify.formats import Refused
 
 APP_RESULT, APP_MODEL = "app.json", "model.safetensors"
 ONLY_THE_APP = (
-    "only the app can run its model, so that has no checkpoints for Shoal to evaluate, export or "
+    "only the app can run its model, so there is no checkpoint for Shoal to evaluate, export or "
     f"release; read the arrays with `shoal.load`, or from {APP_MODEL} in the job's directory"
 )
 NOT_PROVED = "that the sites ran the app unchanged: a site that lies can move any mean"

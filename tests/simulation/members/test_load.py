@@ -38,7 +38,7 @@ def test_an_overloaded_mesh_recovers():
         before = mesh.watch(30)
         assert before.checkpoints and not before.deaths
         mesh.set_speed(0.25)
-        # Slowness alone causes few suspicions, and these are what once kept the mesh busy.
+        # Slowness alone causes few suspicions, which are what could keep the mesh busy.
         for machine in mesh.initial_members[-4:]:
             mesh.stall(machine, 30.0)
         during = mesh.watch(60)

@@ -15,7 +15,7 @@ from shoal.client.exchanges import Exchanges
 from shoal.client.genesis_files import GenesisFiles
 
 
-class Together:
+class RoundExchanges:
     """Numbers the exchanges of each round, so that a round that is trained again repeats none."""
 
     def __init__(self, directory: Path) -> None:
