@@ -37,12 +37,12 @@ def test_an_overloaded_mesh_recovers():
         mesh.run(21)  # The first round costs less than later ones.
         before = mesh.watch(30)
         assert before.checkpoints and not before.deaths
-        mesh.set_speed(0.25)
+        mesh.set_speed(0.12)
         # Slowness alone causes few suspicions, which are what could keep the mesh busy.
         for machine in mesh.initial_members[-4:]:
             mesh.stall(machine, 30.0)
         during = mesh.watch(60)
-        assert during.suspicions, "the overload is real"
+        assert during.suspicions and not during.checkpoints, "the overload is real"
         mesh.set_speed(1.0)
         assert mesh.watch(30).checkpoints
         after = mesh.watch(25)
