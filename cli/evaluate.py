@@ -101,7 +101,7 @@ def _evaluate_fit(path: Path, data: str, *, as_json: bool) -> None:
     request, fit = open_fit(path)
     found, skipped = evaluate_model(request, fit.model, data)
     lines = [
-        f"Evaluated {request.describe()}",
+        f"Evaluated {path}: {request.describe()}",
         *validation_section(found, f"rows of {data}").lines(),
     ]
     lines += [f"Rows not scored, {REASONS[name]}: {count:,}" for name, count in skipped.items()]

@@ -101,7 +101,9 @@ def test_evaluate_prints_the_metrics_of_scikit_learn(job, capsys):
     assert [*found["metrics"].values()] == pytest.approx(expected, rel=1e-9)
     assert (found["rows"], found["rows_skipped"]) == (599, 1)
     assert main(["evaluate", str(job), "--data", str(job / "new.csv")]) == 0
-    assert "AUROC" in capsys.readouterr().out
+    text = capsys.readouterr().out
+    assert text.startswith(f"Evaluated {job}: ")
+    assert "AUROC" in text
 
 
 @pytest.mark.parametrize(("outcome", "family"), [("ill", "binomial"), ("pressure", "gaussian")])
