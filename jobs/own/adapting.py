@@ -1,53 +1,66 @@
-"""In the daemon: adapt a job's model in a process of its own, once the site has signed its end.
+"""In the daemon: adapt a job's model in another process, once the site has signed its end.
 
 The other sites therefore wait for none of this. A job stays open here until it is done, so a
 restart takes it up again.
 """
 
 import asyncio
+from asyncio.subprocess import Process
+from contextlib import AsyncExitStack
 from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 from shoal.jobs.core.board import Board
 from shoal.jobs.core.datasets import read_datasets
 from shoal.jobs.core.job import Job
 from shoal.jobs.core.processes import exit_text, first_of, running
 from shoal.jobs.core.site import Site
-from shoal.jobs.models.lineage import withdrawn_sites
-from shoal.jobs.own.facts import is_automatic, model_of, rivals
+from shoal.jobs.own.facts import rivals, unadapted
 from shoal.jobs.own.store import keep_failure
 from shoal.node.common.threads import aside
-from shoal.node.storage.own_versions import entry_of, read_comparison
+from shoal.node.storage.own_versions import entry_of
 
 MODULE, CONSENT_POLL_S = "shoal.jobs.own.process", 0.5
 
 
-async def adapt_after(board: Board, job: Job) -> None:
+class Begun(NamedTuple):
+    """The process that has trained a model and now adapts it, and the context that ends it."""
+
+    process: Process
+    context: AsyncExitStack
+
+
+async def adapt_after(board: Board, job: Job, begun: Begun | None = None) -> None:
     """Return when a job's model has its own version here, or when that has failed."""
     site = board.site
 
     def is_in_the_way(it: Job) -> bool:
         return bool(rivals(it, board.jobs.values(), site.id, board.departed))
 
-    while entry := await aside(partial(_unadapted, site, job), None):
+    if begun:
+        # If it ends without a result, a new process tries again.
+        async with begun.context:
+            await first_of(_exit_code(begun.process, site, job), board.until(job, is_in_the_way))
+    while model := await aside(partial(unadapted, site, job), None):
         if is_in_the_way(job):
             await board.until(job, lambda it: not is_in_the_way(it))
             continue
         ended = await first_of(_process(site, job), board.until(job, is_in_the_way))
         if isinstance(ended, int):
-            await aside(partial(keep_failure, entry, f"its process {exit_text(ended)}"), None)
+            await aside(partial(_keep_exit, model, ended), None)
 
 
-def _unadapted(site: Site, job: Job) -> Path | None:
-    if (model := model_of(site, job)) is None or not is_automatic(job, model):
-        return None
-    # A withdrawal opens the job again, and deletes its own version.
-    if withdrawn_sites(site.jobs_by_id(), job.id):
-        return None
-    return None if read_comparison(entry := entry_of(model)) else entry
+def _keep_exit(model: Path, code: int) -> None:
+    keep_failure(entry_of(model), f"its process {exit_text(code)}")
 
 
 async def _process(site: Site, job: Job) -> int | None:
+    async with running(MODULE, site.directory, job.id) as process:
+        return await _exit_code(process, site, job)
+
+
+async def _exit_code(process: Process, site: Site, job: Job) -> int | None:
     """Return the exit code, or None once the operator has changed or removed the dataset."""
 
     def dataset() -> object:
@@ -57,7 +70,5 @@ async def _process(site: Site, job: Job) -> int | None:
         while await aside(dataset, None) == before:  # noqa: ASYNC110
             await asyncio.sleep(CONSENT_POLL_S)
 
-    before = await aside(dataset, None)
-    async with running(MODULE, site.directory, job.id) as process:
-        code: int | None = await first_of(process.wait(), changed(before))
+    code: int | None = await first_of(process.wait(), changed(await aside(dataset, None)))
     return code

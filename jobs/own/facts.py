@@ -12,6 +12,7 @@ from shoal.jobs.core.job import Job
 from shoal.jobs.core.kind import ModelForm, form_of
 from shoal.jobs.core.site import Site
 from shoal.jobs.core.standing import Standing
+from shoal.jobs.models.lineage import withdrawn_sites
 from shoal.node.common.errors import UserError
 from shoal.node.common.terminal import printable
 from shoal.node.storage.checkpoint_dirs import chosen_checkpoint
@@ -43,6 +44,16 @@ def is_automatic(job: Job, model: Path) -> bool:
     with suppress(OSError):
         return f'"{BUILTIN_TASK}"'.encode() in (model / "config.json").read_bytes()
     return False
+
+
+def unadapted(site: Site, job: Job) -> Path | None:
+    """Return a job's model if the node has yet to adapt it."""
+    if (model := model_of(site, job)) is None or not is_automatic(job, model):
+        return None
+    # A withdrawal opens the job again, and deletes its own version.
+    if withdrawn_sites(site.jobs_by_id(), job.id):
+        return None
+    return None if read_comparison(entry_of(model)) else model
 
 
 def rivals(job: Job, jobs: Iterable[Job], me: str, departed: Collection[str]) -> list[Job]:

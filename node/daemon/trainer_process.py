@@ -189,14 +189,16 @@ def has_model(train: TrainSettings) -> bool:
 
 
 @contextmanager
-def training_child(train: TrainSettings) -> Iterator[TrainerChild | None]:
+def training_child(
+    train: TrainSettings, start: Callable[[int], TrainerChild] = TrainerChild
+) -> Iterator[TrainerChild | None]:
     """Yield the training process for these settings, or None if the node needs none."""
     if not has_model(train):
         # For NumPy, and for a training command.
         limit_threads(train.threads)
         yield None
         return
-    with closing(TrainerChild(train.threads)) as child:
+    with closing(start(train.threads)) as child:
         yield child.prepare_for(train)
 
 

@@ -2,10 +2,12 @@
 
 import json
 import shutil
+from contextlib import suppress
 from itertools import product
 
 import onnx
 import pandas as pd
+import psutil
 import pytest
 import torch
 import transformers
@@ -14,6 +16,7 @@ from gguf import GGUFReader
 import shoal
 from shoal.cli.main import main
 from shoal.jobs.core.asking import members_of
+from shoal.jobs.own import adapting
 from shoal.node.storage.own_marker import NOTICE
 from shoal.node.storage.own_versions import entry_of, shared_model
 from shoal.serving.checkpoint_watcher import Watcher
@@ -63,6 +66,18 @@ def test_a_classifier_is_adapted_to_each_site_and_to_one_that_took_no_part(sites
     options = {"model": str(pretrained(tmp_path / "encoder", "bert")), "labels": COLOURS}
     options |= {"epochs": 3, "settings": {"mesh.learning_rate": 3e-3, "mesh.local_steps": 40}}
     first.propose("colours", dataset="text", sites=["node0"], **options)
+    sites.reach("colours", "finished", 0)
+    commands = set()
+
+    def is_idle():
+        with suppress(psutil.NoSuchProcess):
+            children = sites.running[0].children()
+            commands.update(word for each in children for word in each.cmdline())
+            return not children
+
+    sites.until(is_idle)
+    # The training process has adapted the model, so nothing has loaded PyTorch again.
+    assert adapting.MODULE not in commands
     outcome = first.wait("colours")["outcome"]
     found = outcome["own_version"]
     assert (found["state"], found["models"]) == ("adapted", ["shared", "own"])

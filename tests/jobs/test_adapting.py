@@ -1,6 +1,7 @@
 """The daemon adapts a model after a job, and neither holds up another job nor gives up unasked."""
 
 import asyncio
+from contextlib import AsyncExitStack
 from types import SimpleNamespace
 
 import pytest
@@ -28,7 +29,8 @@ def daemon(tmp_path, monkeypatch):
         return await processes[-1]
 
     monkeypatch.setattr(adapting, "_process", process)
-    monkeypatch.setattr(adapting, "_unadapted", lambda *_: not read_comparison(entry) and entry)
+    monkeypatch.setattr(adapting, "unadapted", lambda *_: not read_comparison(entry) and tmp_path)
+    monkeypatch.setattr(adapting, "entry_of", lambda model: entry)
     return board, entry, processes
 
 
@@ -65,6 +67,33 @@ def test_a_daemon_that_stops_records_no_failure(daemon):
 
     async def life():
         task = asyncio.create_task(adapting.adapt_after(board, board.jobs["done"]))
+        await until(lambda: processes)
+        task.cancel()
+        await asyncio.wait([task])
+
+    asyncio.run(life())
+    assert read_comparison(entry) is None
+
+
+@pytest.mark.parametrize("is_killed", [True, False], ids=["killed", "in the way"])
+def test_a_new_process_takes_over_from_the_one_that_trained(daemon, monkeypatch, is_killed):
+    board, entry, processes = daemon
+    monkeypatch.setattr(adapting, "_exit_code", lambda process, site, job: process)
+
+    async def life():
+        trainer, context, ended = asyncio.get_running_loop().create_future(), AsyncExitStack(), []
+        context.callback(ended.append, trainer)
+        begun = adapting.Begun(trainer, context)
+        task = asyncio.create_task(adapting.adapt_after(board, board.jobs["done"], begun))
+        await asyncio.sleep(0.1)
+        assert not (processes or ended)
+        if is_killed:
+            trainer.set_result(-9)
+        board.jobs["later"].is_active = not is_killed
+        board.changed.notify()
+        await until(lambda: ended)
+        board.jobs["later"].is_active = False
+        board.changed.notify()
         await until(lambda: processes)
         task.cancel()
         await asyncio.wait([task])

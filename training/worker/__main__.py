@@ -12,6 +12,7 @@ import os
 import threading
 from collections.abc import Mapping
 from functools import cache, partial
+from importlib import import_module
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -24,7 +25,7 @@ from shoal.training.process import (
     release_memory,
     transformers_lock,
 )
-from shoal.training.worker.command_loop import CommandLoop, Inbox, Outbox, serve_parent
+from shoal.training.worker.command_loop import Become, CommandLoop, Inbox, Outbox, serve_parent
 from shoal.training.worker.shared_vectors import SharedVectors
 
 
@@ -35,6 +36,17 @@ def main() -> NoReturn:
 
 
 def _serve(inbox: Inbox, outbox: Outbox) -> NoReturn:
+    try:
+        _train(inbox, outbox)
+    except Become as request:
+        module, argument = request.args
+    # Only here has the traceback let go of the model.
+    release_memory()
+    import_module(module).after_training(argument)
+    os._exit(0)
+
+
+def _train(inbox: Inbox, outbox: Outbox) -> NoReturn:
     configuration = inbox.next()
     importing = None
     if configuration.get("cmd") == "prepare":

@@ -63,6 +63,10 @@ COMMAND_BYTES_MAX = 1 << 20
 REPORT_S = 2.0
 
 
+class Become(BaseException):
+    """Ends training. Its arguments are a module, and the argument of its `after_training`."""
+
+
 class Inbox:
     """A command queue in which rounds have the lowest priority."""
 
@@ -277,6 +281,9 @@ class CommandLoop:
 
     def _forget(self) -> None:
         self._session.forget_training()
+
+    def _become(self, module: str, argument: str) -> NoReturn:
+        raise Become(module, argument)
 
 
 def serve_parent(serve: Callable[[Inbox, Outbox], NoReturn]) -> NoReturn:

@@ -18,6 +18,7 @@ import structlog
 from shoal.client.command import round_by_round
 from shoal.jobs.core.processes import exit_text, when_input_closes
 from shoal.jobs.core.site import OUTCOME_FILE, read_data_check
+from shoal.jobs.kinds.model.lasting_trainer import LastingTrainer
 from shoal.node.common.errors import UserError
 from shoal.node.common.exit_codes import exit_code_of
 from shoal.node.common.grpc_environment import configure_grpc
@@ -98,13 +99,13 @@ def _passing_on(program: subprocess.Popen[bytes]) -> Callable[[], str]:
 
 
 def _run(place: Path) -> int:
-    # The process of a daemon that was killed may still be stopping. The lock lasts until exit.
-    fcntl.flock(os.open(place / "genesis", os.O_RDONLY), fcntl.LOCK_EX)
+    # The process of a daemon that was killed may still be stopping.
+    fcntl.flock(lock := os.open(place / "genesis", os.O_RDONLY), fcntl.LOCK_EX)
     structlog.contextvars.bind_contextvars(job=place.name)
     forget(place)
     settings = load_settings(place)
     genesis, _ = load_document(place / "genesis")
-    with training_child(settings.train) as child:
+    with training_child(settings.train, partial(LastingTrainer, place)) as child:
         when_input_closes(lambda: os.kill(os.getpid(), signal.SIGTERM))
         with loading():
             from shoal.jobs.kinds.model.job_extension import JobExtension
@@ -114,9 +115,15 @@ def _run(place: Path) -> int:
         has_end = bool(mesh.ends or mesh.rounds or genesis.budget)
         until_done = has_end and not (place / OUTCOME_FILE).exists()
         with _program(settings) as program:
-            return run(
+            code = run(
                 settings, child, extension=JobExtension, until_done=until_done, program=program
             )
+        # Further training processes would keep their copies of the model in memory.
+        is_done = (place / OUTCOME_FILE).exists() and settings.train.processes == 1
+        if isinstance(child, LastingTrainer) and is_done:
+            fcntl.flock(lock, fcntl.LOCK_UN)
+            child.adapt()
+        return code
 
 
 def main() -> int:

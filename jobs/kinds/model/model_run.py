@@ -4,7 +4,7 @@ import asyncio
 import math
 from asyncio.subprocess import Process
 from collections.abc import AsyncIterator, Mapping
-from contextlib import asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -31,6 +31,7 @@ from shoal.jobs.kinds.model.gateway import gateway
 from shoal.jobs.kinds.model.observing import condition_of, position_of
 from shoal.jobs.models.draft import job_address, job_genesis
 from shoal.jobs.network.service import Streams
+from shoal.jobs.own.adapting import Begun
 from shoal.node.common.addresses import INSPECT_PORT_ABOVE, split_address
 from shoal.node.common.atomic_files import write_durably
 from shoal.node.common.errors import NO_SPACE, UnreachableError, UserError
@@ -46,6 +47,7 @@ from shoal.node.telemetry.learning_state import RUINED
 from shoal.node.telemetry.status_client import fetch_status
 from shoal.training.worker.program_restarts import restarts
 
+JOB_NODE = "shoal.jobs.kinds.model.job_node"
 RESTART_S, EXPEL_AGAIN_S = 1.0, 2.0
 # How often the process is asked for its status, and how long it may then take to answer.
 OBSERVE_S, SILENT_S = 1.0, 10.0
@@ -103,6 +105,8 @@ class ModelRun:
         # Where the process accepts other sites, while it runs.
         self.listen = self._inspect = ""
         self._connections: list[asyncio.StreamWriter] = []
+        # The process, if it goes on to adapt the model. Whoever takes it must end it.
+        self.adapting: Begun | None = None
 
     async def train(self) -> None:
         """Return when training has finished. The process resumes after a crash."""
@@ -190,16 +194,27 @@ class ModelRun:
             values = job_settings(board.site, checked, listen, self._inspect, proxy)
             values |= {} if trains else {"train.enabled": False}
             await aside(partial(write_settings, place, values), None)
-            async with running("shoal.jobs.kinds.model.job_node", place) as process:
+            adapts = trains and not values.get("train.program")
+            async with AsyncExitStack() as stack:
+                process = await stack.enter_async_context(running(JOB_NODE, place, answers=adapts))
                 self.listen = listen
                 try:
                     observing = [self._observe(process)] if trains else []
-                    ended = await first_of(process.wait(), self._expel_dropouts(), *observing)
+                    ended = await first_of(self._end(process), self._expel_dropouts(), *observing)
                 finally:
                     self.listen = ""
+                if ended is None:
+                    self.adapting = Begun(process, stack.pop_all())
+                    return 0, ""
         if isinstance(ended, str):
             return 1, ended
         return ended, (ended > 0 and last_refusal(place)) or f"its process {exit_text(ended)}"
+
+    async def _end(self, process: Process) -> int | None:
+        """Return the exit code, or None if the process has finished the job and goes on."""
+        if process.stdout is not None and await process.stdout.readline():
+            return None
+        return await process.wait()
 
     async def _observe(self, process: Process) -> str:
         """Report what the process does. Returns the cause if its training fails."""
