@@ -12,6 +12,7 @@ import os
 import random
 import secrets
 import sys
+from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import reduce
@@ -30,6 +31,8 @@ from shoal.client.flower.legacy import adapt_legacy_api
 # Flower reserves the smallest ids for its own services.
 RUN_ID, SERVER_ID, FIRST_NODE_ID = 1, 1, 100
 _default_rng = np.random.default_rng
+# The latest generators that a ServerApp has made without a seed of its own.
+_generators = deque[np.random.Generator](maxlen=1000)
 
 
 def seed_arrays(seed: int) -> None:
@@ -40,7 +43,10 @@ def seed_arrays(seed: int) -> None:
 
 
 def _seeded_rng(seed: Any = None) -> np.random.Generator:
-    return _default_rng(np.random.randint(2**62, size=2) if seed is None else seed)
+    if seed is not None:
+        return _default_rng(seed)
+    _generators.append(generator := _default_rng(np.random.randint(2**62, size=2)))
+    return generator
 
 
 class App:
@@ -67,11 +73,18 @@ class App:
     def server(self, seed: int) -> tuple[Any, Context]:
         """Return a new ServerApp and its context. What it does from now on follows from a seed."""
         self._forget_modules()
+        _generators.clear()
         random.seed(seed)
         seed_arrays(seed)
         np.random.default_rng = _seeded_rng
         context = Context(RUN_ID, SERVER_ID, {}, RecordDict(), dict(self.run_config))
         return self._import("serverapp"), context
+
+    def reseed_server(self, seed: int) -> None:
+        """Give the ServerApp other random numbers, also from the generators that it has kept."""
+        seed_arrays(seed)
+        for each in _generators:
+            each.random()
 
     def client_context(self, place: int, sites: int) -> Context:
         """Return the first context of the ClientApp at a site."""

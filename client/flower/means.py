@@ -40,9 +40,13 @@ def reads_each_site(messages: Sequence[Message], sites: int) -> bool:
 class Mean:
     """The weighted mean of the replies to some messages."""
 
-    def __init__(self, messages: Sequence[Message], weighted_by: Sequence[str]) -> None:
+    def __init__(
+        self, messages: Sequence[Message], weighted_by: Sequence[str], *, is_relative: bool = True
+    ) -> None:
+        """Without `is_relative`, a summand does not depend on the arrays that were sent."""
         self._count, self._weighted_by = len(messages), weighted_by
-        sent = records.arrays_in(messages[0].content) if have_same_arrays(messages) else ()
+        has_start = is_relative and have_same_arrays(messages)
+        sent = records.arrays_in(messages[0].content) if has_start else ()
         self._sent = {key: records.values_of(each) for key, each in sent}
 
     def _start(self, name: str, values: NDArray[Any]) -> NDArray[Any] | int:
@@ -82,7 +86,8 @@ class Mean:
         share, rest = (
             divmod(weight, self._count) if weight.is_integer() else (weight / self._count, 0)
         )
-        return [
-            records.rebuild(mean | ({name: np.asarray(share + (at < rest))} if name else {}))
-            for at in range(self._count)
-        ]
+        reply = records.rebuild(mean)
+        replies = [records.share(reply) for _ in range(self._count)]
+        for at, each in enumerate(replies if name else ()):
+            records.replace(each, name, np.asarray(share + (at < rest)))
+        return replies

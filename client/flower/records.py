@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy as copying
 import json
 from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
@@ -58,6 +59,16 @@ def copy(content: RecordDict) -> RecordDict:
     return unpack(pack(content))
 
 
+def share(content: RecordDict) -> RecordDict:
+    """Return what `copy` does, but with the same bytes for the arrays."""
+    return RecordDict(
+        {
+            name: type(record)({key: copying.copy(each) for key, each in record.items()})
+            for name, record in content.items()
+        }
+    )
+
+
 def values_of(array: Array) -> NDArray[Any]:
     """Return an array's numbers, or else its bytes."""
     if array.stype == SType.NUMPY and array.data:
@@ -106,6 +117,12 @@ def rebuild(arrays: Arrays) -> RecordDict:
         if entry.key is not None:
             content[entry.record][entry.key] = _value_of(entry, numbers)
     return content
+
+
+def replace(content: RecordDict, name: str, numbers: NDArray[Any]) -> None:
+    """Set the value that has a name of `flatten`."""
+    entry = Entry.named(name)
+    content[entry.record][entry.key] = _value_of(entry, numbers)
 
 
 def _value_of(entry: Entry, numbers: NDArray[Any]) -> Any:

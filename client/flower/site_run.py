@@ -52,6 +52,7 @@ class _Site:
         place: int,
         proposer: int,
         weighted_by: Sequence[str] | None,
+        tried_steps: int,
         is_private: bool,
     ) -> None:
         self._recorder = recorder() if is_private else None
@@ -59,6 +60,7 @@ class _Site:
         self._sites, self._place, self._proposer = sites, place, proposer
         self._weighted_by, self._exchanges = weighted_by, Exchanges(directory)
         self._context = app.client_context(place, len(sites))
+        self._tried_steps = tried_steps
         self._step = self.rounds = 0
         self._means: dict[tuple[str, int], dict[str, Any]] = {}
         self.notes: dict[str, None] = {}
@@ -66,6 +68,8 @@ class _Site:
     def answer(self, messages: Sequence[Message]) -> Replies:
         """Return the sites' replies to the ServerApp's next messages."""
         self._step += 1
+        if self._step > self._tried_steps:
+            self._leave_trial()
         self._agree_on(messages)
         category = category_of(messages[0])
         if category == MessageTypeLegacy.GET_PARAMETERS and self._step == 1:
@@ -87,6 +91,21 @@ class _Site:
             self._means[category, self.rounds] = pooled
         self._node.tell(rounds=self.rounds)
         return replies
+
+    def _leave_trial(self) -> None:
+        """From here on, nothing is known about what the ServerApp does with the replies."""
+        if self._weighted_by is not None:
+            raise Unsupported(
+                f"after round {self.rounds}, the ServerApp goes on for longer than in its trial, "
+                "so the mean may not be all that it needs; give it a fixed number of rounds in "
+                "its run config, or propose the job with --no-secure-aggregation"
+            )
+        if self._step == self._tried_steps + 1:
+            note = (
+                f"the trial ended after round {self.rounds}; if the ServerApp added noise later, "
+                "every site knows that noise"
+            )
+            self.notes[note] = None
 
     def _require_budget(self, messages: Sequence[Message]) -> None:
         """Train now, and end the run unless every site's steps could be charged."""

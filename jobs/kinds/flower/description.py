@@ -30,10 +30,18 @@ def describe(site: Site, job: Job) -> Description:
         ("work", work),
         ("app", f"SHA-256 {request.digest}; its ServerApp runs at every site, seed {request.seed}"),
         *notes,
+        ("trial", extent_of_trial(request)),
         (TO_SITES, _seen(request) if is_secure else "each site's replies, whole"),
         ("screening", "none: a site that sends harmful replies is not detected"),
     ]
     return Description(work, [sends], [reveals], notes, details)
+
+
+def extent_of_trial(request: AppRequest) -> str:
+    """Say how far the proposer has tried the ServerApp, and what follows from that."""
+    then = "the result has a note" if request.weighted_by is None else "the job fails"
+    tried = f"{counted(request.tried_steps, 'set')} of messages"
+    return f"covers {tried}; if the ServerApp sends more, {then}"
 
 
 def _seen(request: AppRequest) -> str:

@@ -16,6 +16,7 @@ from shoal.jobs.core.protection import TO_PROPOSE, protecting
 from shoal.jobs.core.records import Propose
 from shoal.jobs.core.scheduling import SMALL_PARAMETERS
 from shoal.jobs.core.site import DataCheck, Site
+from shoal.jobs.kinds.flower.description import extent_of_trial
 from shoal.jobs.kinds.flower.installed import code_in, how_to_allow
 from shoal.jobs.kinds.flower.request import AppRequest
 from shoal.jobs.kinds.flower.safeguards import permitted_app
@@ -71,11 +72,14 @@ def propose_app(
     if secure_aggregation and obstacle:
         raise UserError(f"{obstacle}, which secure aggregation hides; pass {TO_PROPOSE}")
     fields["is_large"] = found.pop("parameters") > SMALL_PARAMETERS
+    has_ended = found.pop("has_ended")
     try:
         request = AppRequest(app=code.name, digest=code.digest, seed=seed, delta=delta, **found)
     except ValidationError as error:
         first = error.errors()[0]
         raise UserError(f"{first['loc'][0]} is invalid: {first['msg']}") from None
+    if not has_ended:
+        frame.notify(f"the trial has not reached the app's end: it {extent_of_trial(request)}")
     fields["has_equal_weights"] = request.weighted_by == [] or bool(epsilon)
     with protecting(frame, ask.sites, secure_aggregation, lambda: obstacle) as (site, is_secure):
         proposal = ask.proposal(**fields, is_secure=is_secure, request=request.model_dump())

@@ -26,6 +26,8 @@ class AppRequest(BaseModel):
     rounds: Annotated[int, Field(ge=0, lt=1 << 31)]
     # With secure aggregation: the metrics, of which a reply's first is its weight.
     weighted_by: list[_Text] | None
+    # The sets of messages that the trial has covered. A job that does not say so had ten.
+    tried_steps: Annotated[int, Field(ge=0, lt=1 << 63)] = 10
     # Whether its strategy asks only some of the sites, and asks a client for the initial weights.
     samples: bool
     asks_for_weights: bool

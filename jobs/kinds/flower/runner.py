@@ -104,7 +104,7 @@ class _AppRun:
             place=[*sites].index(self._board.site.id),
             is_private=bool(job.proposal.epsilon),
             proposer=[*sites].index(job.proposer),
-            **request.model_dump(include={"seed", "weighted_by"}),
+            **request.model_dump(include={"seed", "weighted_by", "tried_steps"}),
         )
 
     async def _run_process(self) -> Mapping[str, Any]:
