@@ -27,6 +27,8 @@ from shoal.serving import serve, serve_task
 from shoal.serving.open_text import TextOpener
 from shoal.serving.sampling import Sampling
 from shoal.training import device_check, solo
+from shoal.training.adaptation.candidates import Run, adaptations
+from shoal.training.adaptation.choice import Candidate, Choice
 from shoal.training.device import accelerator, pick_device
 from shoal.training.errors import FallbackWarning
 from shoal.training.models.config import MODEL_WEIGHTS
@@ -52,6 +54,7 @@ from tests.support.processes import (
     wait_until,
 )
 from tests.training.example_tasks import write_line
+from tests.training.optional.test_retention import as_parent, check_pull, continued
 from tests.training.tasks.test_builtin_tasks import Member
 from tests.training.tasks.tiny import examples, init
 from tests.training.worker_process import TINY_BERT, tiny_settings
@@ -277,6 +280,23 @@ def test_dp_sgd_of_a_classifier(tmp_path):
     node = tmp_path / "mesh" / "node0"
     settings = worker_configuration(load_settings(node), load_genesis(node / "genesis")[0])
     assert math.isfinite(train(session_of(settings, privacy={"lot": 8, "steps": 4}), 2))
+
+
+@pytest.mark.parametrize(
+    ("name", "task"), [("bert", "text-classification"), ("resnet", "image-classification")]
+)
+def test_a_model_is_continued_and_adapted_to_a_site(tmp_path, name, task):
+    member = Member(tmp_path, name, task)
+    member.train(20)
+    session = continued(as_parent(member, tmp_path / "parent"), tmp_path / "data", tmp_path / "new")
+    assert session.model.device.type == DEVICE
+    shared = Candidate("shared", session.model.flat.to("cpu", copy=True).clone)
+    check_pull(session)
+    choice = Choice(session, [session.data.train])
+    for each in adaptations(session, shared, Run(256, 1e-3, is_new_data=True)):
+        assert torch.equal(each.weights(), session.model.flat.cpu())
+        choice.offer(each)
+    assert choice.best.weights().isfinite().all()
 
 
 def test_evaluate(node, capsys):
