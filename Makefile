@@ -68,8 +68,8 @@ check: install-dev proto-check ## lint, format, types, tidy, stub freshness
 test: install-dev ## the quick tests, and each feature once with real processes (under ten minutes)
 	$(PYTEST) --tier quick
 
-test-slow: install-dev ## the tests that `make test` leaves out
-	$(PYTEST) --tier slow
+test-slow: install-dev ## the tests that `make test` leaves out, or a fifth of them: make test-slow PART=2
+	$(PYTEST) --tier slow $(if $(PART),--part $(PART))
 
 test-all: install-dev ## all tests, or those of one package: make test-all TESTS=tests/consensus
 	$(PYTEST)
