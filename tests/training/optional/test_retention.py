@@ -14,6 +14,7 @@ from shoal.node.storage.genesis import load_genesis
 from shoal.node.storage.history import write_history
 from shoal.node.verify.origin import Ancestor
 from shoal.recipe.recipe import Recipe
+from shoal.training.device import to_device
 from shoal.training.errors import TrainingError
 from shoal.training.optim.schedule import Schedule
 from shoal.training.privacy.full_batch import clipped_sum
@@ -68,7 +69,8 @@ def table(path, label_of):
 @torch.no_grad()
 def logits_of(session, colour):
     texts = [" ".join(each) for each in tiny.PHRASES if each[1] == colour]
-    return session.model.module(**session.model.task.features(texts)).logits
+    model = session.model
+    return model.module(**to_device(model.task.features(texts), model.device)).logits
 
 
 def share(session, colour, label):
