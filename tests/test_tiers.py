@@ -27,7 +27,7 @@ def test_the_parts_of_the_slow_tests_leave_no_file_out():
         # CI passes a large number.
         parts = sum(tiers.is_in_part(file, 10**9 + each) for each in range(tiers.PARTS))
         assert parts == (tiers.PARTS if file.startswith(tiers.IN_EVERY_PART) else 1)
-    assert all((ROOT / each).is_dir() for each in tiers.IN_EVERY_PART)
+    assert all((ROOT / each).exists() for each in tiers.IN_EVERY_PART)
 
 
 @pytest.mark.parametrize("part", range(PARTS))

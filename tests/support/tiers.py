@@ -11,8 +11,8 @@ import pytest
 
 # Tests in these folders take longest, so they start early enough not to end last.
 LONG = ("tests/accelerator/", "tests/chaos/", "tests/docs/", "tests/integration/")
-# Every part has the tests in these folders, which guard the sites' data and the mesh.
-IN_EVERY_PART = ("tests/abuse/", "tests/node/privacy/")
+# Every part has these tests, which guard the mesh, the sites' privacy and their stored data.
+IN_EVERY_PART = ("tests/abuse/", "tests/node/privacy/", "tests/node/test_released_meshes.py")
 PARTS = 5
 
 
