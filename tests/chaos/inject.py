@@ -3,7 +3,9 @@
 import asyncio
 import signal
 import time
+from collections import defaultdict
 from collections.abc import Callable
+from contextlib import AsyncExitStack
 from dataclasses import dataclass
 
 from tests.chaos import accidents
@@ -43,6 +45,7 @@ class Injector:
         self._say = say
         self._active: list[Fault] = []
         self._applying = asyncio.Lock()
+        self._away = defaultdict[int, asyncio.Lock](asyncio.Lock)
         self.happenings: list[Happening] = []
         # One line for each member that cannot come back.
         self.lost: list[str] = []
@@ -52,10 +55,22 @@ class Injector:
         start = time.monotonic()
         async with asyncio.TaskGroup() as group:
             for fault in faults:
-                group.create_task(self._happen(fault, start))
+                group.create_task(self._in_turn(fault, start))
 
-    async def _happen(self, fault: Fault, start: float) -> None:
+    async def _in_turn(self, fault: Fault, start: float) -> None:
         await asyncio.sleep(max(0.0, start + fault.at_s - time.monotonic()))
+        # On a busy machine, an earlier fault may still keep one of the nodes away.
+        async with AsyncExitStack() as turns:
+            for node in sorted(fault.nodes) if fault.kind in (*AWAY, *FORGETFUL) else ():
+                await turns.enter_async_context(self._away[node])
+            happening = await self._happen(fault)
+        if fault.kind in AWAY:
+            await accidents.until(
+                lambda: self._observer.has_seen(fault.nodes, since=happening.ended), UP_S
+            )
+        happening.up = time.monotonic()
+
+    async def _happen(self, fault: Fault) -> Happening:
         self._say(str(fault))
         happening = Happening(fault, time.monotonic())
         self.happenings.append(happening)
@@ -71,11 +86,7 @@ class Injector:
         except accidents.Lost as error:
             self.lost.append(str(error))
         happening.ended = time.monotonic()
-        if fault.kind in AWAY:
-            await accidents.until(
-                lambda: self._observer.has_seen(fault.nodes, since=happening.ended), UP_S
-            )
-        happening.up = time.monotonic()
+        return happening
 
     async def _forget(self, fault: Fault) -> None:
         (node,) = fault.nodes
