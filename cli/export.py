@@ -123,7 +123,7 @@ def export(
 
 def _from_where(model: Path, facts: Mapping[str, object]) -> str:
     shared = f"checkpoint {facts['height']} of mesh {facts['mesh_id']}"
-    return f"this site's model beside {shared}" if is_own_version(model) else shared
+    return f"this site's alternative to {shared}" if is_own_version(model) else shared
 
 
 def _export_onnx(path: Path, file: Path, *, as_json: bool) -> None:

@@ -37,7 +37,7 @@ class OwnVersion(JsonForm):
             their `verdicts`. It is None without any figures.
         over_shared: The same for only "shared" and "own".
         notes: What else a reader of the figures should know.
-        cpu_s: The CPU time for adapting the model. For a node, that includes starting a process.
+        cpu_s: The CPU time for adapting the model. That includes any process that it needed.
     """
 
     state: str
@@ -66,12 +66,15 @@ class OwnVersion(JsonForm):
         return replace(self, models=tuple(models), scores=scores, over_shared=over_shared)
 
     def headline(self) -> str:
-        """Return `text`, and what the own version gains in the main metric."""
+        """Return `text`, and what the own version gains in the main metric, and in the loss."""
         if self.state != ADAPTED or not (self.over_shared and self.over_shared.metrics):
             return self.text
-        main = self.over_shared.metrics[0]
-        gain = f"{main.name} {estimate_text(main.differences[0], '+')}, {main.verdicts[0]}"
-        return f"{self.text} Against the shared model: {gain}."
+        main, *others = self.over_shared.metrics
+        gains = "; ".join(
+            f"{each.name} {estimate_text(each.differences[0], '+')}, {each.verdicts[0]}"
+            for each in (main, *(it for it in others if it.name == "loss"))
+        )
+        return f"{self.text} Against the shared model: {gains}."
 
     def lines(self) -> list[str]:
         """Return all of it for a terminal."""

@@ -11,6 +11,8 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
+import structlog
+
 from shoal.jobs.core.board import Board
 from shoal.jobs.core.datasets import read_datasets
 from shoal.jobs.core.job import Job
@@ -20,6 +22,8 @@ from shoal.jobs.own.facts import rivals, unadapted
 from shoal.jobs.own.store import keep_failure
 from shoal.node.common.threads import aside
 from shoal.node.storage.own_versions import entry_of
+
+log = structlog.get_logger()
 
 MODULE, CONSENT_POLL_S = "shoal.jobs.own.process", 0.5
 
@@ -70,5 +74,7 @@ async def _exit_code(process: Process, site: Site, job: Job) -> int | None:
         while await aside(dataset, None) == before:  # noqa: ASYNC110
             await asyncio.sleep(CONSENT_POLL_S)
 
+    if await aside(partial(unadapted, site, job), None):
+        log.info("job.adapting", job=job.name)
     code: int | None = await first_of(process.wait(), changed(await aside(dataset, None)))
     return code

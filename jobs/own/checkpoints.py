@@ -39,6 +39,10 @@ from shoal.training.settings import SessionConfig
 from shoal.training.workload import Data, Workload
 
 FOLDS, RECORDS_MAX = 5, 500
+CROSS_VALIDATED = (
+    "the own version has a lower loss on these records than the shared model, which is why the "
+    "site has it. Its figures are cross-validated, so that this choice does not flatter them"
+)
 
 
 class HeldOut(NamedTuple):
@@ -127,7 +131,7 @@ class _Adapting:
             return own_version.kept()
         columns[OWN] = self._scored(session, choice.by_fold)
         self._write(OWN, session, choice.best)
-        return own_version.adapted(choice.best.how)
+        return replace(own_version.adapted(choice.best.how), notes=(CROSS_VALIDATED,))
 
     def _run_here(self) -> Run:
         genesis, size = self._genesis, self._workload.size(self._data)

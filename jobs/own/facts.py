@@ -74,7 +74,10 @@ def of_job(site: Site, job: Job) -> OwnVersion | None:
         return None
     with site.store() as store:
         if not store.is_closed(job):
-            text = "The node adapts the model to this site while it runs no other large job."
+            text = (
+                "This site's own version is not ready. The node adapts the model whenever it is "
+                "running and has no other large job."
+            )
             return OwnVersion(PENDING, text)
     return _untried(f"shoal own {site.directory} --job {job.name}")
 

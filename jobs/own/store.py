@@ -63,7 +63,7 @@ def _made(order: Order, since_cpu_s: float) -> OwnVersion:
         cpu_s = time.process_time() - since_cpu_s
         found = replace(found, is_registered=bool(order.dataset), cpu_s=cpu_s)
         for model in draft.iterdir():
-            write_card(model, found)
+            write_card(model, order.model, found)
         for file in filter(Path.is_file, draft.rglob("*")):
             sync(descriptor := os.open(file, os.O_RDONLY))
             os.close(descriptor)

@@ -6,7 +6,7 @@ from shoal.node.common.errors import UserError
 
 MARKER, CARD = "own_version.json", "README.md"
 NOTICE = (
-    "This model was trained on one site's own data without noise, and no mesh has certified it. It "
+    "This model was fitted to one site's own data without noise, and no mesh has certified it. It "
     "has no guarantee of differential privacy, even if the shared model has one, and it may reveal "
     "that site's records."
 )

@@ -82,6 +82,7 @@ def test_a_classifier_is_adapted_to_each_site_and_to_one_that_took_no_part(sites
     found = outcome["own_version"]
     assert (found["state"], found["models"]) == ("adapted", ["shared", "own"])
     assert found["summary"][0] in outcome["summary"]
+    assert "; loss " in found["headline"] and "cross-validated" in found["summary"][-1]
     place = first.directory("colours")
     biases = [shoal.load(place, own=each).classifier.bias for each in (False, True)]
     blue = shoal.load(place).config.label2id["blue"]
@@ -93,7 +94,8 @@ def test_a_classifier_is_adapted_to_each_site_and_to_one_that_took_no_part(sites
     run("export", node, "--job", "colours", "--own", "--transformers", tmp_path / "whole")
     whole = transformers.AutoModelForSequenceClassification.from_pretrained(tmp_path / "whole")
     assert torch.equal(whole.classifier.bias, biases[1])
-    assert NOTICE in (tmp_path / "whole/README.md").read_text()
+    card = (tmp_path / "whole/README.md").read_text()
+    assert NOTICE in card and f"started from checkpoint {shared_model(place).name} of job" in card
     assert "cannot be verified" in run("verify", tmp_path / "whole", code=2)
 
     # The own version lasts as long as the site has the shared model.

@@ -10,6 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import override
 
+from shoal.jobs.core.processes import when_input_closes
 from shoal.jobs.core.site import OUTCOME_FILE
 from shoal.node.daemon.trainer_process import TrainerChild, command_line
 from shoal.training.process import release_memory, take_stdout
@@ -38,6 +39,8 @@ class LastingTrainer(TrainerChild):
 
     def adapt(self) -> None:
         """After the node has stopped, have the daemon sign the end, and wait for the process."""
+        # The node's handler of SIGTERM has no effect any more.
+        when_input_closes(lambda: os._exit(1))
         release_memory()
         command = {"cmd": "become", "module": ADAPTING, "argument": str(self._place)}
         with suppress(OSError):
