@@ -65,7 +65,7 @@ check: install-dev proto-check ## lint, format, types, tidy, stub freshness
 	$(BIN)/mypy
 	$(BIN)/python -m pytest -q tests/test_tidy.py
 
-test: install-dev ## the quick tests, and each feature once with real processes (under ten minutes)
+test: install-dev ## the quick tests, and each feature once with real processes
 	$(PYTEST) --tier quick
 
 test-slow: install-dev ## the tests that `make test` leaves out, or a fifth of them: make test-slow PART=2

@@ -127,7 +127,9 @@ def different(reals: Sequence[Real], weighted_by: Sequence[str], turn: int) -> l
     """Give each site other numbers. The mean of a loss or score stays, so that it can improve."""
     replies = [_varied(real, at, turn, turn) for at, real in enumerate(reals)]
     weights = [_weight(each, weighted_by) for each in replies]
-    for record, _, key, _ in reals[0].trending if len({*reals}) == 1 and sum(weights) else ():
+    if len({*reals}) > 1 or sum(weights) == 0:
+        return replies
+    for record, _, key, _ in reals[0].trending:
         mean = np.average([each[record][key] for each in replies], weights=weights)
         for each in replies:
             each[record][key] *= float(reals[0].content[record][key] / mean)
