@@ -37,7 +37,7 @@ class OwnVersion(JsonForm):
             their `verdicts`. It is None without any figures.
         over_shared: The same for only "shared" and "own".
         notes: What else a reader of the figures should know.
-        cpu_s: The CPU time for adapting the model. That includes any process that it needed.
+        cpu_s: The CPU time for adapting the model, including the start of any new process.
     """
 
     state: str

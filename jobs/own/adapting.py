@@ -6,6 +6,7 @@ restart takes it up again.
 
 import asyncio
 from asyncio.subprocess import Process
+from collections.abc import Awaitable
 from contextlib import AsyncExitStack
 from functools import partial
 from pathlib import Path
@@ -28,29 +29,34 @@ log = structlog.get_logger()
 MODULE, CONSENT_POLL_S = "shoal.jobs.own.process", 0.5
 
 
-class Begun(NamedTuple):
+class AdaptingTrainer(NamedTuple):
     """The process that has trained a model and now adapts it, and the context that ends it."""
 
     process: Process
     context: AsyncExitStack
 
 
-async def adapt_after(board: Board, job: Job, begun: Begun | None = None) -> None:
+async def adapt_after(board: Board, job: Job, trainer: AdaptingTrainer | None = None) -> None:
     """Return when a job's model has its own version here, or when that has failed."""
     site = board.site
 
     def is_in_the_way(it: Job) -> bool:
         return bool(rivals(it, board.jobs.values(), site.id, board.departed))
 
-    if begun:
+    async def watch(attempt: Awaitable[int | None]) -> object:
+        log.info("job.adapting", job=job.name)
+        return await first_of(attempt, board.until(job, is_in_the_way))
+
+    if trainer:
         # If it ends without a result, a new process tries again.
-        async with begun.context:
-            await first_of(_exit_code(begun.process, site, job), board.until(job, is_in_the_way))
+        async with trainer.context:
+            if await aside(partial(unadapted, site, job), None):
+                await watch(_exit_code(trainer.process, site, job))
     while model := await aside(partial(unadapted, site, job), None):
         if is_in_the_way(job):
             await board.until(job, lambda it: not is_in_the_way(it))
             continue
-        ended = await first_of(_process(site, job), board.until(job, is_in_the_way))
+        ended = await watch(_process(site, job))
         if isinstance(ended, int):
             await aside(partial(_keep_exit, model, ended), None)
 
@@ -74,7 +80,5 @@ async def _exit_code(process: Process, site: Site, job: Job) -> int | None:
         while await aside(dataset, None) == before:  # noqa: ASYNC110
             await asyncio.sleep(CONSENT_POLL_S)
 
-    if await aside(partial(unadapted, site, job), None):
-        log.info("job.adapting", job=job.name)
     code: int | None = await first_of(process.wait(), changed(await aside(dataset, None)))
     return code

@@ -12,7 +12,8 @@ from shoal.node.storage.own_versions import read_comparison
 
 
 def large_job(name):
-    job = SimpleNamespace(id=name, is_active=False, proposal=SimpleNamespace(is_large=True))
+    proposal = SimpleNamespace(is_large=True)
+    job = SimpleNamespace(id=name, name=name, is_active=False, proposal=proposal)
     job.is_active_at = lambda site, departed: job.is_active
     return job
 
@@ -83,7 +84,7 @@ def test_a_new_process_takes_over_from_the_one_that_trained(daemon, monkeypatch,
     async def life():
         trainer, context, ended = asyncio.get_running_loop().create_future(), AsyncExitStack(), []
         context.callback(ended.append, trainer)
-        begun = adapting.Begun(trainer, context)
+        begun = adapting.AdaptingTrainer(trainer, context)
         task = asyncio.create_task(adapting.adapt_after(board, board.jobs["done"], begun))
         await asyncio.sleep(0.1)
         assert not (processes or ended)

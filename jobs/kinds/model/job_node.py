@@ -118,9 +118,9 @@ def _run(place: Path) -> int:
             code = run(
                 settings, child, extension=JobExtension, until_done=until_done, program=program
             )
-        # Further training processes would keep their copies of the model in memory.
-        is_done = (place / OUTCOME_FILE).exists() and settings.train.processes == 1
-        if isinstance(child, LastingTrainer) and is_done:
+        # With data parallelism, the other ranks would keep their copies of the model in memory.
+        may_adapt = (place / OUTCOME_FILE).exists() and settings.train.processes == 1
+        if isinstance(child, LastingTrainer) and may_adapt:
             fcntl.flock(lock, fcntl.LOCK_UN)
             child.adapt()
         return code

@@ -15,6 +15,7 @@ from shoal.jobs.core.site import OUTCOME_FILE
 from shoal.node.daemon.trainer_process import TrainerChild, command_line
 from shoal.training.process import release_memory, take_stdout
 
+# Not imported from own/adapting.py, which would load gRPC before the training process is forked.
 ADAPTING = "shoal.jobs.own.process"
 
 
@@ -24,13 +25,13 @@ class LastingTrainer(TrainerChild):
     def __init__(self, place: Path, threads: int) -> None:
         super().__init__(threads)
         self._place = place
-        # The process ends with its commands, and the node closes its own copies when it stops.
+        # The node closes its sockets when it stops. These copies keep the process from exiting.
         self._kept_commands, self._kept_events = self.commands.dup(), self.events.dup()
         self._to_daemon = take_stdout()
 
     @override
     def wait(self) -> None:
-        """Once the job has finished, let the node see an end without ending the process."""
+        """Once the job has finished, close the events for the node, but keep the process."""
         if (self._place / OUTCOME_FILE).exists():
             with suppress(OSError):
                 self._kept_events.shutdown(socket.SHUT_RD)

@@ -31,7 +31,7 @@ from shoal.jobs.kinds.model.gateway import gateway
 from shoal.jobs.kinds.model.observing import condition_of, position_of
 from shoal.jobs.models.draft import job_address, job_genesis
 from shoal.jobs.network.service import Streams
-from shoal.jobs.own.adapting import Begun
+from shoal.jobs.own.adapting import AdaptingTrainer
 from shoal.node.common.addresses import INSPECT_PORT_ABOVE, split_address
 from shoal.node.common.atomic_files import write_durably
 from shoal.node.common.errors import NO_SPACE, UnreachableError, UserError
@@ -106,7 +106,7 @@ class ModelRun:
         self.listen = self._inspect = ""
         self._connections: list[asyncio.StreamWriter] = []
         # The process, if it goes on to adapt the model. Whoever takes it must end it.
-        self.adapting: Begun | None = None
+        self.adapting: AdaptingTrainer | None = None
 
     async def train(self) -> None:
         """Return when training has finished. The process resumes after a crash."""
@@ -200,18 +200,18 @@ class ModelRun:
                 self.listen = listen
                 try:
                     observing = [self._observe(process)] if trains else []
-                    ended = await first_of(self._end(process), self._expel_dropouts(), *observing)
+                    ended = await first_of(self._exit(process), self._expel_dropouts(), *observing)
                 finally:
                     self.listen = ""
                 if ended is None:
-                    self.adapting = Begun(process, stack.pop_all())
+                    self.adapting = AdaptingTrainer(process, stack.pop_all())
                     return 0, ""
         if isinstance(ended, str):
             return 1, ended
         return ended, (ended > 0 and last_refusal(place)) or f"its process {exit_text(ended)}"
 
-    async def _end(self, process: Process) -> int | None:
-        """Return the exit code, or None if the process has finished the job and goes on."""
+    async def _exit(self, process: Process) -> int | None:
+        """Return the exit code, or None if the process has finished training and now adapts."""
         if process.stdout is not None and await process.stdout.readline():
             return None
         return await process.wait()

@@ -18,7 +18,7 @@ from shoal.jobs.kinds.model.files import fetch_draft
 from shoal.jobs.kinds.model.model_run import ModelRun, last_checkpoint
 from shoal.jobs.models.draft import ANCHOR, DRAFT, TOKENIZER
 from shoal.jobs.network.service import Streams
-from shoal.jobs.own.adapting import Begun, adapt_after
+from shoal.jobs.own.adapting import AdaptingTrainer, adapt_after
 from shoal.node.common.clock import now_ms
 from shoal.node.common.threads import aside
 from shoal.training.worker.program_restarts import restarts
@@ -37,7 +37,7 @@ class ModelRunner(Runner):
     def __init__(self, board: Board) -> None:
         super().__init__(board)
         self._runs: dict[str, ModelRun] = {}
-        self._adapting: dict[str, Begun] = {}
+        self._adapting: dict[str, AdaptingTrainer] = {}
         self._late = asyncio.Queue[Job]()
 
     async def prepare(self, job: Job) -> None:
@@ -52,8 +52,8 @@ class ModelRunner(Runner):
         try:
             await self._runs[job.id].train()
         finally:
-            if begun := self._runs.pop(job.id).adapting:
-                self._adapting[job.id] = begun
+            if trainer := self._runs.pop(job.id).adapting:
+                self._adapting[job.id] = trainer
         return End(outcome="finished")
 
     async def ended(self, job: Job, end: End) -> End:
